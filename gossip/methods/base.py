@@ -47,7 +47,7 @@ log = logging.getLogger("gosgd")
 
 
 class Methods(Registry[type["Exchange"]]):
-    """Exchange methods by name."""
+    """Registry that maps each method name to its `Exchange` subclass."""
 
     def get(self, name: str) -> type[Exchange]:
         """Return the registered method `name`, or the user-defined class `package.module:Class`.
@@ -62,8 +62,8 @@ class Methods(Registry[type["Exchange"]]):
 
     def listed(self, predicate: Callable[[MethodTraits], object]) -> str:
         """Format the names of the methods whose traits satisfy a predicate as `a, b or c`, for error messages."""
-        *others, last = (name for name in self.names() if predicate(self._default_traits(name)))
-        return f"{', '.join(others)} or {last}" if others else last
+        *leading_names, last_name = (name for name in self.names() if predicate(self._default_traits(name)))
+        return f"{', '.join(leading_names)} or {last_name}" if leading_names else last_name
 
     def _default_traits(self, name: str) -> MethodTraits:
         """Return a method's traits under its default options. Other options may select a different subclass."""
@@ -104,14 +104,14 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     Options: ClassVar[type[MethodConfig]]
     kind: ClassVar[MethodTraits] = MethodTraits()
     """How the workers start, resume, evaluate, stop and are restarted."""
-    # These flags are derived from `kind`. If a subclass sets the flags instead, `kind` is derived from them.
-    collective: ClassVar[bool] = False
-    rejoins: ClassVar[bool] = False
+    # Legacy flags that mirror the traits in `kind`. A subclass sets either; `__init_subclass__` derives the other.
+    collective: ClassVar[bool] = False  # workers use torch.distributed collectives
+    rejoins: ClassVar[bool] = False  # a restarted worker can rejoin the running job
     has_server: ClassVar[bool] = False
-    gossips: ClassVar[bool] = False
-    has_mass: ClassVar[bool] = False
-    shards: ClassVar[bool] = False
-    averages_published: ClassVar[bool] = True
+    gossips: ClassVar[bool] = False  # workers exchange asynchronously, peer to peer
+    has_mass: ClassVar[bool] = False  # workers carry a push-sum weight
+    shards: ClassVar[bool] = False  # models sharded with FSDP2 are supported
+    averages_published: ClassVar[bool] = True  # the consensus model is the mean of the workers' weight snapshots
     resumes_own_weights: ClassVar[bool] = True
     """Whether each worker resumes from its own checkpoint's weights. If False, all workers use the newest weights."""
     holds_consensus = False
@@ -158,7 +158,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.tracer.place(self.steps)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state for a checkpoint. It contains no weights, no messages and no mass."""
+        """Return the exchange's checkpoint state, which excludes model weights, messages and push-sum weight."""
         return {"job_step": self.job_step} if self.kind.rejoins else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -182,17 +182,17 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return model
 
     def central(self) -> Tensor | None:
-        """Return the current central weights, shape [D], or None if the method has no central variable."""
+        """Return the flat central weights (such as a parameter server's), or None if the method has none."""
         return None
 
     def answer(self) -> None:
-        """Process messages without a local step, in a long pause such as an evaluation. This changes the weights."""
+        """Handle peers' messages during a pause such as an evaluation. May change the weights; a no-op by default."""
 
     def _stay(self, timeout_s: float) -> None:
-        """Hook that keeps exchanging after this worker's last step, until the other workers have finished."""
+        """Override this no-op to keep exchanging after this worker's last step, until its peers have finished."""
 
     def _replace_weights(self) -> RecoveryResult:
-        """Replace diverged weights with a peer's or the server's. Only methods that support rejoining override this."""
+        """Override this to replace diverged weights with a peer's or the server's. The default cannot recover."""
         return RecoveryResult.IMPOSSIBLE
 
     def _open_transport(self) -> Transport:
@@ -230,7 +230,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.tracer.move(do, **fields)
 
     def _record_center(self, center: Tensor) -> None:
-        """Record the initial central weights of a resumed job in the trace."""
+        """Record a resumed job's initial central weights in the trace that `gosgd replay` reads."""
         self.tracer.center(center, self.steps)
 
     def _check_state(self, state: dict[str, Any], key: str) -> None:
@@ -242,10 +242,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             )
 
     def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
-        blocks = self.options.blocks_of(self.flat.dimension)
-        # Workers with different options cannot read each other's blocks.
+        num_blocks = self.options.blocks_of(self.flat.dimension)
+        # Include the block count in the fingerprint, to reject peers that split the weights differently.
         fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
-        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, blocks)
+        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, num_blocks)
 
     # ---- Construction
 
@@ -275,29 +275,29 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self.job.abort()
             raise
         self._model, *self._other_modules = models
-        replace = self._replace_weights if self.kind.rejoins else None
+        replace_weights = self._replace_weights if self.kind.rejoins else None
         self._runtime = runtime = ExchangeRuntime(
-            self.job, self.flat, models, self._open_transport, replace, self._trains, self.abandon
+            self.job, self.flat, models, self._open_transport, replace_weights, self._trains, self.abandon
         )
         self.transport, self.status, self.view = runtime.transport, runtime.status, runtime.view
         self.publishing, self.tracer = runtime.publishing, runtime.tracer
         self.coordination = self._coordination()
         self._consensus = ConsensusReader(self, runtime.guard)
 
-        self.initial = self._initial_mass()
+        self.initial = self._initial_mass()  # initial push-sum weight, in integer units
         self.status.set_initial_mass(self.initial)
         self.steps = 0
         self._process_steps = 0  # local steps since this process started
         self._loaded_job_step = 0
-        self._left = False
+        self._left = False  # whether `leave` has completed
         self._closed = False
         self._interrupted: Callable[[], bool] = lambda: False
-        self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)
+        self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)  # prints a user-facing message
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
 
     def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the parameter name is public API)
-        """Return the `listener` of a new exchange and its model."""
+        """Create the listener that reports this exchange's life cycle events to `gosgd run`."""
         return create_listener(exchange, model)
 
     @classmethod
@@ -331,11 +331,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return job
 
     def _initial_mass(self) -> int:
-        """Split the total mass evenly among the initial workers. Workers that join later start with zero mass."""
-        # The ranks of a sharded worker may have different restart counts, so they must agree on the result.
-        restarted = (self.job.shard or Shard()).any(self.me.generation > 0)
+        """Return this worker's initial push-sum weight: an equal share, or zero if it restarted or joined late."""
+        # A sharded worker counts as restarted if any of its processes was, so that all shards get the same result.
+        was_restarted = (self.job.shard or Shard()).any(self.me.generation > 0)
         initial_world_size = self.job.directory.founders
-        if restarted or self.me.rank >= initial_world_size:
+        if was_restarted or self.me.rank >= initial_world_size:
             return 0
         return initial_masses(initial_world_size)[self.me.rank]
 
@@ -362,21 +362,21 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
         `overlap` calls this method. Call it directly for a stateful optimizer wrapper such as Lookahead.
         """
-        if not any(optimizer is known for known in self._runtime.added.tensors.optimizers):
+        if not any(optimizer is registered for registered in self._runtime.added.tensors.optimizers):
             self._runtime.added.tensors.optimizers.append(optimizer)
 
     @property
     def exchanges_further_tensors(self) -> bool:
-        """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
+        """Whether tensors outside the flat weight vector are exchanged too, such as parameters unfrozen later."""
         return self._runtime.added.exchanges_added_tensors
 
     @property
     def further_groups(self) -> AddedTensorSearch:
-        """The exchanged tensors that are not in `flat`."""
+        """Tracker of the tensors that training changes outside the flat weight vector."""
         return self._runtime.added
 
     def exchange_only_vector(self) -> None:
-        """Warn about tensors outside the vector instead of exchanging them. Call it before `start`."""
+        """Exchange only the flat weight vector, and warn if training changes other tensors. Call it before `start`."""
         self._runtime.added = AddedTensorSearch(self.job, self._runtime.added.tensors)
 
     def step_after(self, optimizer: Optimizer) -> None:
@@ -406,7 +406,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._show = show
 
     def store_center_in(self, folder: Path) -> bool:
-        """Set the directory for parameter server checkpoints, and return whether the method writes any."""
+        """Set the parameter server's checkpoint directory. Without a server (the default), only return False."""
         return False
 
     def continue_at(self, steps: int) -> None:
@@ -417,7 +417,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
         self.continue_at(self.listener.begins_at(steps))
-        # Only initial workers report checkpointed steps. A late joiner's checkpoint may hold steps already counted.
+        # Only initial workers add checkpointed steps to the job's total; a late joiner would count them twice.
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
@@ -489,7 +489,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         shard = self.job.shard
         if shard is None or shard.count == 1:
             return fraction
-        # The ranks of a sharded worker read different counters, but must all stop at the same step.
+        # Each shard reads the step counters separately. Use shard 0's result so that all shards stop at the same step.
         shared_fraction = torch.tensor(fraction, device=self.flat.vector.device)
         dist.broadcast(shared_fraction, group=shard.group, group_src=0)
         return float(shared_fraction)
@@ -558,7 +558,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.publishing.consensus(self.published, self.central())
 
     def publish(self) -> None:
-        """Publish a copy of the weights for the worker that evaluates."""
+        """Publish a weight snapshot, from which the evaluating worker computes the consensus model."""
         self._consensus.schedule.disable_unless_explicit()
         self._consensus.publish()
 
@@ -580,7 +580,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.publishing.allocate()
 
     def published(self, block: int = 0) -> list[PublishedWeights]:
-        """Return the newest published version of a block, from each worker that is alive or has finished."""
+        """Return the latest snapshot of one weight block from each worker that is alive or has finished."""
         return self.publishing.published(block)
 
     def all_published(self, job_step: int) -> bool:
@@ -588,21 +588,21 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self._consensus.all_published(job_step)
 
     def gather_at_step(self, value: Any) -> list[Any] | None:
-        """All-gather a JSON value. Return None if the method is asynchronous or its process group has failed."""
+        """All-gather a JSON value. Return None without a working process group, as this default does."""
         return None
 
     def error_before_exchange(self) -> float | None:
-        """Measure the consensus error before a synchronous exchange reduces it. Return None if not applicable."""
+        """Synchronous methods override this to measure the consensus error before averaging. The default is None."""
         return None
 
     def broadcast_weights(self, source: int, weights: Tensor | None) -> contextlib.AbstractContextManager[None]:
-        """Context manager that temporarily loads rank `source`'s `weights` on all workers, if their models differ."""
+        """Temporarily load rank `source`'s `weights` on all workers. A no-op unless a subclass overrides it."""
         return contextlib.nullcontext()
 
     def evaluate_and_leave(
         self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
     ) -> bool:
-        """Like `leave`. Synchronous workers also call `evaluate(holds_consensus)` before they disconnect."""
+        """Call `leave`. Synchronous methods override this to also run `evaluate` before they disconnect."""
         return self.leave(timeout_s, stay)
 
     # ---- Shutdown
@@ -676,7 +676,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.transport.close()
 
     def abandon(self) -> None:
-        """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
+        """Leave immediately after an error, without waiting for peers or handing over the push-sum weight."""
         if self._closed:
             return
         self._interrupted = lambda: True
@@ -686,7 +686,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.status.set_finish(StopReason.WITHDRAWN)
         self.status.become_gone()
         try:
-            self.transport.appear()  # peers may still be waiting for this worker to start
+            self.transport.appear()  # announce this worker, since peers may still be waiting for it to start
         finally:
             is_only_worker = self.job.workers == 1 and all(worker_id == self.me for worker_id in self.view.members())
             self.release(last=is_only_worker)

@@ -32,7 +32,7 @@ class Collective(Exchange):
     _joined_group = False
     _keeps_group = False
     _collective_moves = 0
-    _mean: Consensus | None = None
+    _mean: Consensus | None = None  # in a multi-host job, the consensus computed by the last `publish`
     group: dist.ProcessGroup | None = None
     """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
     side_groups: Mapping[str, dist.ProcessGroup] = {}
@@ -47,7 +47,7 @@ class Collective(Exchange):
         return {}
 
     def join_group(self) -> None:
-        """Join the default process group. `close` leaves it only if an exchange created it.
+        """Join the default process group, creating it if necessary. `close` never destroys a user-created group.
 
         Raises:
             UserError: the workers have different models.
@@ -64,13 +64,13 @@ class Collective(Exchange):
             self.group = self.job.shard.group_with_replicas(self.job.workers)
         self._joined_group = True
         signature = torch.tensor([self.flat.dimension, self.flat.fingerprint], device=self.flat.vector.device)
-        largest = torch.cat([signature, -signature])
-        dist.all_reduce(largest, dist.ReduceOp.MAX, self.group)
-        if not torch.equal(largest[:2], -largest[2:]):
+        signature_bounds = torch.cat([signature, -signature])
+        dist.all_reduce(signature_bounds, dist.ReduceOp.MAX, self.group)
+        if not torch.equal(signature_bounds[:2], -signature_bounds[2:]):
             self._drop_group()
             raise UserError(
-                f"got different models on the workers ({-largest[2]:,} to {largest[0]:,} elements), expected the same"
-                " model on every worker (names, shapes, dtype, frozen values)"
+                f"got different models on the workers ({-signature_bounds[2]:,} to {signature_bounds[0]:,} elements),"
+                " expected the same model on every worker (names, shapes, dtype, frozen values)"
             )
         if not self.side_groups:
             self.side_groups = self.create_side_groups(self.options, self.job.shard or Shard(), self.job.workers)
@@ -104,14 +104,14 @@ class Collective(Exchange):
         self.flat.check()
         weights = self.flat.vector[: self.flat.parameter_size]
         dtype = torch.promote_types(weights.dtype, torch.float32)
-        copies = (piece.to(dtype, copy=True) for piece in pieces(weights))
-        return self._error_from(self._all_reduce(piece).div_(self.job.workers) for piece in copies)
+        chunk_copies = (chunk.to(dtype, copy=True) for chunk in pieces(weights))
+        return self._error_from(self._all_reduce(chunk).div_(self.job.workers) for chunk in chunk_copies)
 
-    def _error_from(self, means: Iterable[Tensor]) -> float:
-        """Sum the workers' squared distances from the mean weights. `means` is that mean, chunked by `pieces`."""
+    def _error_from(self, mean_chunks: Iterable[Tensor]) -> float:
+        """Sum the workers' squared distances from the mean weights, which are passed in chunks."""
         weights = self.flat.vector[: self.flat.parameter_size]
         error = torch.zeros((), dtype=torch.float64, device=weights.device)
-        for chunk, mean in zip(pieces(weights), means, strict=True):
+        for chunk, mean in zip(pieces(weights), mean_chunks, strict=True):
             error += (chunk.double() - mean).square().sum()
         return float(self._all_reduce(error))
 
@@ -127,8 +127,8 @@ class Collective(Exchange):
             return super().consensus()
         consensus = self._mean
         self._mean = None
-        central = self.central()
-        return consensus if consensus is None or central is None else consensus._replace(vector=central)
+        central_weights = self.central()
+        return consensus if consensus is None or central_weights is None else consensus._replace(vector=central_weights)
 
     def published(self, block: int = 0) -> list[PublishedWeights]:
         """Return a block of the weights that all workers have published at this step."""
@@ -144,7 +144,8 @@ class Collective(Exchange):
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]:
         """Broadcast integers from rank 0. All workers must pass the same number of integers."""
-        return self.sum(numbers if self.job.rank == 0 else [0] * len(numbers))  # unlike a broadcast, also blocks rank 0
+        # Use an all-reduce, because a real broadcast would not make rank 0 wait for the other workers.
+        return self.sum(numbers if self.job.rank == 0 else [0] * len(numbers))
 
     def sum(self, numbers: Sequence[int]) -> list[int]:
         """Return the sum of each integer over all workers."""
@@ -158,11 +159,11 @@ class Collective(Exchange):
         """All-gather one value per worker. It is sent as JSON, because unpickling would run the sender's code."""
         if self.job.workers == 1:
             return [value]
-        text = json.dumps(value).encode() + b","
-        lengths = self.sum([len(text) if rank == self.job.rank else 0 for rank in range(self.job.workers)])
+        payload = json.dumps(value).encode() + b","
+        lengths = self.sum([len(payload) if rank == self.job.rank else 0 for rank in range(self.job.workers)])
         gathered = torch.zeros(sum(lengths), dtype=torch.uint8, device=self.flat.vector.device)
-        gathered.narrow(0, sum(lengths[: self.job.rank]), len(text)).copy_(
-            torch.frombuffer(bytearray(text), dtype=torch.uint8)
+        gathered.narrow(0, sum(lengths[: self.job.rank]), len(payload)).copy_(
+            torch.frombuffer(bytearray(payload), dtype=torch.uint8)
         )
         self._all_reduce(gathered)
         return list(json.loads(b"[" + gathered[:-1].cpu().numpy().tobytes() + b"]"))
@@ -186,19 +187,18 @@ class Collective(Exchange):
         self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
     ) -> bool:
         with self.keeping_group():
-            last = self.leave(timeout_s, stay)
-            evaluate(last)
-        return last
+            is_last = self.leave(timeout_s, stay)
+            evaluate(is_last)
+        return is_last
 
     def average(self) -> None:
-        """Average the weights of all workers, W <- (1/M) 1 1^T W, with one all-reduce of the flat vector."""
+        """Average the weights of all workers with one all-reduce of the flat vector."""
         if self.job.workers > 1:
             self._all_reduce(self.flat.vector).div_(self.job.workers)
             self.job.clock.all_reduce(self.flat.vector.nbytes)
         self._record_collective_move("average")
 
     def _record_collective_move(self, do: str, **fields: Any) -> None:
-        """Record a collective mixing operation in the trace, with its sequence number."""
         self._collective_moves += 1
         self._record_move(do, turn=self._collective_moves, **fields)
 
@@ -218,7 +218,7 @@ class Collective(Exchange):
         """Leave the process group collectively. Return True on rank 0, which holds the consensus model."""
         if self.job.workers > 1:
             dist.barrier(self.group)
-        # gloo's threads could otherwise release tensors after the interpreter has ended, which aborts the process.
+        # Destroy the groups now: if gloo's threads free tensors after interpreter shutdown, the process aborts.
         for group in self.side_groups.values():
             dist.destroy_process_group(group)
         self.side_groups = {}

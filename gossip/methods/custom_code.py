@@ -24,16 +24,16 @@ def _is_method_or_property(name: str, attribute: object) -> bool:
 
 
 def describe_unmodelled_code(method: type[Exchange], options: MethodConfig) -> str:
-    """Describe the update rule or subclass that the method's schedule does not account for, or return ""."""
+    """Name any user-defined update rule or subclass that the mixing-matrix analysis ignores, or return ""."""
     if isinstance(options, MatrixConfig | GoSGDConfig) and (rule := options.update_rule()) is not None:
         return f"the rule {type(rule).__name__}"
-    custom = custom_class(method)
-    if custom is None:
+    user_class = custom_class(method)
+    if user_class is None:
         return ""
     schedule_fn = type(options).exchanges
-    bases = method.__mro__[method.__mro__.index(custom) + 1 :]
+    bases = method.__mro__[method.__mro__.index(user_class) + 1 :]
     inherited_schedule_fns = [base.Options.exchanges for base in bases if hasattr(base, "Options")]
     has_custom_schedule = schedule_fn not in inherited_schedule_fns and not schedule_fn.__module__.startswith(
         "gosgd.gossip."
     )
-    return "" if has_custom_schedule else f"the class {custom.__name__}"
+    return "" if has_custom_schedule else f"the class {user_class.__name__}"

@@ -18,7 +18,7 @@ from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
 
 
 class DownpourConfig(ServerBasedConfig):
-    """Options of `downpour`.
+    """Options of `downpour`, asynchronous SGD with a parameter server.
 
     Attributes:
         n_fetch: a worker copies the central weights before every n_fetch-th step, beginning with the first.
@@ -49,7 +49,7 @@ class DownpourConfig(ServerBasedConfig):
         ]
 
     def copies(self, dimension: int) -> float:
-        """Count one copy for the weights at the last push, and one for the parameter server's buffer."""
+        """Return the memory overhead in model sizes: the last pushed weights and the server's transfer buffer."""
         return 2.0
 
     @classmethod
@@ -70,7 +70,7 @@ class Downpour(ServerBased):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        # The accumulated update is computed as `weights - origin`, which avoids any per-step work.
+        # The accumulated update is the difference between the weights and this copy, so steps need no extra work.
         self._origin = self.flat.vector.clone()
         self._unpushed = False
         self._pushes = self._fetches = 0
@@ -78,7 +78,7 @@ class Downpour(ServerBased):
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
         self._origin.copy_(self.flat.vector)
-        # Drop the saved updates if the central weights have changed since the checkpoint and may include them.
+        # Restore unpushed updates only if the server's weights are unchanged; newer ones may already include them.
         if "updates" in self._loaded and self._loaded["version"] == self.client.version:
             self._origin.sub_(self._loaded["updates"].to(self._origin.device))
             self._unpushed = True
@@ -88,7 +88,7 @@ class Downpour(ServerBased):
         self._unpushed = True
         push_due = self.steps % self.options.n_push == 0
         fetch_due = self.steps % self.options.n_fetch == 0
-        # Check for divergence before a fetch too, because a fetch would leave it hidden in the accumulated update.
+        # Also check for divergence before a fetch, which would repair the weights but not the accumulated update.
         if (push_due or fetch_due) and not self._may_send():
             return
         if push_due:
@@ -97,14 +97,14 @@ class Downpour(ServerBased):
             self._fetch()
 
     def _push(self) -> None:
-        w, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
-        update = self._origin.neg_().add_(w)
-        update[parameter_numel:].copy_(w[parameter_numel:])
+        weights, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
+        update = self._origin.neg_().add_(weights)
+        update[parameter_numel:].copy_(weights[parameter_numel:])
         version = self.client.flush(update, buffer_weight)
         if version is None:  # interrupted while the server was down: the updates are kept
-            self._origin.neg_().add_(w)
+            self._origin.neg_().add_(weights)
             return
-        self._origin.copy_(w)
+        self._origin.copy_(weights)
         self._unpushed = False
         self._pushes += 1
         self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_weight)
@@ -113,10 +113,10 @@ class Downpour(ServerBased):
         version = self.client.fetch()
         if version is None:
             return
-        w = self.flat.vector
-        self._origin.sub_(w)
-        w.copy_(self.client.buffer)
-        self._origin.add_(w)
+        weights = self.flat.vector
+        self._origin.sub_(weights)
+        weights.copy_(self.client.buffer)
+        self._origin.add_(weights)
         self._fetches += 1
         self._record_move("fetch", at=version)
 

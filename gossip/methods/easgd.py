@@ -27,7 +27,7 @@ from gosgd.utils.errors import UserError
 
 
 class EASGDConfig(ServerBasedConfig):
-    """Options of `easgd`.
+    """Options of `easgd` (elastic averaging SGD).
 
     Attributes:
         alpha: moving rate: how far an exchange pulls a worker towards the central variable. Set either this or `beta`.
@@ -83,11 +83,11 @@ class EASGDConfig(ServerBasedConfig):
             return [
                 SyncMixing(f"elastic averaging of all workers, alpha = {alpha:g}", mixing_op, rate, before_gradient)
             ]
-        event = f"elastic averaging of worker 1, alpha = {alpha:g}"
-        return [ServerMixing(event, lambda worker: Elastic([worker], CENTER, alpha), rate, before_gradient)]
+        description = f"elastic averaging of worker 1, alpha = {alpha:g}"
+        return [ServerMixing(description, lambda worker: Elastic([worker], CENTER, alpha), rate, before_gradient)]
 
     def copies(self, dimension: int) -> float:
-        """Count the central weights and all-reduce buffer (sync) or server buffer (async), and any pre-step copy."""
+        """Return the memory overhead in model sizes: transfer buffer, central weights (sync) and pre-step weights."""
         return (2 if self.mode == "sync" else 1) + (self.order == "before_gradient")
 
     variants: ClassVar[dict[str, Any]] = {"": {"mode": "sync"}, "async": {"mode": "async"}}
@@ -111,7 +111,7 @@ class EASGD(Exchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.alpha = self.options.rate(self.job.workers)
-        # With `before_gradient`, the force uses a copy of the pre-step weights, and `_order` flags this in the trace.
+        # With `before_gradient`, the elastic update reads a copy of the weights taken before the optimizer step.
         vector, before_gradient = self.flat.vector, self.options.order == "before_gradient"
         self._force_weights, self._order = (
             (torch.empty_like(vector), {"order": "before"}) if before_gradient else (vector, {})
@@ -133,7 +133,6 @@ class EASGD(Exchange):
         self._copy_weights()
 
     def _copy_weights(self) -> None:
-        """Save the pre-step weights if the next step ends with an elastic update that needs them."""
         if self._order and (self.steps + 1) % self.options.tau == 0:
             self._force_weights.copy_(self.flat.vector)
 
@@ -188,12 +187,12 @@ class EASGDSync(EASGD, Collective):
             self.job.clock.all_reduce(self._sum.nbytes)
 
     def _elastic(self) -> None:
-        w, center = self.flat.vector, self._center
+        weights, center = self.flat.vector, self._center
         self._sum_workers(self._force_weights)
         if self._order:
-            w.sub_(self._force_weights.sub_(center), alpha=self.alpha)
+            weights.sub_(self._force_weights.sub_(center), alpha=self.alpha)
         else:
-            w.lerp_(center, self.alpha)
+            weights.lerp_(center, self.alpha)
         center.add_(self._sum.sub_(center, alpha=self.job.workers), alpha=self.alpha)
         self._record_collective_move("elastic", alpha=self.alpha, **self._order)
 

@@ -28,28 +28,26 @@ _log = logging.getLogger("gosgd")
 
 
 def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
-    """Ensure enough shared memory for this host's workers. Without a launcher, they may not need all of it."""
+    """Check that shared memory suffices for this host's workers. A shortage is fatal only under a launcher."""
     if kind.steps_together:
         return
     in_gpu_memory = options.message_memory() == "device" and flat.vector.device.type != "cpu"
-    slots = 0 if in_gpu_memory else options.message_slots(flat.dimension)
-    processes = len(job.local_ranks) * (job.shard or Shard()).count
-    blocks = options.blocks_of(flat.dimension)
-    required_memory = shared_memory(processes, job.directory.capacity, flat.vector.nbytes, slots, kind.servers, blocks)
+    num_slots = 0 if in_gpu_memory else options.message_slots(flat.dimension)
+    num_processes = len(job.local_ranks) * (job.shard or Shard()).count
+    num_blocks = options.blocks_of(flat.dimension)
+    required_memory = shared_memory(
+        num_processes, job.directory.capacity, flat.vector.nbytes, num_slots, kind.servers, num_blocks
+    )
     if warning := choose_tensor_directory(required_memory, job.directory, required=job.supervised):
         _log.warning("%s", warning.replace("\n", "; "))
 
 
 class ExchangeRuntime:
-    """One worker's transport, published weights, trace and weight checks.
+    """Bundles a worker's transport, weight snapshot publisher, replay tracer and divergence checks.
 
     Args:
         replace_weights: replaces diverged weights; None if the method cannot.
         abandon: leaves the job if recovery from divergence fails.
-
-    Attributes:
-        guard: detects divergence, and recovers from it.
-        added: finds tensors that training changes outside the flat vector.
     """
 
     def __init__(
@@ -74,12 +72,11 @@ class ExchangeRuntime:
         self.view = JobView(self.transport, job.directory)
         self.publishing = Publishing(self.transport, self.view, flat)
         self.tracer = Tracer(self.transport.me, flat, job.workers)
-        self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)
-        self.added = AddedTensorSearch(job, AddedTensors(flat, modules))
+        self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)  # handles divergence
+        self.added = AddedTensorSearch(job, AddedTensors(flat, modules))  # finds changing tensors outside `flat`
         self._checks = WeightChecks(flat, self.transport.me.rank)
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
-        """Publish the step counts, record the update in the trace, and check the weights."""
         self.status.set_steps(steps, process_steps)
         if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
             self._checks.check_all_exchanged()
@@ -89,7 +86,7 @@ class ExchangeRuntime:
 
     def finish_training(self, steps: int, exchanges_added: bool) -> None:
         """Warn about weights that were never exchanged, and tell the peers that this worker has finished."""
-        if steps == 0 and self._job.workers > 1:  # after a resume there may have been nothing left to do
+        if steps == 0 and self._job.workers > 1:  # `steps` includes resumed steps, so a completed job does not warn
             self._checks.warn_about_no_steps()
         self.added.update(compare_values=True)
         if not exchanges_added:

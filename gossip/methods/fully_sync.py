@@ -1,6 +1,6 @@
 """Fully synchronous SGD: gradients are averaged at every step (thesis alg. 1).
 
-Every row of K is (0, 1/M, ..., 1/M): for plain SGD, averaging gradients equals averaging weights.
+Every row of the mixing matrix is (0, 1/M, ..., 1/M): for plain SGD, averaging gradients equals averaging weights.
 Floating-point buffers, such as batch-norm statistics, are also averaged at every step.
 """
 
@@ -26,7 +26,7 @@ from gosgd.utils.errors import UserError
 
 
 class FullySyncConfig(MethodConfig):
-    """Options of `fully_sync`.
+    """Options of `fully_sync`, which averages gradients at every step with DDP.
 
     Attributes:
         find_unused_parameters: as in DDP, allow parameters that get no gradient in a step. This adds overhead, and does
@@ -47,19 +47,19 @@ class FullySync(Collective):
 
     Options = FullySyncConfig
     options: FullySyncConfig
-    # Equal gradients keep the models equal only if they start equal.
+    # All workers must start from equal weights, because averaging gradients never removes a difference.
     kind = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
     _wrapped = False
 
     def wrap(self, model: nn.Module) -> nn.Module:
-        """Return the exchanged modules in DDP. For one worker or a sharded model, return the model itself."""
+        """Wrap the model in DDP. For a single worker or a sharded model, return it unchanged."""
         self.expect_averaged_gradients()
         if self.job.workers == 1 or self.job.shard is not None:
             return model
-        wrapped = data_parallel(model, self._other_modules, None, self.options.find_unused_parameters)
+        ddp_model = data_parallel(model, self._other_modules, None, self.options.find_unused_parameters)
         if self.job.is_large_simulation and self.flat.vector.is_cpu:
-            wrapped.register_comm_hook(None, central_average_hook)
-        return wrapped
+            ddp_model.register_comm_hook(None, central_average_hook)
+        return ddp_model
 
     def expect_averaged_gradients(self) -> None:
         """Join the process group, and record that the caller will wrap the model in DDP."""
@@ -69,7 +69,7 @@ class FullySync(Collective):
     def _weights_ready(self) -> None:
         """Configure FSDP2 to average the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY}  # such tensors are identical on all workers
+        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY}  # no warning: all workers change these identically
         if self.job.shard is not None:
             self._wrapped = True
             for module in (self._model, *self._other_modules):
@@ -99,7 +99,7 @@ class FullySync(Collective):
 
     @contextlib.contextmanager
     def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
-        yield  # every worker already has the consensus
+        yield  # nothing to broadcast, because all workers have identical weights
 
     def stats(self) -> dict[str, float | None]:
         """Return the bytes that this worker has sent, with one all-reduce of gradients and buffers in each step."""

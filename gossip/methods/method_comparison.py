@@ -37,7 +37,8 @@ def variants() -> dict[str, Variant]:
         config: type[MethodConfig] = METHODS.config(name)
         if not any(field.is_required() for field in config.model_fields.values()):
             by_name |= {
-                f"{name}_{suffix}".strip("_"): Variant(name, config, o) for suffix, o in config.variants.items()
+                f"{name}_{suffix}".strip("_"): Variant(name, config, options)
+                for suffix, options in config.variants.items()
             }
     return by_name
 
@@ -72,9 +73,9 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
 
 def format_method(config: MethodConfig, shown: Iterable[str] = ()) -> str:
     """Format a method config in YAML style, listing non-default options and the options in `shown`."""
-    parts = [f"method: {getattr(config, 'method', type(config).__name__)}"]
+    entries = [f"method: {getattr(config, 'method', type(config).__name__)}"]
     defaults = {key: field.default for key, field in type(config).model_fields.items()}
     for key, value in config:
         if key not in ("method", "trace") and value is not None and (value != defaults.get(key) or key in shown):
-            parts.append(f"{key}: {value:g}" if isinstance(value, float) else f"{key}: {value}")
-    return ", ".join(parts)
+            entries.append(f"{key}: {value:g}" if isinstance(value, float) else f"{key}: {value}")
+    return ", ".join(entries)

@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError
 
 
 class MethodConfig(Config):
-    """Options of every method.
+    """Options shared by all exchange methods.
 
     Attributes:
         trace: what to record for `gosgd replay`: `events` (sent and merged messages with their times), or `updates`
@@ -30,7 +30,7 @@ class MethodConfig(Config):
     trace: Literal["off", "events", "updates"] = "off"
     local: list[str] | None = None
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
-    """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
+    """Option presets that `gosgd consensus` and `gosgd explain` compare, keyed by suffix (`async` in `easgd_async`)."""
     earlier_values: ClassVar[Mapping[str, Any]] = {}
     """Backward-compatible values for options that are missing from a run saved by an earlier release."""
     live_difference: ClassVar[str] = ""
@@ -38,7 +38,7 @@ class MethodConfig(Config):
     averages_gradients: ClassVar[bool] = False
     """Whether workers average gradients before the optimizer step, which `gosgd replay` cannot reproduce."""
     records_traces: ClassVar[bool] = True
-    """Whether `trace` may be set."""
+    """Whether the method supports the `trace` option, which records exchanges for `gosgd replay`."""
     publishes: ClassVar[bool] = True
     """Whether workers publish their weights in shared memory for an evaluation."""
     evaluates_other_hosts: ClassVar[bool] = False
@@ -91,7 +91,7 @@ class MethodConfig(Config):
         return 0
 
     def with_seed(self, seed: int) -> Self:
-        """Return options whose schedule is seeded like that of a job with this seed."""
+        """Return options whose random topology uses the job's seed. The default has none and returns `self`."""
         return self
 
     @classmethod
@@ -100,15 +100,15 @@ class MethodConfig(Config):
         return {}
 
     def assumption(self) -> str:
-        """Describe the values that `exchanges` and `simulation` assume for options that are tuned during training."""
+        """Return a user-facing note on the values that predictions assume for `auto` options; empty by default."""
         return ""
 
     def decisions(self) -> dict[str, Any]:
-        """Return the values of automatic options that a checkpoint stores, so that a resumed job keeps them."""
+        """Return the resolved values of `auto` options that a checkpoint must preserve; none by default."""
         return {}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Return the options for a resumed job, given the `decisions` stored in its checkpoint."""
+        """Override this to restore `auto` options from a checkpoint's `decisions`. The default returns `self`."""
         return self
 
     def highest_rate(self, workers: int) -> float:
@@ -120,7 +120,7 @@ class MethodConfig(Config):
         return default_blocks(dimension)
 
     def chosen_blocks(self) -> int:
-        """Return the number of blocks that the user has asked for, or 0 if it follows from the size of the model."""
+        """Return the user's requested number of weight blocks, or 0 (the default) to derive it from the model size."""
         return 0
 
     def message_memory(self) -> str:
@@ -140,7 +140,7 @@ class MethodConfig(Config):
         return extra_copies(dimension) if self.exchange_delay() else 0.0
 
     def copies_on_device(self, dimension: int) -> float:
-        """Return the part of `copies` that must be on the model's device. Message buffers may be in host memory."""
+        """Return the memory overhead that must be on the model's device, in multiples of the model size."""
         return 0.0 if self.message_slots(dimension) else self.copies(dimension)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
@@ -148,7 +148,7 @@ class MethodConfig(Config):
         return dimension * dtype.itemsize
 
     def check_simulated_time(self) -> None:
-        """Check that no option makes the training depend on the wall clock.
+        """Override this no-op to reject options that cannot run on a simulated clock.
 
         Raises:
             UserError: an option depends on wall-clock time.
@@ -159,7 +159,7 @@ class MethodConfig(Config):
         return []
 
     def check(self, workers: int) -> None:
-        """Check the options for a number of workers before a job starts.
+        """Override this no-op to validate the options for a number of workers before a job starts.
 
         Raises:
             UserError: the options are invalid for this number of workers.

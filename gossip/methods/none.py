@@ -1,4 +1,4 @@
-"""No exchange: M independent models, the baseline without communication. K = I."""
+"""The baseline without communication: every worker trains an independent model."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError
 
 
 class NoneConfig(MethodConfig):
-    """Options of `none`."""
+    """Options of `none`, in which workers train without communicating."""
 
     method: Literal["none"] = "none"
 
@@ -54,10 +54,10 @@ class NoExchange(Exchange):
         peers = [worker_id for worker_id in self.view.members() if worker_id != self.me]
         if not all(self.view.status(worker_id).gone or self.view.dead(worker_id) for worker_id in peers):
             return False
-        if not self.job.directory.claim("last"):  # two workers may each see that the other has finished
+        if not self.job.directory.claim("last"):  # break the tie if two workers finish simultaneously
             return False
-        published = self.published()
+        snapshots = self.published()
         for block in range(self.transport.spec.blocks):
             self.flat.vector[self.transport.spec.part(block)] = consensus_of(self.published(block))
-        self._record_move("blend", terms={row(snapshot.member): 1 / len(published) for snapshot in published})
+        self._record_move("blend", terms={row(snapshot.member): 1 / len(snapshots) for snapshot in snapshots})
         return True

@@ -22,13 +22,13 @@ _STATE_KEYS = ("overlap_owner", "overlap_transfer", "overlap_result", "overlap_b
 
 def check_overlap(options: MethodConfig, rate: Fraction | float) -> None:
     """Reject `overlap_steps` if it exceeds the exchange period (1 / `rate`) or is combined with tracing."""
-    steps = options.exchange_delay()
-    if steps * rate > 1:
+    overlap_steps = options.exchange_delay()
+    if overlap_steps * rate > 1:
         raise UserError(
-            f"got overlap_steps={steps}, expected at most {1 // rate}, because an exchange must end before the next one"
-            f" starts; lower overlap_steps, or use tau={steps}"
+            f"got overlap_steps={overlap_steps}, expected at most {1 // rate}, because an exchange must end before the"
+            f" next one starts; lower overlap_steps, or use tau={overlap_steps}"
         )
-    if steps and options.trace != "off":
+    if overlap_steps and options.trace != "off":
         raise _trace_unsupported_error()
 
 
@@ -43,7 +43,7 @@ class Overlapping(Collective):
     """Manages the background transfers of `DelayedMixing`. Subclasses supply the mixing operation."""
 
     _mixing: DelayedMixing | None = None
-    """None before `start`, and if exchanges are blocking."""
+    """Runs weight exchanges in the background. None before `start`, or if `overlap_steps` is 0."""
     _saved_transfer: dict[str, Any] | None = None
 
     @cached_property
@@ -71,7 +71,7 @@ class Overlapping(Collective):
     # ---- Training steps
 
     def _start_transfer(self, report: Callable[[], None], **fields: Any) -> None:
-        """Apply the in-flight transfer and start the next. `report` charges its traffic to the simulated clock."""
+        """Finish the running background exchange and start the next. `report` accounts for its network traffic."""
         transfer = PendingTransfer(self.steps + self._overlap_steps, **fields)
         self._advance(transfer)
         transfer.simulated_ends = self.job.clock.in_background(report)
@@ -86,12 +86,12 @@ class Overlapping(Collective):
 
     def _advance(self, next_transfer: PendingTransfer | None) -> None:
         assert self._mixing is not None
-        current = self._in_flight
+        finished_transfer = self._in_flight
         self._mixing.advance(next_transfer)
-        if current is not None:
-            self.job.clock.wait_for_background(current.simulated_ends)
+        if finished_transfer is not None:
+            self.job.clock.wait_for_background(finished_transfer.simulated_ends)
             self.flat.write_back()
-            self._transfer_applied(current)
+            self._transfer_applied(finished_transfer)
 
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
         """Hook called after a transfer's result has been applied to the weights."""
@@ -104,7 +104,7 @@ class Overlapping(Collective):
     # ---- Checkpointing
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the result of the transfer in flight. This waits for it, but does not apply it."""
+        """Wait for the running background exchange, and return its result for a checkpoint without applying it."""
         if self._mixing is None:
             return dict(self._saved_transfer or {})
         state = self._mixing.state_dict()
@@ -126,16 +126,16 @@ class Overlapping(Collective):
 
     def _restore_transfer(self) -> None:
         """Restore the in-flight transfer on all workers or on none; a partial restore would shift the mean weights."""
-        saved, self._saved_transfer = self._saved_transfer, None
+        saved_state, self._saved_transfer = self._saved_transfer, None
         if self._mixing is None:
-            is_lost = bool(saved)
+            transfer_is_lost = bool(saved_state)
         else:
-            may_have_transfer = self.steps > 0 if saved is None else bool(saved)
-            is_usable = saved is not None and saved.get("overlap_owner") == self._owner
+            may_have_transfer = self.steps > 0 if saved_state is None else bool(saved_state)
+            is_usable = saved_state is not None and saved_state.get("overlap_owner") == self._owner
             num_needed, num_usable = self.sum([may_have_transfer, is_usable])
-            self._mixing.load_state_dict(saved if saved and num_usable == self.job.workers else {})
-            is_lost = num_needed > 0 and num_usable < self.job.workers
-        if is_lost and self.job.rank == 0:
+            self._mixing.load_state_dict(saved_state if saved_state and num_usable == self.job.workers else {})
+            transfer_is_lost = num_needed > 0 and num_usable < self.job.workers
+        if transfer_is_lost and self.job.rank == 0:
             self._show(
                 f"warning: the job resumes at step {self.steps} without any overlapped exchange that was in flight; to"
                 " keep it, each worker must load its own exchange state, with the same step, number of workers and"

@@ -71,7 +71,7 @@ class PeerExchange(Exchange):
             broadcast_initial_weights(
                 self.transport, self.queue.joining, self.flat.vector, keep_local_weights, deadline, interrupted, poll_s
             )
-            if not self.transport.slots():  # the initial workers must agree on whether to buffer in GPU memory
+            if not self.transport.slots():  # no message buffers yet: first agree with the peers on GPU or host memory
                 wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s, ready=False)
         self.transport.reserve()
         self._weights_ready()
@@ -82,15 +82,15 @@ class PeerExchange(Exchange):
             self.status.become_joining()
             self.transport.appear()
         wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s)
-        received = not is_initial_worker and self._join(interrupted)
+        received_weights = not is_initial_worker and self._join(interrupted)
         if self.status.state == State.JOINING:
             return False  # interrupted before any weights arrived
         self.status.set_job_phase(JobPhase.BEGUN)
         self._maintain()
-        if received:
+        if received_weights:
             self._joined()
         self.flat.reshard()
-        return received
+        return received_weights
 
     def _join(self, interrupted: Callable[[], bool]) -> bool:
         """Wait for a peer's weights, or restart training if no worker has any. Return whether weights were received."""
@@ -126,35 +126,34 @@ class PeerExchange(Exchange):
         return False
 
     def _is_first_to_begin(self) -> bool:
-        """Return whether this worker is designated to restart training when no worker has weights."""
-        # Initial workers on other hosts are discovered with a delay, and one of them may have priority.
-        all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
-        return all_known and first_weights.must_restart_training(self.queue)
+        # Wait until all initial workers are discovered: an undiscovered one on another host may have priority.
+        all_discovered = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
+        return all_discovered and first_weights.must_restart_training(self.queue)
 
     def _continue_from_published(self) -> None:
         """Restart from the newest published weights, or from the local weights if nothing was published."""
-        # A restarted worker has loaded a checkpoint if it saw no worker that had started training.
+        # Unless a published snapshot is found below, only the steps in this worker's checkpoint survive.
         retained_steps = self._steps_in_checkpoint()
         self.status.set_earlier_steps(retained_steps)
-        newest = self.publishing.newest_weights()
-        if newest is not None:
-            self.flat.vector.copy_(newest.vector)
-            self.steps = newest.step
-            retained_steps = self.view.status(newest.member).published_at * self.job.workers
+        snapshot = self.publishing.newest_weights()
+        if snapshot is not None:
+            self.flat.vector.copy_(snapshot.vector)
+            self.steps = snapshot.step
+            retained_steps = self.view.status(snapshot.member).published_at * self.job.workers
             self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # remote step counts may be missing
+        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # clamped: the total may omit other hosts
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
         self.status.begin_again()
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. Skip the final exchange if this worker has no weights, or is unstarted and `stay` is False."""
-        if stay:  # otherwise the shutdown grace period is a hard limit
+        if stay:  # allow for oversubscribed CPUs, except under preemption, whose deadline is fixed
             timeout_s *= oversubscription_factor(len(self.job.local_ranks))
-        gets_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
+        expects_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
-        elif self.status.state != State.JOINING or gets_weights:
+        elif self.status.state != State.JOINING or expects_weights:
             return super().leave(timeout_s, stay)
         self.abandon()
         return False

@@ -1,7 +1,7 @@
 """PerSyn: all workers average their weights periodically (thesis alg. 2).
 
-At a synchronisation, the workers' rows of K are (0, 1/M, ..., 1/M); otherwise K is the identity. The central variable
-keeps its row: the zero row in the thesis would erase it.
+PerSyn is also known as local SGD. At a synchronisation, the workers' rows of the mixing matrix are (0, 1/M, ..., 1/M).
+The central variable keeps its identity row, because the zero row in the thesis would erase it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
-@lru_cache  # called at every step
+@lru_cache  # cached because it is called at every step
 def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
     # Parse rho as an exact decimal, because 0.29 * 100 is less than 29 in floating point.
     rate = Fraction(str(rho)) if tau is None else Fraction(1, tau)
@@ -27,7 +27,7 @@ def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: in
 
 
 class PerSynConfig(MethodConfig):
-    """Options of `persyn`: a period or a rate.
+    """Options of `persyn` (local SGD). Set either the period `tau` or the rate `rho`.
 
     Attributes:
         tau: communication period: local steps between two synchronisations.

@@ -39,7 +39,7 @@ class ReplicatedExchange(Replication):
         self._started = False
         self._has_stepped = False
         self._closed = False
-        # This hook runs before the inner exchange's hook, which would start the first process on its own.
+        # Start all processes together, before the wrapped exchange's hook can start only the first process.
         self._start_hook = before_training_pass(self._modules[0], self.start)
         self._hooks.append(self._start_hook)
 
@@ -62,10 +62,10 @@ class ReplicatedExchange(Replication):
         """Join the job; see `Exchange.start`."""
         self._started = True
         self._start_hook.remove()
-        received, self.steps, self.job_step = self.on_first(
+        received_weights, self.steps, self.job_step = self.on_first(
             lambda exchange: (exchange.start(steps, interrupted), exchange.steps, exchange.job_step)
         )
-        return received
+        return received_weights
 
     def step(self) -> None:
         """Average the buffers within this worker, and exchange with other workers.

@@ -115,11 +115,11 @@ class Replication:
                 " process_group"
             )
         if method.kind.steps_together and self.workers > 1:
-            first_processes = self.shard.group_with_replicas(self.workers)
+            cross_worker_group = self.shard.group_with_replicas(self.workers)
             if issubclass(method, Collective):
                 side_groups = method.create_side_groups(self.options, self.shard, self.workers)
                 if isinstance(self.exchange, Collective):
-                    self.exchange.group, self.exchange.side_groups = first_processes, side_groups
+                    self.exchange.group, self.exchange.side_groups = cross_worker_group, side_groups
         runner = self.exchange.rule_runner if isinstance(self.exchange, MatrixExchange | GoSGD) else None
         if runner is not None:
             runner.after_gradient = self._share_rule_gradient
@@ -143,7 +143,7 @@ class Replication:
             )
 
     def _build(self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]) -> tuple[int, ...]:
-        """Build the exchange as if this process were the whole worker."""
+        """Build the `Exchange` through which this process represents the whole multi-process worker."""
         job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
         self.exchange = method(self._modules, job=job, seed=seed, **options)
         self.exchange.exchange_only_vector()
@@ -156,8 +156,8 @@ class Replication:
         if isinstance(self.exchange, FullySync):
             self.exchange.expect_averaged_gradients()
         group = self._group if self.workers == 1 else None
-        unused = find_unused_parameters or self.options.find_unused_parameters
-        return data_parallel(model, self._modules[1:], group, unused)
+        find_unused = find_unused_parameters or self.options.find_unused_parameters
+        return data_parallel(model, self._modules[1:], group, find_unused)
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Register an optimizer, so that messages can be merged just before its step. See `Exchange.overlap`."""
@@ -187,17 +187,17 @@ class Replication:
         """Average the buffers, such as the statistics of batch normalization. Call this after each local step."""
         flat = self.flat
         flat.check()
-        buffers = slice(flat.parameter_size, flat.dimension)
+        buffer_slice = slice(flat.parameter_size, flat.dimension)
         if flat.dimension > flat.parameter_size:
             # Sum in float64: rounding or overflow in the weights' dtype would alter constant buffers.
-            total = flat.vector[buffers].to(torch.float64)
-            flat.vector[buffers].copy_(average_in_group(total, self._group, self.shard.count))
-            flat.write_back(buffers)
+            buffers_fp64 = flat.vector[buffer_slice].to(torch.float64)
+            flat.vector[buffer_slice].copy_(average_in_group(buffers_fp64, self._group, self.shard.count))
+            flat.write_back(buffer_slice)
 
     def share(self, value: Result | None = None) -> Result:
         """Broadcast `value`, and any weight changes since the last call, from the first process.
 
-        `broadcast_plain` must support the value. The call synchronizes the processes, but not their devices.
+        The call blocks until the broadcast arrives, but does not synchronize GPUs. See `broadcast_plain` for the types.
         """
         exchange, flat = self.exchange, self.flat
         message = None
@@ -207,8 +207,8 @@ class Replication:
                 hook.take_over_scaling()
         else:
             message = value, flat.take_changes(), exchange.lr_factor, exchange.recoveries
-        value, changes, self._lr_factor, recoveries = self._broadcast(message)
-        for start, stop in changes:
+        value, changed_ranges, self._lr_factor, recoveries = self._broadcast(message)
+        for start, stop in changed_ranges:
             dist.broadcast(flat.vector[start:stop], group=self._group, group_src=0)
             if exchange is None:
                 flat.write_back(slice(start, stop))
@@ -223,7 +223,7 @@ class Replication:
         """Broadcast dense tensors from the first process, one at a time and without moving them between devices."""
         is_first = self.shard.index == 0
         layouts = [(tuple(t.shape), t.stride(), str(t.dtype).partition(".")[2], t.is_cpu) for t in tensors]
-        shared = []
+        results = []
         for index, (shape, stride, dtype, on_cpu) in enumerate(self._broadcast(layouts)):
             device = "cpu" if on_cpu else self.flat.vector.device
             if is_first:
@@ -235,8 +235,8 @@ class Replication:
             dist.broadcast(contiguous.view(-1).view(torch.uint8), group=group, group_src=0)
             if not is_first and contiguous is not tensor:
                 tensor.copy_(contiguous)
-            shared.append(tensor)
-        return shared
+            results.append(tensor)
+        return results
 
     def on_first(self, call: Callable[[Exchange], Result]) -> Result:
         """Run `call(exchange)` in the first process and broadcast the result with `share`.

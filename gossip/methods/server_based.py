@@ -30,7 +30,7 @@ _POLL_S = 0.1
 
 
 class ServerBasedConfig(MethodConfig):
-    """Options of every method with a server.
+    """Options shared by the methods that use a parameter server.
 
     Attributes:
         server_loss: what to do if the parameter server fails: `restart` it while the workers wait (no update is lost),
@@ -71,11 +71,11 @@ class ServerBased(Exchange):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._joined = False
-        self._loaded: dict[str, Any] = {}
+        self._joined = False  # whether this worker is connected to the server
+        self._loaded: dict[str, Any] = {}  # the state from `load_state_dict`, kept until `start`
         self._stop_server: Callable[[], None] = lambda: None
         hosts = self.job.hosts
-        self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None
+        self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None  # None on the server's host
 
     @classmethod
     def supervision(cls, name: str, options: Any) -> MethodTraits:
@@ -112,18 +112,18 @@ class ServerBased(Exchange):
         self.client = CentralClient(self.transport, self.flat.parameter_size, address, wait_for_restart, snapshot_s)
         initial_center = self._loaded.get("center", self.flat.vector)
         self._joined = self.client.join(initial_center, self._loaded.get("version", 0), lambda: self._interrupted())
-        restarted = self.me.generation > 0
-        if restarted:
+        was_restarted = self.me.generation > 0
+        if was_restarted:
             previous_steps = [self.view.status(worker_id).step for worker_id in self.me.predecessors()]
             steps = max(self.client.before[0], *previous_steps)
         if self._joined:
             self._loaded_job_step = self._loaded_job_step or self.client.job_step
-            self._enter(steps, steps == 0 or restarted)
+            self._enter(steps, steps == 0 or was_restarted)
             self._loaded = {}  # frees up to two model-sized vectors of device memory
         super().start(steps, interrupted)
         if self._joined:
             self._record_center(self.client.buffer)
-        return restarted and self._joined
+        return was_restarted and self._joined
 
     def _enter(self, steps: int, fresh: bool) -> None:
         """Load the central weights from the client's buffer if this worker has no trained weights (`fresh`)."""
@@ -140,16 +140,16 @@ class ServerBased(Exchange):
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
 
     def _may_send(self) -> bool:
-        """Return False if the weights had diverged. The check is cheap: a request synchronizes the device anyway."""
-        recoveries = self._runtime.guard.recovery.count
-        return self.check_weights() and self._runtime.guard.recovery.count == recoveries
+        """Check for divergence before contacting the server. This is cheap, since requests synchronize the GPU."""
+        recoveries_before = self._runtime.guard.recovery.count
+        return self.check_weights() and self._runtime.guard.recovery.count == recoveries_before
 
     def _start_server(self) -> Callable[[], bool]:
         """Start the server if this worker is responsible for it, and return a liveness check for the server."""
         job = self.job
         if job.supervised:
-            parent = os.getppid()
-            return lambda: os.getppid() == parent
+            launcher_pid = os.getppid()
+            return lambda: os.getppid() == launcher_pid
         if job.workers == 1:
             server = Server(job.directory, folder=self.folder)
             thread = threading.Thread(target=server.run, name="gosgd-server", daemon=True)
@@ -162,12 +162,12 @@ class ServerBased(Exchange):
             self._stop_server = stop
             return thread.is_alive
         if job.rank == 0:
-            restarts = RESTARTS if self.options.server_loss == "restart" else 0
-            return ServerProcess(job.directory, job.server, self.folder, restarts, job.hosts).alive
+            max_restarts = RESTARTS if self.options.server_loss == "restart" else 0
+            return ServerProcess(job.directory, job.server, self.folder, max_restarts, job.hosts).alive
         return lambda: not any(worker_id.rank == 0 and self.view.dead(worker_id) for worker_id in self.view.members())
 
     def central(self) -> Tensor | None:
-        """Return a copy of the central weights, shape [D], or None if they are unavailable."""
+        """Return a copy of the parameter server's flat weight vector, or None if it is unavailable."""
         center = self.client.peek() if self._joined else None
         return None if center is None else center.clone()
 
@@ -175,10 +175,10 @@ class ServerBased(Exchange):
         """Return the request count, the mean request latency and the number of updates to the central weights."""
         if not self._joined:
             return {}
-        count = self.client.requests
+        num_requests = self.client.requests
         return {
-            "requests": count,
-            "answer_ms": 1e3 * self.client.waited_s / count if count else None,
+            "requests": num_requests,
+            "answer_ms": 1e3 * self.client.waited_s / num_requests if num_requests else None,
             "center_version": self.client.version,
             **super().stats(),
         }
@@ -232,7 +232,7 @@ class ServerBased(Exchange):
         return False
 
     def _wait_for_others(self, timeout_s: float) -> None:
-        """Wait until all other workers have left: only worker 0 can read the published weights of other hosts."""
+        """Keep worker 0 until last, since only it can read other hosts' weight snapshots for the final evaluation."""
         deadline = math.inf
         while self.client.leave(only_last=True) is False and time.monotonic() < deadline:
             if self._interrupted():
@@ -240,7 +240,7 @@ class ServerBased(Exchange):
             time.sleep(_POLL_S)
 
     def release(self, last: bool) -> None:
-        """Disconnect from the server and release shared memory. Until then, a killed last worker can be restarted."""
+        """Disconnect from the parameter server and release the shared memory."""
         self._disconnect()
         super().release(last)
 

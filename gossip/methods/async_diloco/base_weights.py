@@ -4,7 +4,7 @@ A worker with weights w and base b turns its pseudo-gradient d for a block into 
 
     d = w - b,   u = outer step of d,   p = compress(u),   w <- b
 
-Every worker, including the sender, adds share * p to b and w. This module never communicates or synchronizes a GPU.
+Each of the M workers, including the sender, adds p / M to b and w. This module never communicates or waits for a GPU.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ class BaseWeights:
         self._pieces = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
         self._final_packets = [0] * len(self.blocks)
 
-    def _empty_on_host(self, length: int, dtype: torch.dtype) -> Tensor:
-        return torch.empty(length, dtype=dtype, device="cpu", pin_memory=self._device.type != "cpu")
+    def _empty_on_host(self, numel: int, dtype: torch.dtype) -> Tensor:
+        return torch.empty(numel, dtype=dtype, device="cpu", pin_memory=self._device.type != "cpu")
 
     def _to_device(self, tensor: Tensor) -> Tensor:
         if self._device.type == "cpu":
             return tensor
         return tensor.pin_memory().to(self._device, non_blocking=True)  # a copy from pageable memory would block
 
-    # ---- packets
+    # ---- creating and applying compressed updates (packets)
 
     def make_packet(self, number: int, header: Header, rule: OuterRule) -> Tensor:
         """Compress a block's pseudo-gradient and reset its local weights. The sender must also `add` the packet."""
@@ -74,9 +74,9 @@ class BaseWeights:
         # Work in place if possible: on a CPU, page faults in a new buffer cost about as much as the compression.
         update = weights.sub_(base) if weights.dtype == torch.float32 else _extract_pseudo_gradient(weights, base)
         with self._outer_steps[number].applied_to(update, rule, retained_fraction(header.planes)):
-            for piece in self._pieces[number]:
+            for chunk in self._pieces[number]:
                 for rotation, (scales, signs) in enumerate(zip(body.scales, body.signs, strict=True), header.rotation):
-                    self._compression.compress(piece.values(update), rotation, piece.scales(scales), piece.signs(signs))
+                    self._compression.compress(chunk.values(update), rotation, chunk.scales(scales), chunk.signs(signs))
         if update is weights:
             weights.copy_(base)
         if device_packet is not packet:
@@ -88,61 +88,64 @@ class BaseWeights:
         return self.blocks[number].body(packet, Header.of(packet).planes, self.vector.dtype).scales.flatten()
 
     def add(self, number: int, packet: Tensor) -> None:
-        """Apply any worker's packet to a block of both the global and the local weights."""
+        """Apply a compressed update to one block of both the global and the local weights."""
         block = self.blocks[number]
         header = Header.of(packet)
         body = block.body(self._to_device(packet), header.planes, self.vector.dtype)
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
-        planes = [*enumerate(zip(body.scales.float() * header.share, body.signs, strict=True), header.rotation)]
-        for piece in self._pieces[number]:
-            for rotation, (scales, signs) in planes:
-                values = self._compression.expand(rotation, piece.scales(scales), piece.signs(signs))
-                _add_to_weights_and_base(piece.values(weights), piece.values(base), values)
+        bit_planes = [*enumerate(zip(body.scales.float() * header.share, body.signs, strict=True), header.rotation)]
+        for chunk in self._pieces[number]:
+            for rotation, (scales, signs) in bit_planes:
+                values = self._compression.expand(rotation, chunk.scales(scales), chunk.signs(signs))
+                _add_to_weights_and_base(chunk.values(weights), chunk.values(base), values)
         if block.buffer_count:
             self._mix_buffers(number, body.buffers, header)
 
-    def _mix_buffers(self, block_index: int, received: Tensor, header: Header) -> None:
-        """Average buffers instead of adding their changes, which could make a variance negative."""
-        part = self.blocks[block_index].buffers
-        self._weights[part].lerp_(received.to(self._weights.dtype), header.share)
+    def _mix_buffers(self, block_index: int, received_values: Tensor, header: Header) -> None:
+        """Average module buffers instead of summing their deltas, which could make a batch-norm variance negative."""
+        span = self.blocks[block_index].buffers
+        self._weights[span].lerp_(received_values.to(self._weights.dtype), header.share)
         if header.final:  # use a running mean, so that the final model does not depend on arrival order
             self._final_packets[block_index] += 1
-            self.vector[part].lerp_(received, 1 / self._final_packets[block_index])
+            self.vector[span].lerp_(received_values, 1 / self._final_packets[block_index])
         elif not self._final_packets[block_index]:
-            self.vector[part].lerp_(received, header.share)
+            self.vector[span].lerp_(received_values, header.share)
 
-    # ---- whole blocks
+    # ---- copying uncompressed weight blocks
 
     def copy_weights_to_base(self, number: int) -> None:
         """Copy a block of the local weights into the global weights, and reset its outer optimizer state."""
-        for part in self.blocks[number]:
-            self.vector[part].copy_(self._weights[part])
+        for span in self.blocks[number]:
+            self.vector[span].copy_(self._weights[span])
         self.reset_outer_state(number)
 
     def reset_weights(self, number: int) -> None:
         """Copy a block of the global weights into the local weights, and reset its outer optimizer state."""
-        for part in self.blocks[number]:
-            self._weights[part].copy_(self.vector[part])
+        for span in self.blocks[number]:
+            self._weights[span].copy_(self.vector[span])
         self.reset_outer_state(number)
 
     def reset_outer_state(self, number: int) -> None:
-        """Zero a block's error-feedback residual and momentum."""
         self._outer_steps[number].reset_state()
 
     def copy_block(self, number: int) -> Tensor:
         """Return a block of the global weights as bytes in host memory."""
         block = self.blocks[number]
-        copy = self._empty_on_host(block.parameter_count + block.buffer_count, self.vector.dtype)
-        for values, part in zip(torch.split(copy, [block.parameter_count, block.buffer_count]), block, strict=True):
-            values.copy_(self.vector[part], non_blocking=True)
-        return copy.view(torch.uint8)
+        host_copy = self._empty_on_host(block.parameter_count + block.buffer_count, self.vector.dtype)
+        for values, span in zip(
+            torch.split(host_copy, [block.parameter_count, block.buffer_count]), block, strict=True
+        ):
+            values.copy_(self.vector[span], non_blocking=True)
+        return host_copy.view(torch.uint8)
 
     def load_block(self, number: int, copy: Tensor) -> None:
         """Load another worker's `copy_block` result into both the global and the local weights."""
         block = self.blocks[number]
-        received = self._to_device(copy).view(self.vector.dtype)
-        for values, part in zip(torch.split(received, [block.parameter_count, block.buffer_count]), block, strict=True):
-            self.vector[part].copy_(values)
+        received_values = self._to_device(copy).view(self.vector.dtype)
+        for values, span in zip(
+            torch.split(received_values, [block.parameter_count, block.buffer_count]), block, strict=True
+        ):
+            self.vector[span].copy_(values)
         self.reset_weights(number)
 
 

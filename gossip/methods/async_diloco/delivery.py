@@ -35,13 +35,13 @@ from gosgd.gossip.methods.async_diloco.records import (
 
 _log = logging.getLogger("gosgd")
 _REPORT_ROUNDS, _MIN_PACKETS_PER_REPORT = 2, 8
-"""Reports normally accompany a packet, since the bandwidth budget allows no more. A standalone report is sent after
-applying two packets per worker (at least eight), so that peers can trim their logs."""
+"""Acknowledgements normally ride along with outgoing updates to save bandwidth. They are sent separately once two
+updates per worker (at least eight) are unacknowledged, so that peers can free their buffered copies."""
 _BOOTSTRAP_TIMEOUT_S = 30.0
-"""Timeout for an unresponsive bootstrap peer. It doubles after each expiry, because steps may simply be that slow."""
+"""Timeout for the peer that sends the global weights. It doubles on expiry, since that peer's steps may be slow."""
 _LOWER_RANK_YIELD_RATIO, _HIGHER_RANK_KEEP_RATIO = 1.6, 1.8
-"""Packet count ratios that decide which side of a healed partition discards its global weights. Counts may be stale, so
-the ranges overlap: both sides yielding is recoverable, whereas neither yielding would split the job permanently."""
+"""After a network partition, one side adopts the other's weights, depending on the ratio of their update counts. Counts
+may be stale, so the thresholds overlap: both sides adopting is recoverable, but neither adopting splits the job."""
 
 
 class BaseReplica(Protocol):
@@ -58,19 +58,13 @@ class BaseReplica(Protocol):
 
 
 class DeliveryLimits(NamedTuple):
-    """Buffer sizes and limits of the protocol, derived from the model size.
+    """Buffer sizes and limits of the broadcast protocol, derived from the model size."""
 
-    Attributes:
-        slot_bytes, timed_bytes: see `Channels`.
-        log_bytes: maximum size of the buffered packets per block.
-        requests: number of blocks of the global weights that a worker requests at a time.
-    """
-
-    blocks: int
-    slot_bytes: int
-    timed_bytes: int
-    log_bytes: int
-    requests: int
+    blocks: int  # number of weight blocks
+    slot_bytes: int  # size of one message buffer
+    timed_bytes: int  # minimum size of a transfer that is timed to estimate the bandwidth
+    log_bytes: int  # maximum size of the buffered updates per weight block
+    requests: int  # number of weight blocks that a joining worker requests at a time
 
 
 @dataclass(slots=True)
@@ -78,12 +72,10 @@ class _PeerBlockState:
     """Delivery state for one block and one peer.
 
     Attributes:
-        received_report: the last report received from the peer.
-        sent_report: the last report sent to the peer.
         sent: the last sequence number sent for each origin. It is reset when the peer's block version changes.
         served_version: the peer's block version whose request for the global weights was last answered.
         additions: the value of `PacketLog.additions` when the last report was sent.
-        due: whether a report is due, because this worker has created a packet or its needs may have changed.
+        due: whether a `BlockReport` must be sent, because this worker has a new packet or new requests.
     """
 
     received_report: BlockReport | None = None
@@ -94,7 +86,7 @@ class _PeerBlockState:
     due: bool = False
 
     def has(self, origin: PacketOrigin) -> int:
-        """Return how many of an origin's packets the peer has acknowledged or been sent."""
+        """Return how many packets from one sender this peer has acknowledged or been sent."""
         return max(self.sent.get(origin, 0), 0 if self.received_report is None else self.received_report.added(origin))
 
 
@@ -115,10 +107,13 @@ class _PeerDeliveryState:
     silent_at: int | None = None
 
     def reports(self) -> Iterator[BlockReport]:
-        return (view.received_report for view in self.views if view.received_report is not None)
+        return (block_state.received_report for block_state in self.views if block_state.received_report is not None)
 
     def is_complete(self) -> bool:
-        return all(view.received_report is not None and view.received_report.complete for view in self.views)
+        return all(
+            block_state.received_report is not None and block_state.received_report.complete
+            for block_state in self.views
+        )
 
     def can_bootstrap(self) -> bool:
         return self.reachable and self.silent_at is None and self.is_complete()
@@ -129,8 +124,7 @@ class Delivery:
 
     Attributes:
         logs: one packet log per block.
-        complete: whether this worker has all blocks of the global weights, which it needs to create packets.
-        had_base: whether `complete` has ever been True.
+        had_base: whether this worker has ever had all blocks of the global weights, which it needs to create packets.
         closed: whether this worker has stopped creating packets.
         bootstrap_peer: the peer from which the global weights were requested.
         packets_sent: packets sent for block 0, counted once per receiver.
@@ -139,19 +133,19 @@ class Delivery:
     """
 
     def __init__(
-        self, transport: Transport, base: BaseReplica, sizes: DeliveryLimits, channels: type[Channels] = Channels
+        self, transport: Transport, base: BaseReplica, limits: DeliveryLimits, channels: type[Channels] = Channels
     ) -> None:
         self._worker_id = transport.me
         self._base = base
-        self._sizes = sizes
-        self.channels = channels(transport, sizes.slot_bytes, self._receive, sizes.timed_bytes)
-        self.logs = [PacketLog(sizes.log_bytes) for _ in range(sizes.blocks)]
+        self._sizes = limits
+        self.channels = channels(transport, limits.slot_bytes, self._receive, limits.timed_bytes)
+        self.logs = [PacketLog(limits.log_bytes) for _ in range(limits.blocks)]
         self._peer_states: dict[WorkerId, _PeerDeliveryState] = {}
         self._untrimmed: set[int] = set()
-        self._peers_ahead: set[WorkerId] = set()
+        self._peers_ahead: set[WorkerId] = set()  # peers that have evicted updates that this worker is missing
         self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
-        self._bootstrap_progress = 0, 0.0
-        self.complete = False
+        self._bootstrap_progress = 0, 0.0  # the weight source's last activity count, and when it changed
+        self.complete = False  # True while all blocks of the global weights are present
         self.had_base = False
         self.closed = False
         self.bootstrap_peer: WorkerId | None = None
@@ -159,7 +153,7 @@ class Delivery:
         self.packets_received = 0
         self.bases_received = 0
 
-    # ---- called by the exchange
+    # ---- called by `AsyncDiLoCo`
 
     def begin(self, checksum: int) -> None:
         """Start from this worker's copy of the global weights. Copies with equal checksums count as identical."""
@@ -168,14 +162,13 @@ class Delivery:
         self._become_complete()
 
     def send(self, block: int, packet: Bytes) -> None:
-        """Apply a local packet, and queue it for sending in the next `exchange`."""
+        """Apply one of this worker's compressed updates locally, and queue it for broadcast."""
         assert self.complete and not self.closed
         origin = self._origin(block)
         self._add(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
         self._mark_dirty(block, report=True)
 
     def record_direct_update(self, block: int) -> None:
-        """Record that a worker without peers has updated a block of its global weights directly."""
         self.logs[block].record_direct_update(self._origin(block))
 
     def close(self) -> None:
@@ -212,8 +205,12 @@ class Delivery:
         peer_state = self._peer_states.get(peer.member)
         if peer_state is None:
             return False
-        all_sent = not peer.unsent and not peer_state.changed and all(view.received_report for view in peer_state.views)
-        if all_sent and peer_state.last_fragment is None:  # later fragments carry only reports, so do not wait for them
+        all_sent = (
+            not peer.unsent
+            and not peer_state.changed
+            and all(block_state.received_report for block_state in peer_state.views)
+        )
+        if all_sent and peer_state.last_fragment is None:  # anything sent later is only an acknowledgement
             peer_state.last_fragment = peer.fragments_sent
         return peer_state.last_fragment is not None and peer.has_read(peer_state.last_fragment)
 
@@ -248,19 +245,18 @@ class Delivery:
         return is_next
 
     def _handle_report(self, peer_id: WorkerId, report: BlockReport) -> None:
-        view = self._peer_state(peer_id).views[report.block]
-        is_new_version = view.received_report is None or view.received_report.edition != report.edition
+        block_state = self._peer_state(peer_id).views[report.block]
+        is_new_version = block_state.received_report is None or block_state.received_report.edition != report.edition
         if is_new_version:
-            view.sent = {}
-        view.received_report = report
+            block_state.sent = {}
+        block_state.received_report = report
         log = self.logs[report.block]
         for origin in report.counts:
-            log.stream(origin)  # register unknown origins, so that the next report requests their packets
+            log.stream(origin)  # start tracking unknown senders, so that their updates get requested
         if self._needs_evicted_packet(report):
             self._peers_ahead.add(peer_id)
-        self._mark_dirty(
-            report.block, report=is_new_version
-        )  # packets from the peer's older versions now need relaying
+        # A peer that has replaced its weights no longer sends its older updates, so ask other peers to relay them.
+        self._mark_dirty(report.block, report=is_new_version)
 
     def _handle_base_block(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
@@ -292,18 +288,18 @@ class Delivery:
 
     def _update_peer_states(self) -> None:
         peers = self.channels.peers
-        changed = False
+        peers_changed = False
         for peer in peers:
             peer_state = self._peer_state(peer.member)
             reachable = peer.valid and self.channels.transport.reachable(peer.member)
-            changed |= reachable != peer_state.reachable
+            peers_changed |= reachable != peer_state.reachable
             peer_state.reachable = reachable
             if peer_state.silent_at is not None and peer_state.silent_at != _activity(peer):
                 peer_state.silent_at = None
         if len(self._peer_states) > len(peers):
             self._peer_states = {peer.member: self._peer_states[peer.member] for peer in peers}
-            changed = True
-        if changed:
+            peers_changed = True
+        if peers_changed:
             self._mark_all_dirty()
 
     def _mark_dirty(self, block: int, report: bool = False) -> None:
@@ -321,42 +317,43 @@ class Delivery:
 
     # ---- sending
 
-    def _serve(self, peer: Channel, view: _PeerBlockState, block: int) -> None:
-        """Send a peer the packets or global weights that it has requested, followed by a report if one is due."""
-        log, peer_report = self.logs[block], view.received_report
+    def _serve(self, peer: Channel, block_state: _PeerBlockState, block: int) -> None:
+        """Send a peer the updates or global weights that it has requested, then any due acknowledgements."""
+        log, peer_report = self.logs[block], block_state.received_report
         if peer_report is not None and peer_report.need == BlockRequest.PACKETS and log.present:
             relayed_origins = [origin for origin, count in peer_report.counts.items() if count.relay]
             for origin in (self._origin(block), *relayed_origins):
-                for number, packet in log.stream(origin).after(view.has(origin)):
-                    _send(peer, Packet(block, origin, number, packet))
-                    view.sent[origin] = number
+                for sequence, packet in log.stream(origin).after(block_state.has(origin)):
+                    _send(peer, Packet(block, origin, sequence, packet))
+                    block_state.sent[origin] = sequence
                     self.packets_sent += block == 0
         elif (
             peer_report is not None
             and peer_report.need == BlockRequest.BASE
             and self.complete
-            and view.served_version != peer_report.edition
+            and block_state.served_version != peer_report.edition
         ):
-            view.served_version = peer_report.edition
-            data, ready = self._base.copy(block)
+            block_state.served_version = peer_report.edition
+            data, ready_event = self._base.copy(block)
             streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
-            _send(peer, BaseBlock(block, peer_report.edition, streams, data), ready)
-        if self._report_is_due(view, block):
+            _send(peer, BaseBlock(block, peer_report.edition, streams, data), ready_event)
+        if self._report_is_due(block_state, block):
             report = self._report(block, peer.member)
-            if report != view.sent_report:
+            if report != block_state.sent_report:
                 _send(peer, report)
-            view.sent_report, view.additions, view.due = report, log.additions, False
+            block_state.sent_report, block_state.additions, block_state.due = report, log.additions, False
 
-    def _report_is_due(self, view: _PeerBlockState, block: int) -> bool:
-        """Return whether to send a report now. During training, most reports are piggybacked on packets."""
-        if view.sent_report is None or view.due or self.closed or not self.complete:
+    def _report_is_due(self, block_state: _PeerBlockState, block: int) -> bool:
+        """Return whether to send acknowledgements now. During training, most wait for the next outgoing update."""
+        if block_state.sent_report is None or block_state.due or self.closed or not self.complete:
             return True
         log = self.logs[block]
         if any(
-            not self._is_direct_origin(origin, block) for origin in log.streams.keys() - view.sent_report.counts.keys()
+            not self._is_direct_origin(origin, block)
+            for origin in log.streams.keys() - block_state.sent_report.counts.keys()
         ):
-            return True  # the peer may need to relay packets from a new origin
-        return log.additions - view.additions >= max(
+            return True  # a newly seen sender is not directly reachable, so ask this peer to relay its updates
+        return log.additions - block_state.additions >= max(
             _MIN_PACKETS_PER_REPORT, _REPORT_ROUNDS * (len(self._peer_states) + 1)
         )
 
@@ -364,17 +361,17 @@ class Delivery:
         log = self.logs[block]
         counts = {}
         if log.present:
-            need = BlockRequest.PACKETS
+            request = BlockRequest.PACKETS
             for origin, stream in log.streams.items():
                 counts[origin] = PacketCounts(stream.added, stream.dropped, not self._is_direct_origin(origin, block))
         elif sum(not earlier.present for earlier in self.logs[:block]) >= self._sizes.requests:
-            need = BlockRequest.NOTHING  # request a few blocks at a time, since peers cannot buffer for a full transfer
+            request = BlockRequest.NOTHING  # fetch a few blocks at a time: peers must buffer their updates meanwhile
         else:
-            need = BlockRequest.BASE if receiver == self.bootstrap_peer else BlockRequest.KEEP
-        return BlockReport(block, log.edition, need, self.complete, self.closed, counts)
+            request = BlockRequest.BASE if receiver == self.bootstrap_peer else BlockRequest.KEEP
+        return BlockReport(block, log.edition, request, self.complete, self.closed, counts)
 
     def _is_direct_origin(self, origin: PacketOrigin, block: int) -> bool:
-        """Return whether an origin's packets reach this worker directly, without a relay."""
+        """Return whether a sender's updates reach this worker directly, rather than relayed by another peer."""
         peer_state = self._peer_states.get(origin.member)
         if peer_state is None:
             return origin == self._origin(block)
@@ -389,16 +386,15 @@ class Delivery:
             return
         reports = []
         for peer in self.channels.peers:
-            view = self._peer_states[peer.member].views[block]
-            peer_report = view.received_report
+            block_state = self._peer_states[peer.member].views[block]
+            peer_report = block_state.received_report
             if peer_report is not None and peer_report.need == BlockRequest.PACKETS:
-                if not self._peer_needs_evicted_packet(
-                    view, block
-                ):  # otherwise the peer must refetch the weights anyway
+                # A peer that needs an evicted update must refetch the weights, so buffer nothing for it.
+                if not self._peer_needs_evicted_packet(block_state, block):
                     reports.append(peer_report)
                 continue
-            awaited = peer.valid and not self.channels.transport.long_unreachable(peer.member)
-            if awaited and (peer_report is None or peer_report.need != BlockRequest.NOTHING):
+            may_still_report = peer.valid and not self.channels.transport.long_unreachable(peer.member)
+            if may_still_report and (peer_report is None or peer_report.need != BlockRequest.NOTHING):
                 log.trim(lambda _: 0)  # keep all packets until this peer reports which ones it needs
                 return
         log.trim(lambda origin: min((report.added(origin) for report in reports), default=math.inf))
@@ -406,18 +402,17 @@ class Delivery:
     # ---- fetching the global weights
 
     def _needs_evicted_packet(self, report: BlockReport) -> bool:
-        """Return whether the reporting peer has already evicted a packet that this worker is missing."""
         log = self.logs[report.block]
         return log.present and any(count.dropped > log.stream(origin).added for origin, count in report.counts.items())
 
-    def _peer_needs_evicted_packet(self, view: _PeerBlockState, block: int) -> bool:
-        return any(stream.dropped > view.has(origin) for origin, stream in self.logs[block].streams.items())
+    def _peer_needs_evicted_packet(self, block_state: _PeerBlockState, block: int) -> bool:
+        return any(stream.dropped > block_state.has(origin) for origin, stream in self.logs[block].streams.items())
 
     def _differences(self, report: BlockReport) -> tuple[int, int]:
         """Return the number of packets applied only by this worker, and only by the reporting peer."""
         log = self.logs[report.block]
-        gaps = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
-        return sum(gap for gap in gaps if gap > 0), -sum(gap for gap in gaps if gap < 0)
+        count_diffs = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
+        return sum(diff for diff in count_diffs if diff > 0), -sum(diff for diff in count_diffs if diff < 0)
 
     def _resync_if_behind(self, now: float) -> None:
         known_peers = self._peers_ahead & self._peer_states.keys()
@@ -452,7 +447,7 @@ class Delivery:
         )
 
     def _update_bootstrap_peer(self, now: float) -> None:
-        """Choose a bootstrap peer, and replace it on failure or timeout. If none is left, keep the local copy."""
+        """Choose the peer to fetch the global weights from, replacing it on failure. Fall back to the local copy."""
         candidates = {
             peer.member: peer for peer in self.channels.peers if self._peer_states[peer.member].can_bootstrap()
         }
@@ -461,8 +456,8 @@ class Delivery:
             activity = _activity(bootstrap_peer)
             if activity != self._bootstrap_progress[0]:
                 self._bootstrap_progress = activity, now
-            fragment_s = self._sizes.slot_bytes * seconds_per_byte([bootstrap_peer])
-            if now - self._bootstrap_progress[1] < self._bootstrap_timeout_s + fragment_s:
+            fragment_transfer_s = self._sizes.slot_bytes * seconds_per_byte([bootstrap_peer])
+            if now - self._bootstrap_progress[1] < self._bootstrap_timeout_s + fragment_transfer_s:
                 return
             self._peer_states[bootstrap_peer.member].silent_at = activity
             self._bootstrap_timeout_s *= 2
@@ -478,7 +473,7 @@ class Delivery:
             self._keep_local_base()
 
     def _keep_local_base(self) -> None:
-        """Continue with the local copy of the unfetched blocks. Their logs are still valid, so no packet is lost."""
+        """Stop waiting for a peer's global weights, and continue with the local copy of the missing blocks."""
         _log.warning(
             "worker %d: no peer has sent the global weights; keeping the local copy until one does",
             self._worker_id.rank,
@@ -490,7 +485,7 @@ class Delivery:
     def _request_base(self, bootstrap_peer: WorkerId, now: float) -> None:
         self.bootstrap_peer = bootstrap_peer
         self._bootstrap_progress = 0, now
-        for peer in self.channels.peers:  # a peer must show activity, by reading the report, to be a fallback
+        for peer in self.channels.peers:  # treat other peers as stalled until they send or read something
             self._peer_states[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
         for log in self.logs:
             if not log.present:
@@ -503,5 +498,5 @@ def _activity(peer: Channel) -> int:
     return peer.fragments_received + peer.fragments_sent - len(peer.unread)
 
 
-def _send(peer: Channel, record: Record, ready: Event | None = None) -> None:
-    peer.send(records.encode(record), ready)
+def _send(peer: Channel, record: Record, ready_event: Event | None = None) -> None:
+    peer.send(records.encode(record), ready_event)

@@ -57,11 +57,11 @@ class AsyncDiLoCo(PeerExchange):
         self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
-        sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]
-        self._period = PeriodController(self.options.period, self.options.bits, self.delivery, sizes)
-        self._schedule = BlockSchedule(sizes, self.me.rank, self.job.workers)
+        packet_sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]
+        self._period = PeriodController(self.options.period, self.options.bits, self.delivery, packet_sizes)
+        self._schedule = BlockSchedule(packet_sizes, self.me.rank, self.job.workers)
         self._rotation_rng = random.Random(repr((self.seed, *self.me)))
-        self._workers = [1] * len(weights.blocks)  # for each block, the peak worker count since its last packet
+        self._workers = [1] * len(weights.blocks)  # per block: the peak worker count since it was last sent
         self._had_base = False
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
@@ -101,9 +101,9 @@ class AsyncDiLoCo(PeerExchange):
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job; see `PeerExchange.start`. On resume, all initial workers adopt the same weights."""
-        received = super().start(steps, interrupted)
+        received_weights = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
-        return received
+        return received_weights
 
     def _begin_with_own_weights(self) -> None:
         self._base.begin()
@@ -114,10 +114,10 @@ class AsyncDiLoCo(PeerExchange):
     def step(self) -> None:
         """Send outer updates for the blocks that are due, and apply the updates received from peers."""
         self.count_step()
-        self._base.backend.wait_for_last_step()  # otherwise packets would queue behind the kernels of many steps
+        self._base.backend.wait_for_last_step()  # if the CPU ran ahead, updates would queue behind many GPU steps
         self._period.after_step(time.monotonic(), self.options.shortest_period)
         num_workers = self._count_workers()
-        self._workers = [max(workers, num_workers) for workers in self._workers]
+        self._workers = [max(worker_count, num_workers) for worker_count in self._workers]
         if self.delivery.complete and not self._period.pauses:
             for block in self._schedule.after_step(self.period):
                 self._send(block, self._period.bits)
@@ -136,12 +136,12 @@ class AsyncDiLoCo(PeerExchange):
         )
 
     def _send(self, block: int, bits: int, final: bool = False) -> None:
-        workers = self._workers[block]
-        if workers == 1 and not self.queue.peers:
+        worker_count = self._workers[block]
+        if worker_count == 1 and not self.queue.peers:
             self._base.commit_local_weights(block)
             return
-        header = Header(1 / workers, bits, final, self._rotation_rng.randrange(ROTATIONS))
-        self._base.send(block, header, self.options.rule(self.period, workers))
+        header = Header(1 / worker_count, bits, final, self._rotation_rng.randrange(ROTATIONS))
+        self._base.send(block, header, self.options.rule(self.period, worker_count))
 
     def _maintain(self) -> None:
         now = time.monotonic()
@@ -177,7 +177,7 @@ class AsyncDiLoCo(PeerExchange):
         return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in trained_peers)
 
     def _wait_for_base(self) -> None:
-        """Wait for the global weights. Time out if nothing arrives: the peers' scripts may be waiting for this rank."""
+        """Wait for a peer's global weights. The timeout avoids a deadlock if the peers are blocked on this rank."""
         received_bytes = -1
         start_time = deadline = time.monotonic()
         while not self.delivery.complete and not self._interrupted():
@@ -205,7 +205,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by resetting to the global weights, which never receive diverged updates."""
-        if not self.queue.peers:  # without peers, the global weights copy the local weights unchecked
+        if not self.queue.peers:  # a lone worker's global weights are a plain copy, so they may have diverged too
             return RecoveryResult.IMPOSSIBLE
         self._base.finish()
         self._base.reset_weights()
@@ -215,7 +215,7 @@ class AsyncDiLoCo(PeerExchange):
     # ---- consensus, metrics and checkpoints
 
     def central(self) -> Tensor | None:
-        """Return a copy of the global weights, the consensus model of a multi-host job. Return None on one host."""
+        """Return a copy of the global weights in a multi-host job. On one host, return None to average snapshots."""
         if self.job.hosts is None or not self.delivery.complete:
             return None
         return self.base.to("cpu", self.flat.vector.dtype, copy=True)
@@ -252,7 +252,7 @@ class AsyncDiLoCo(PeerExchange):
     # ---- shutdown
 
     def _gets_weights_while_it_stays(self) -> bool:
-        """A worker that is refetching the global weights still needs the final model, and peers need its updates."""
+        """Return whether this worker is refetching the global weights. If so, it must still join the shutdown."""
         return self.status.state == State.JOINING and self._had_base
 
     def _stay(self, timeout_s: float) -> None:
@@ -273,16 +273,16 @@ class AsyncDiLoCo(PeerExchange):
     def _leave(self, timeout_s: float) -> bool:
         """Send the last updates and load the global weights. Return whether this worker reports the final model."""
         self._send_last_packets(final=False)
-        leaving = ShutdownProtocol(self.delivery, self.job, self._maintain, timeout_s)
+        shutdown = ShutdownProtocol(self.delivery, self.job, self._maintain, timeout_s)
         shard = self.job.shard
         if shard is None or shard.index == 0:
-            holds_final_model = leaving.run()
+            holds_final_model = shutdown.run()
             if shard is not None:
                 shard.broadcast_flag_async(holds_final_model, self.flat.vector.device)[1].wait()
         else:  # follow shard 0's decision, so that all shards of the final model are on the same worker
             self.status.become_leaving()
             decision_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
             self._answer_while(lambda: not broadcast_work.is_completed(), float("inf"))
-            holds_final_model = leaving.run(decided=bool(decision_tensor))
+            holds_final_model = shutdown.run(decided=bool(decision_tensor))
         self._base.reset_weights()
         return holds_final_model

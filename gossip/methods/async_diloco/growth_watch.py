@@ -1,4 +1,4 @@
-"""Detects growing oscillation of the outer optimizer, which the weight magnitudes reveal late or not at all."""
+"""Detects an unstable outer optimizer from exponential growth of its updates, before the weights blow up."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class UpdateGrowthMonitor:
             return False
         self._window_means.append(statistics.fmean(self._window))
         self._window.clear()
-        growing = all(
+        is_growing = all(
             later > _GROWTH_THRESHOLD * earlier > 0 for earlier, later in itertools.pairwise(self._window_means)
         )
-        return growing and len(self._window_means) == _WINDOWS
+        return is_growing and len(self._window_means) == _WINDOWS

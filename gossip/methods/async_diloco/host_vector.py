@@ -6,13 +6,12 @@ import torch
 from torch import Tensor
 
 STATE_DTYPE = torch.bfloat16
-"""Dtype of the residual and momentum. Its rounding error is negligible compared with sign quantization."""
+"""Dtype of the outer optimizer's state. Its rounding error is negligible next to the updates' 1-bit quantization."""
 _PINNED_CHUNK_NUMEL = 1 << 21
 """PyTorch rounds pinned allocations up to a power of two, so vectors are pinned in chunks of this many elements."""
 
 
 def part_lengths(length: int) -> list[int]:
-    """Return the chunk sizes for pinning a vector of this length."""
     return [min(_PINNED_CHUNK_NUMEL, length - start) for start in range(0, length, _PINNED_CHUNK_NUMEL)]
 
 
@@ -21,23 +20,24 @@ class HostVector:
 
     def __init__(self, length: int, device: torch.device) -> None:
         self._device = device
-        pinned = device.type != "cpu"
-        self._lengths = part_lengths(length) if pinned else [length]
-        self._parts = [torch.zeros(part, dtype=STATE_DTYPE, device="cpu", pin_memory=pinned) for part in self._lengths]
+        pin_memory = device.type != "cpu"
+        self._lengths = part_lengths(length) if pin_memory else [length]
+        self._parts = [
+            torch.zeros(size, dtype=STATE_DTYPE, device="cpu", pin_memory=pin_memory) for size in self._lengths
+        ]
 
     def fetch(self) -> Tensor:
         """Return the vector on the device. Call `store` after modifying it."""
         if self._device.type == "cpu":
             return self._parts[0]
         vector = self._empty()
-        for on_device, on_host in zip(torch.split(vector, self._lengths), self._parts, strict=True):
-            on_device.copy_(on_host, non_blocking=True)
+        for device_chunk, host_chunk in zip(torch.split(vector, self._lengths), self._parts, strict=True):
+            device_chunk.copy_(host_chunk, non_blocking=True)
         return vector
 
     def store(self, vector: Tensor) -> None:
-        """Copy a device tensor back to host memory."""
-        for on_device, on_host in zip(torch.split(vector, self._lengths), self._parts, strict=True):
-            on_host.copy_(on_device, non_blocking=True)
+        for device_chunk, host_chunk in zip(torch.split(vector, self._lengths), self._parts, strict=True):
+            host_chunk.copy_(device_chunk, non_blocking=True)
 
     def clear(self) -> None:
         """Zero the vector through the device's stream, because an earlier asynchronous copy may still be writing it."""

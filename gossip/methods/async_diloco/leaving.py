@@ -37,9 +37,7 @@ class ShutdownProtocol:
         self._progress = 0, 0
         self._outdated_peers: set[WorkerId] = set()  # peers that missed updates and must not report the final model
         self._completed = self._status.finish == StopReason.ALL_STEPS_DONE
-        self._final_model_per_host = (
-            job.elastic and self._completed
-        )  # in an elastic job, each host reports a final model
+        self._final_model_per_host = job.elastic and self._completed
 
     def run(self, decided: bool | None = None) -> bool:
         """Run the shutdown, and return whether this worker holds the final model.
@@ -79,8 +77,8 @@ class ShutdownProtocol:
             # Extend the deadline while a slow link makes progress, unless the worker was stopped by a signal.
             if traffic != self._progress and self._completed:
                 self._progress = traffic
-                fragment_s = self._transport.spec.slot_bytes * seconds_per_byte(self._channels.peers)
-                self._deadline = time.monotonic() + self._timeout_s + fragment_s
+                fragment_transfer_s = self._transport.spec.slot_bytes * seconds_per_byte(self._channels.peers)
+                self._deadline = time.monotonic() + self._timeout_s + fragment_transfer_s
             elif time.monotonic() > self._deadline:
                 return False
             time.sleep(min(_MAX_POLL_S, _MIN_POLL_S + (time.monotonic() - start_time) / 50))
@@ -117,7 +115,7 @@ class ShutdownProtocol:
                 decided.
         """
         transport = self._transport
-        # Read the states first: a worker publishes its result before exiting, so this order cannot miss a result.
+        # Read the peers' states before their election results, so that a winner that exits in between is not missed.
         states = {peer.member: peer.state() for peer in self._candidate_peers()}
         for worker_id in filter(self._is_candidate, transport.members()):
             status = transport.status_of(worker_id)

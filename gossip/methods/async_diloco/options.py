@@ -19,7 +19,7 @@ from gosgd.gossip.methods.async_diloco.period import INITIAL_PERIOD
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.utils.errors import UserError
 
-SLOTS = 16
+SLOTS = 16  # send buffers per worker
 RECEIVE_BUFFERS = 16
 _SLOTS_PER_MODEL_COPY = 128
 _PAGE_BYTES = 4096
@@ -27,13 +27,13 @@ _SMALL_SLOT_BYTES, _MAX_SLOT_BYTES = 256 << 10, 32 << 20
 _TYPICAL_LOG_FRACTION = 0.25
 """Typical memory for unacknowledged packets, as a fraction of the model size."""
 _MIN_ORTHOGONAL_PERIOD = 6
-"""In steps. Shorter periods cost more without lowering the loss. Without orthogonalization, the threshold is 10."""
+"""Minimum automatic period, in steps, with orthogonalization. Shorter periods cost more without lowering the loss."""
 _GAIN = 0.6
-"""outer_lr / (1 - outer_momentum) is this times sqrt(M): averaging M noisy updates shrinks them by up to sqrt(M)."""
+"""The effective outer LR, lr / (1 - momentum), is this times sqrt(workers), since averaging shrinks noisy updates."""
 _MOMENTUM_STEPS, _MAX_MOMENTUM = 16, 0.65
-"""Outer momentum horizon in local steps, independent of the period, and a cap that limits the added delay."""
+"""Outer momentum is chosen to average over about 16 local steps, but capped because high momentum delays updates."""
 _MAX_AUTO_OUTER_LR = 0.9
-"""A higher outer learning rate oscillates in directions where workers reach the minimum within one period."""
+"""Cap on the automatic outer learning rate. Higher rates overshoot where local steps already reach the minimum."""
 _MAX_MOMENTUM_FOR_GAIN = 0.5
 """With many workers, momentum is raised up to this value to make up for the cap on the outer learning rate."""
 
@@ -45,7 +45,7 @@ def slot_bytes(weight_bytes: int) -> int:
 
 
 class AsyncDiLoCoConfig(MethodConfig):
-    """Options of `async_diloco`.
+    """Options of `async_diloco`: local steps with compressed, asynchronous outer updates.
 
     Attributes:
         period: local steps between two outer updates of the same block of weights. `auto` picks the shortest period
@@ -96,17 +96,17 @@ class AsyncDiLoCoConfig(MethodConfig):
 
     def rule(self, period: float, workers: int) -> OuterRule:
         """Return the outer optimizer's hyperparameters, resolving `auto` for this period and number of workers."""
-        orthogonal = self.orthogonalizes
-        gain = _GAIN * math.sqrt(workers)
+        orthogonalize = self.orthogonalizes
+        effective_lr = _GAIN * math.sqrt(workers)
         period_momentum = min(_MAX_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
-        gain_momentum = min(_MAX_MOMENTUM_FOR_GAIN, 1 - _MAX_AUTO_OUTER_LR / gain)
-        momentum = max(period_momentum, gain_momentum) if orthogonal else 0.0
+        lr_cap_momentum = min(_MAX_MOMENTUM_FOR_GAIN, 1 - _MAX_AUTO_OUTER_LR / effective_lr)
+        momentum = max(period_momentum, lr_cap_momentum) if orthogonalize else 0.0
         if self.outer_momentum != "auto":
             momentum = self.outer_momentum
-        lr = min(_MAX_AUTO_OUTER_LR, gain * (1 - momentum)) if orthogonal else 1.0
+        lr = min(_MAX_AUTO_OUTER_LR, effective_lr * (1 - momentum)) if orthogonalize else 1.0
         if self.outer_lr != "auto":
             lr = self.outer_lr
-        return OuterRule(lr, momentum, self.error_feedback, orthogonal)
+        return OuterRule(lr, momentum, self.error_feedback, orthogonalize)
 
     def decisions(self) -> dict[str, Any]:
         return {"orthogonalize": self.orthogonalizes}
@@ -132,20 +132,19 @@ class AsyncDiLoCoConfig(MethodConfig):
         )
 
     def blocks_of(self, dimension: int) -> int:
-        """Return the number of mailboxes per worker pair, which is independent of how packets split the weights."""
+        """Always use the maximum block count, which here only sets how many messages to a peer can be in flight."""
         return MAX_BLOCKS
 
     def message_slots(self, dimension: int) -> int:
-        """Return the send buffer memory in units of weight blocks. One block holds several of this method's buffers."""
+        """Return the total send buffer memory, in units of 1 / `MAX_BLOCKS` of the model size."""
         nbytes = dimension * torch.float32.itemsize
         return min(SLOTS, math.ceil(SLOTS * slot_bytes(nbytes) * MAX_BLOCKS / nbytes))
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Return the receive buffer memory in units of weight blocks."""
         return self.message_slots(dimension)
 
     def copies(self, dimension: int) -> float:
-        """Count the global weights, error-feedback residual, momentum, packet log and send buffers in model sizes."""
+        """Return the memory overhead in model sizes: global weights, optimizer state, packet log and send buffers."""
         optimizer_copies = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
         return 1 + optimizer_copies + _TYPICAL_LOG_FRACTION + self.message_slots(dimension) / MAX_BLOCKS
 
@@ -159,7 +158,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         return round_bytes(split_into_blocks(dimension - buffers, buffers), bits, dtype)
 
     def exchanges(self, workers: int) -> Schedule:
-        """Model one update per worker and period, evenly staggered, without momentum or compression."""
+        """Return an idealized schedule for analysis: staggered updates without momentum or compression."""
         period, rows = self.first_period, worker_rows(workers)
         outer_lr = 1.0 if self.outer_lr == "auto" else self.outer_lr
         return [

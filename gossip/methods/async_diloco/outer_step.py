@@ -46,9 +46,9 @@ def find_hidden_matrices(flat: FlatParameters) -> list[Matrix]:
     Convolution kernels are flattened after their first dimension. `channels_last` only permutes the columns, which does
     not affect the result. With sharding, each process treats its local rows as a separate matrix.
     """
-    hidden = hidden_weights(flat.model)
+    hidden_names = hidden_weights(flat.model)
     layout = zip(flat.parameter_starts, flat.parameter_shapes.items(), strict=True)
-    matrices = [Matrix(start, shape[0], shape[1:].numel()) for start, (name, shape) in layout if name in hidden]
+    matrices = [Matrix(start, shape[0], shape[1:].numel()) for start, (name, shape) in layout if name in hidden_names]
     return [matrix for matrix in matrices if min(matrix.rows, matrix.columns) > 1]
 
 
@@ -70,12 +70,14 @@ class OuterStep:
         self._non_matrix_slices = [
             slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop
         ]
-        # With orthogonalization, each element needs either momentum or a residual, so one vector stores both.
+        # One vector suffices with orthogonalization: matrices use only momentum, other tensors only error feedback.
         self._states = [HostVector(self._length, device)]
 
     @contextlib.contextmanager
     def applied_to(self, values: Tensor, rule: OuterRule, retained_fraction: float) -> Iterator[None]:
-        """Turn the pseudo-gradient `values` into the update in place. The `with` body must leave the residual there.
+        """Turn the pseudo-gradient `values` into the outer update in place.
+
+        The `with` body must compress the update and leave the compression error in `values`, for error feedback.
 
         Args:
             retained_fraction: the expected fraction of an update that survives compression.
@@ -92,22 +94,21 @@ class OuterStep:
         else:
             _apply_nesterov(values, momentum, rule.momentum, rule.lr)
         feedback_slices = self._non_matrix_slices if rule.orthogonalize else [slice(None)]
-        for part in feedback_slices:
-            values[part].add_(residual[part])
+        for span in feedback_slices:
+            values[span].add_(residual[span])
         yield
-        for part in feedback_slices:
-            residual[part].copy_(_scale(values[part], rule.error_feedback))
-        for state, updated in zip(self._states, states, strict=True):
-            state.store(updated)
+        for span in feedback_slices:
+            residual[span].copy_(_scale(values[span], rule.error_feedback))
+        for state, device_state in zip(self._states, states, strict=True):
+            state.store(device_state)
 
     def reset_state(self) -> None:
-        """Zero the momentum and the error-feedback residual."""
         for state in self._states:
             state.clear()
 
 
 def make_orthogonal(progress: Tensor) -> None:
-    """Replace a pseudo-gradient in place with its rescaled orthogonal factor, O(d) in the module docstring."""
+    """Replace a pseudo-gradient matrix in place with its orthogonal (polar) factor, rescaled to a similar norm."""
     tiny = torch.finfo(progress.dtype).tiny
     norm = torch.linalg.matrix_norm(progress)
     direction = progress.div_(norm.clamp(min=tiny))
@@ -117,11 +118,10 @@ def make_orthogonal(progress: Tensor) -> None:
     torch.mul(factor, norm / cosine.clamp(min=1 / _MAX_NORM_RATIO), out=progress)
 
 
-def _apply_nesterov(pseudo_grad: Tensor, state: Tensor, momentum: float, lr: float) -> None:
-    """Apply Nesterov momentum and the outer learning rate in place."""
+def _apply_nesterov(pseudo_grad: Tensor, momentum_buffer: Tensor, momentum: float, lr: float) -> None:
     if momentum:
-        velocity = torch.add(pseudo_grad, state, alpha=momentum)
-        state.copy_(velocity)
+        velocity = torch.add(pseudo_grad, momentum_buffer, alpha=momentum)
+        momentum_buffer.copy_(velocity)
         pseudo_grad.add_(velocity, alpha=momentum)
     _scale(pseudo_grad, lr)
 

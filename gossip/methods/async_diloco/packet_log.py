@@ -15,9 +15,9 @@ _NO_RANK = _UINT32_RANGE - 1
 
 @dataclass(slots=True)
 class PacketStream:
-    """One origin's packet sequence. Packets 1 to `added` have been applied, and `kept` buffers the most recent."""
+    """The numbered sequence of compressed updates (packets) from one sender."""
 
-    added: int = 0
+    added: int = 0  # number of packets applied so far
     kept: deque[Bytes] = field(default_factory=deque)
 
     @property
@@ -33,13 +33,12 @@ class PacketStream:
 
 
 class PacketLog:
-    """The applied and buffered packets of one weight block, by origin.
+    """Tracks the applied and buffered updates of one weight block, per sender.
 
     Args:
         limit: maximum total size of the buffered packets, in bytes.
 
     Attributes:
-        edition: the version of this worker's copy of the block; see `PacketOrigin`.
         present: whether the worker has this block of the global weights. If not, `streams` describes its old copy.
         additions: total number of packets applied.
     """
@@ -47,21 +46,20 @@ class PacketLog:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self.streams: dict[PacketOrigin, PacketStream] = {}
-        self.edition = 0
+        self.edition = 0  # version of this worker's copy of the block
         self.present = False
         self.additions = 0
         self.kept_bytes = 0
 
     def stream(self, origin: PacketOrigin) -> PacketStream:
-        """Return an origin's packet sequence, creating it if necessary."""
         if origin not in self.streams:
             self.streams[origin] = PacketStream()
         return self.streams[origin]
 
     def begin(self, checksum: int) -> None:
-        """Start a new log, with the initial weights as an evicted packet whose origin encodes their checksum.
+        """Start a new log that records the initial weights' checksum as a dummy, already evicted packet.
 
-        Workers that started from different weights thus see an unrecoverable gap, and resynchronize.
+        A worker with different initial weights lacks that packet and cannot get it, which forces a resynchronization.
         """
         self.streams = {
             PacketOrigin(_NO_RANK, *divmod(checksum % _UINT32_RANGE**2, _UINT32_RANGE)): PacketStream(added=1)
@@ -71,7 +69,7 @@ class PacketLog:
         self.present = True
 
     def append(self, origin: PacketOrigin, number: int, packet: Bytes) -> bool:
-        """Buffer a packet if it is next in its origin's sequence. Return whether the caller may apply it."""
+        """Buffer a packet if it has its sender's next sequence number. Return whether the caller may apply it."""
         stream = self.stream(origin)
         if not self.present or number != stream.added + 1:
             return False
@@ -82,31 +80,33 @@ class PacketLog:
         return True
 
     def record_direct_update(self, origin: PacketOrigin) -> None:
-        """Record an update that has no packet. Peers can obtain it only by fetching the global weights."""
+        """Count an update made while this worker had no peers. It is not buffered, so it can never be relayed."""
         stream = self.stream(origin)
         while stream.kept:
             self._drop(stream)
         stream.added += 1
 
     def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
-        """Adopt the log of newly fetched global weights. Return the buffered packets that they do not include yet."""
+        """Switch to the packet log that came with a peer's weights. Return the packets that those weights lack."""
         old_streams = self.streams
-        self.streams = {origin: PacketStream(added, deque(kept)) for origin, (added, kept) in streams.items()}
+        self.streams = {
+            origin: PacketStream(applied_count, deque(kept)) for origin, (applied_count, kept) in streams.items()
+        }
         self.kept_bytes = sum(len(packet) for _, kept in streams.values() for packet in kept)
         self.present = True
-        to_apply = []
+        missing_packets = []
         for origin, stream in old_streams.items():
-            for number, packet in stream.after(self.stream(origin).added):
-                self.append(origin, number, packet)
-                to_apply.append(packet)
-        return to_apply
+            for sequence, packet in stream.after(self.stream(origin).added):
+                self.append(origin, sequence, packet)
+                missing_packets.append(packet)
+        return missing_packets
 
     def trim(self, min_acknowledged: Callable[[PacketOrigin], float]) -> None:
         """Evict the packets that all peers have acknowledged, and more if the buffer still exceeds its limit."""
         for origin, stream in self.streams.items():
             if stream.kept:
-                number = min_acknowledged(origin)
-                while stream.kept and stream.dropped < number:
+                acknowledged_count = min_acknowledged(origin)
+                while stream.kept and stream.dropped < acknowledged_count:
                     self._drop(stream)
         while self.kept_bytes > self._limit:
             self._drop(max(self.streams.values(), key=lambda stream: len(stream.kept)))

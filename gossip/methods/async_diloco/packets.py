@@ -23,27 +23,18 @@ _HEADER = struct.Struct("<fB?H")
 
 
 class Header(NamedTuple):
-    """The fixed-size header of a packet.
+    """The fixed-size header of a compressed update."""
 
-    Attributes:
-        share: averaging weight: 1 / the number of training workers when the packet was created.
-        planes: bits per parameter.
-        final: whether the sender has finished training, so that its module buffers count towards the final model.
-        rotation: index of the first plane's random rotation. The second plane uses the next index.
-    """
-
-    share: float
-    planes: int
-    final: bool
-    rotation: int = 0
+    share: float  # averaging weight: 1 / the number of training workers when the update was created
+    planes: int  # quantization bits per parameter
+    final: bool  # the sender has finished training, so its module buffers count towards the final model
+    rotation: int = 0  # selects the random rotation before 1-bit quantization; a second bit uses the next index
 
     @classmethod
     def of(cls, packet: Tensor) -> Header:
-        """Read the header of a packet in host memory."""
         return cls(*_HEADER.unpack_from(packet.numpy().data))
 
     def write(self, packet: Tensor) -> None:
-        """Write the header of a packet in host memory."""
         _HEADER.pack_into(packet.numpy().data, 0, *self)
 
 
@@ -67,7 +58,6 @@ class Matrix(NamedTuple):
         return self.start + self.rows * self.columns
 
     def of(self, vector: Tensor) -> Tensor:
-        """Return the matrix as a view of a vector."""
         return vector[self.start : self.stop].view(self.rows, self.columns)
 
 
@@ -85,16 +75,15 @@ class Block(NamedTuple):
     def buffer_count(self) -> int:
         return int(self.buffers.stop - self.buffers.start)
 
-    def packet_bytes(self, planes: int, dtype: torch.dtype) -> int:
-        """Return the size of a packet whose buffers have this dtype."""
-        return _HEADER.size + self.buffer_count * dtype.itemsize + planes * compressed_bytes(self.parameter_count)
+    def packet_bytes(self, bits: int, dtype: torch.dtype) -> int:
+        return _HEADER.size + self.buffer_count * dtype.itemsize + bits * compressed_bytes(self.parameter_count)
 
-    def body(self, packet: Tensor, planes: int, dtype: torch.dtype) -> Body:
+    def body(self, packet: Tensor, bits: int, dtype: torch.dtype) -> Body:
         """Return views of a packet's payload. The packet may be on any device."""
-        scale_bytes = planes * count_groups(self.parameter_count) * SCALE_DTYPE.itemsize
-        sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, planes * self.parameter_count // 8]
+        scale_bytes = bits * count_groups(self.parameter_count) * SCALE_DTYPE.itemsize
+        sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, bits * self.parameter_count // 8]
         _, buffers, scales, signs = torch.split(packet, sizes)
-        return Body(buffers.view(dtype), scales.view(SCALE_DTYPE).view(planes, -1), signs.view(planes, -1))
+        return Body(buffers.view(dtype), scales.view(SCALE_DTYPE).view(bits, -1), signs.view(bits, -1))
 
 
 def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] = ()) -> list[Block]:
@@ -105,15 +94,15 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
         buffers: number of module buffer elements after the parameters.
         matrices: the hidden-layer matrices. Each must start at a multiple of 8.
     """
-    count = _count_blocks(parameters)
+    num_blocks = _count_blocks(parameters)
     bounds = [0]
-    for block in range(1, count):
-        bound = parameters * block // count // GROUP_SIZE * GROUP_SIZE
+    for block in range(1, num_blocks):
+        bound = parameters * block // num_blocks // GROUP_SIZE * GROUP_SIZE
         for matrix in matrices:
             if matrix.start < bound < matrix.stop:
                 bound = matrix.start if bound - matrix.start < matrix.stop - bound else -(-matrix.stop // 8) * 8
-        # Avoid tiny blocks: the smallest block sets the size threshold for timing transfers, and the log capacity.
-        if min(bound - bounds[-1], parameters - bound) > parameters / count / 4:
+        # Avoid tiny blocks, because the bandwidth measurement and the packet buffers are sized from the smallest one.
+        if min(bound - bounds[-1], parameters - bound) > parameters / num_blocks / 4:
             bounds.append(bound)
     bounds.append(parameters)
     buffer_bounds = [parameters + buffers * block // (len(bounds) - 1) for block in range(len(bounds))]
@@ -121,16 +110,19 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
     return [Block(slice(*parameter_range), slice(*buffer_range)) for parameter_range, buffer_range in pairs]
 
 
-def _count_blocks(parameters: int) -> int:
-    return min(-(-parameters // _MIN_BLOCK_NUMEL), max(_MIN_BLOCKS, min(_MAX_BLOCKS, parameters // _LARGE_BLOCK_NUMEL)))
+def _count_blocks(parameter_numel: int) -> int:
+    return min(
+        -(-parameter_numel // _MIN_BLOCK_NUMEL),
+        max(_MIN_BLOCKS, min(_MAX_BLOCKS, parameter_numel // _LARGE_BLOCK_NUMEL)),
+    )
 
 
 def split_large_matrices(matrices: Sequence[Matrix], parameters: int) -> Iterator[Matrix]:
     """Split matrices larger than two blocks by rows, because a single packet that large would arrive too late."""
     max_numel = 2 * parameters // _count_blocks(parameters)
     for start, rows, columns in matrices:
-        parts = -(-rows * columns // max_numel)
-        rows_per_part = -(-rows // (8 * parts)) * 8  # so that each part begins at a multiple of 8
+        num_parts = -(-rows * columns // max_numel)
+        rows_per_part = -(-rows // (8 * num_parts)) * 8  # so that each part begins at a multiple of 8
         for row in range(0, rows, rows_per_part):
             yield Matrix(start + row * columns, min(rows_per_part, rows - row), columns)
 
@@ -140,6 +132,6 @@ def base_dtype(weights: torch.dtype) -> torch.dtype:
     return torch.promote_types(weights, torch.float32)
 
 
-def round_bytes(blocks: list[Block], planes: int, weights: torch.dtype) -> int:
+def round_bytes(blocks: list[Block], bits: int, weights: torch.dtype) -> int:
     """Return the total packet size for one update of all blocks."""
-    return sum(block.packet_bytes(planes, base_dtype(weights)) for block in blocks)
+    return sum(block.packet_bytes(bits, base_dtype(weights)) for block in blocks)

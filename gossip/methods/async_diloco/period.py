@@ -18,7 +18,7 @@ _log = logging.getLogger("gosgd")
 INITIAL_PERIOD = 10
 """Period in steps that `auto` uses, with one-bit quantization, until the bandwidth has been measured."""
 _MAX_TWO_BIT_PERIOD = 8
-"""In steps. Above this period, one-bit updates at half the period reach a lower loss than two-bit updates."""
+"""Longest period, in steps, that uses 2-bit updates. Beyond it, 1-bit updates sent twice as often train better."""
 _LINK_LOAD = 0.9
 """Target network utilization with `period="auto"`."""
 _LOAD_DURING_JOIN = 0.45
@@ -36,24 +36,24 @@ class BlockSchedule:
     Workers start at different blocks, so the updates to any one block are spread over the period.
     """
 
-    def __init__(self, sizes: Sequence[int], rank: int, workers: int) -> None:
-        total = sum(sizes)
-        self._size_fractions = [size / total for size in sizes]
+    def __init__(self, block_sizes: Sequence[int], rank: int, workers: int) -> None:
+        total_size = sum(block_sizes)
+        self._size_fractions = [size / total_size for size in block_sizes]
         starts = itertools.accumulate(self._size_fractions, initial=0.0)
         position = rank % workers / workers
         block, start = next((block, start) for block, start in enumerate(starts) if start > position)
-        self._next = block % len(sizes)
+        self._next = block % len(block_sizes)
         self._periods_left = start - position
 
     def after_step(self, period: float) -> list[int]:
         """Return the blocks that are due after one more step. The period may change from step to step."""
         self._periods_left -= 1 / period
-        due = []
+        due_blocks = []
         while self._periods_left < 1e-9:  # rounding must not delay a block by a step
-            due.append(self._next)
+            due_blocks.append(self._next)
             self._periods_left += self._size_fractions[self._next]
             self._next = (self._next + 1) % len(self._size_fractions)
-        return due
+        return due_blocks
 
 
 class PeriodController:
@@ -64,20 +64,17 @@ class PeriodController:
     Args:
         wanted, wanted_bits: the `period` and `bits` options.
         packet_bytes: the size of each block's one-bit packet.
-
-    Attributes:
-        steps, bits: the current period and bit width.
     """
 
     def __init__(
         self,
         wanted: int | Literal["auto"],
-        wanted_bits: int | Literal["auto"],
+        requested_bits: int | Literal["auto"],
         delivery: Delivery,
         packet_bytes: Sequence[int],
     ) -> None:
         self._requested_period = wanted
-        self._requested_bits = wanted_bits
+        self._requested_bits = requested_bits
         self._delivery = delivery
         self._channels = delivery.channels
         self._round_bytes = sum(packet_bytes)
@@ -87,8 +84,8 @@ class PeriodController:
         self._overloaded = False
         self._unmeasured_steps = 0
         self._pause_steps = 0.0
-        self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted
-        self.bits = 1 if wanted_bits == "auto" else wanted_bits
+        self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted  # the current communication period
+        self.bits = 1 if requested_bits == "auto" else requested_bits
 
     @property
     def pauses(self) -> bool:
@@ -98,8 +95,8 @@ class PeriodController:
         """
         return self._pause_steps >= 1
 
-    def after_step(self, now: float, shortest: int) -> None:
-        """Time a step, and update the period and bit width. `shortest` is the minimum useful period."""
+    def after_step(self, now: float, shortest_period: int) -> None:
+        """Time a step, and update the period and bit width. `shortest_period` is the minimum useful period."""
         previous_time, self._stepped_at = self._stepped_at, now
         if previous_time is None:
             return
@@ -108,25 +105,25 @@ class PeriodController:
         channels = self._channels
         channels.status.set_step_s(step_s)
         peers = [peer for peer in channels.reachable() if not peer.status.finished]
-        round_bytes = self._round_bytes + self._delivery.overhead_bytes()
-        channels.status.set_link_interval_s(seconds_per_byte(peers) * round_bytes)
-        round_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
-        if not round_s and any(map(self._is_remote, peers)):
+        bytes_per_period = self._round_bytes + self._delivery.overhead_bytes()
+        channels.status.set_link_interval_s(seconds_per_byte(peers) * bytes_per_period)
+        transfer_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
+        if not transfer_s and any(map(self._is_remote, peers)):
             self._unmeasured_steps += 1
             return  # the link has not been measured yet
-        self._update_pause(self.bits * round_s / step_s)
+        self._update_pause(self.bits * transfer_s / step_s)
         peer_is_joining = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
         utilization = min(self._target_utilization, _LOAD_DURING_JOIN) if peer_is_joining else self._target_utilization
-        steps_per_bit = round_s / utilization / step_s
+        one_bit_period = transfer_s / utilization / step_s
         if self._requested_period == "auto":
             # Send at most once per step of the slowest worker, since its unread packets can only be buffered briefly.
-            slowest_s = max((peer.status.step_s for peer in peers), default=0.0)
-            min_period = max(shortest, slowest_s / step_s)
-            self._choose_bits(steps_per_bit, max(min_period, _MAX_TWO_BIT_PERIOD))
-            self.steps = max(min_period, self.bits * steps_per_bit)
+            slowest_step_s = max((peer.status.step_s for peer in peers), default=0.0)
+            min_period = max(shortest_period, slowest_step_s / step_s)
+            self._choose_bits(one_bit_period, max(min_period, _MAX_TWO_BIT_PERIOD))
+            self.steps = max(min_period, self.bits * one_bit_period)
             return
-        self._choose_bits(steps_per_bit, self._requested_period)
-        sustainable_period = self.bits * steps_per_bit
+        self._choose_bits(one_bit_period, self._requested_period)
+        sustainable_period = self.bits * one_bit_period
         if (
             not self._overloaded
             and sustainable_period * utilization > self._requested_period
@@ -144,14 +141,14 @@ class PeriodController:
 
     def _update_pause(self, transfer_steps: float) -> None:
         """Start or count down the sending pause. `transfer_steps` is the transfer time of one period's packets."""
-        backlog = self._unmeasured_steps * (transfer_steps / self.steps - 1)
-        self._pause_steps = max(self._pause_steps - 1, min(backlog, _MAX_PAUSE_PERIODS * transfer_steps))
+        backlog_steps = self._unmeasured_steps * (transfer_steps / self.steps - 1)
+        self._pause_steps = max(self._pause_steps - 1, min(backlog_steps, _MAX_PAUSE_PERIODS * transfer_steps))
         self._unmeasured_steps = 0
 
     def _is_remote(self, peer: Channel) -> bool:
         transport = self._channels.transport
         return not transport.same_host(transport.me, peer.member)
 
-    def _choose_bits(self, steps_per_bit: float, max_period: float) -> None:
+    def _choose_bits(self, one_bit_period: float, max_period: float) -> None:
         if self._requested_bits == "auto":
-            self.bits = 2 if 2 * steps_per_bit <= max_period else 1
+            self.bits = 2 if 2 * one_bit_period <= max_period else 1

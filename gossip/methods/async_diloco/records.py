@@ -1,4 +1,4 @@
-"""Message types of `async_diloco` and their encoding: packets, reports and blocks of the global weights."""
+"""Message types of `async_diloco` and their encoding: compressed updates, acknowledgements and full weight blocks."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _PACKET, _REPORT, _BASE = range(3)
 
 
 class PacketOrigin(NamedTuple):
-    """Identifies a packet sequence: a worker and its block version (`edition`). Each sequence is numbered from 1."""
+    """Identifies the sender of a sequence of updates, which are numbered from 1."""
 
     rank: int
-    generation: int
-    edition: int
+    generation: int  # the worker's restart count
+    edition: int  # version of the worker's copy of the weight block
 
     @property
     def member(self) -> WorkerId:
@@ -27,7 +27,7 @@ class PacketOrigin(NamedTuple):
 
 
 class BlockRequest(IntEnum):
-    """What a report's sender requests from its receiver for one weight block."""
+    """What a worker requests from a peer for one weight block."""
 
     PACKETS = 0
     """The sender has the block and requests any packets that it is missing."""
@@ -40,17 +40,11 @@ class BlockRequest(IntEnum):
 
 
 class PacketCounts(NamedTuple):
-    """A worker's position in one origin's packet sequence.
+    """How far a worker has processed the updates from one sender."""
 
-    Attributes:
-        added: sequence number of the last applied packet.
-        dropped: sequence number of the last evicted packet, which can no longer be relayed.
-        relay: whether peers should relay these packets, because the origin no longer sends them directly.
-    """
-
-    added: int = 0
-    dropped: int = 0
-    relay: bool = False
+    added: int = 0  # sequence number of the last applied update
+    dropped: int = 0  # sequence number of the last update evicted from the relay buffer
+    relay: bool = False  # asks peers to forward these updates, because their sender no longer delivers them directly
 
 
 class Packet(NamedTuple):
@@ -58,42 +52,31 @@ class Packet(NamedTuple):
 
     block: int
     origin: PacketOrigin
-    number: int
+    number: int  # sequence number
     data: Bytes
 
 
 class BlockReport(NamedTuple):
-    """A worker's acknowledgements and requests for one weight block. Each report supersedes the previous one.
-
-    Attributes:
-        edition: block version, incremented whenever the worker requests the block or restarts from its local copy.
-        complete: whether the worker has all blocks, and can therefore bootstrap its peers.
-        closed: whether the worker has stopped creating packets.
-    """
+    """A worker's acknowledgements and requests for one weight block. Each report supersedes the previous one."""
 
     block: int
-    edition: int
+    edition: int  # block version, incremented whenever the worker requests the block or restarts from its local copy
     need: BlockRequest
-    complete: bool
-    closed: bool
+    complete: bool  # the worker has all weight blocks, so it can send them to joining peers
+    closed: bool  # the worker will create no more updates
     counts: dict[PacketOrigin, PacketCounts]
 
     def added(self, origin: PacketOrigin) -> int:
-        """Return how many of an origin's packets the reporting worker has applied."""
+        """Return how many of a sender's updates the reporting worker has applied."""
         return self.counts[origin].added if origin in self.counts else 0
 
 
 class BaseBlock(NamedTuple):
-    """A block of the global weights, together with the sender's packet log.
-
-    Attributes:
-        edition: the block version in the report that requested this block.
-        streams: for each origin, the number of applied packets and the packets that are still buffered.
-    """
+    """A block of the global weights, together with the sender's log of applied updates."""
 
     block: int
-    edition: int
-    streams: dict[PacketOrigin, tuple[int, list[Bytes]]]
+    edition: int  # the block version from the request, used to detect stale replies
+    streams: dict[PacketOrigin, tuple[int, list[Bytes]]]  # per sender: applied update count and buffered updates
     data: Bytes
 
 
@@ -108,49 +91,51 @@ def encode(record: Record) -> list[Bytes]:
         *fields, counts = record
         entries = [number for origin, count in counts.items() for number in (*origin, *count)]
         return [_pack([_REPORT, *fields, len(counts), *entries])]
-    numbers = [_BASE, record.block, record.edition, len(record.streams)]
-    for origin, (added, packets) in record.streams.items():
-        numbers += [*origin, added, len(packets), *map(len, packets)]
-    return [_pack(numbers), *(packet for _, packets in record.streams.values() for packet in packets), record.data]
+    header_ints = [_BASE, record.block, record.edition, len(record.streams)]
+    for origin, (num_applied, packets) in record.streams.items():
+        header_ints += [*origin, num_applied, len(packets), *map(len, packets)]
+    return [_pack(header_ints), *(packet for _, packets in record.streams.values() for packet in packets), record.data]
 
 
-def overhead_bytes(origins: int) -> int:
-    """Return the per-packet overhead: the record header plus a report that lists this many origins."""
-    return 88 + 24 * origins
+def overhead_bytes(num_origins: int) -> int:
+    """Return the bytes sent with each update: its header, plus an acknowledgement entry for every sender."""
+    return 88 + 24 * num_origins
 
 
-def _pack(numbers: list[int]) -> bytes:
+def _pack(header_ints: list[int]) -> bytes:
     """Pack integers with a length prefix, padded to a multiple of 8 bytes so that the payload is aligned."""
-    return struct.pack(f"<Q{len(numbers) + len(numbers) % 2}I", len(numbers), *numbers, *[0] * (len(numbers) % 2))
+    return struct.pack(
+        f"<Q{len(header_ints) + len(header_ints) % 2}I", len(header_ints), *header_ints, *[0] * (len(header_ints) % 2)
+    )
 
 
 def decode(record: bytearray) -> Record:
     """Deserialize the output of `encode`. The argument is modified in place and reused as the payload."""
     (count,) = _COUNT.unpack_from(record)
-    numbers = iter(struct.unpack_from(f"<{count}I", record, _COUNT.size))
+    header_ints = iter(struct.unpack_from(f"<{count}I", record, _COUNT.size))
     del record[: _COUNT.size + 4 * (count + count % 2)]
-    kind, block = _read_ints(numbers, 2)
-    if kind == _PACKET:
-        return Packet(block, PacketOrigin(*_read_ints(numbers, 3)), next(numbers), record)
-    if kind == _REPORT:
-        edition, need, complete, closed, origins = _read_ints(numbers, 5)
+    record_type, block = _read_ints(header_ints, 2)
+    if record_type == _PACKET:
+        return Packet(block, PacketOrigin(*_read_ints(header_ints, 3)), next(header_ints), record)
+    if record_type == _REPORT:
+        version, request, complete, closed, num_origins = _read_ints(header_ints, 5)
         counts = {}
-        for _ in range(origins):
-            origin = PacketOrigin(*_read_ints(numbers, 3))
-            counts[origin] = PacketCounts(next(numbers), next(numbers), bool(next(numbers)))
-        return BlockReport(block, edition, BlockRequest(need), bool(complete), bool(closed), counts)
-    edition, origins = _read_ints(numbers, 2)
+        for _ in range(num_origins):
+            origin = PacketOrigin(*_read_ints(header_ints, 3))
+            counts[origin] = PacketCounts(next(header_ints), next(header_ints), bool(next(header_ints)))
+        return BlockReport(block, version, BlockRequest(request), bool(complete), bool(closed), counts)
+    version, num_origins = _read_ints(header_ints, 2)
     streams: dict[PacketOrigin, tuple[int, list[Bytes]]] = {}
     start = 0
-    for _ in range(origins):
-        origin = PacketOrigin(*_read_ints(numbers, 3))
-        added, kept = _read_ints(numbers, 2)
-        streams[origin] = added, []
-        for length in _read_ints(numbers, kept):
+    for _ in range(num_origins):
+        origin = PacketOrigin(*_read_ints(header_ints, 3))
+        num_applied, num_buffered = _read_ints(header_ints, 2)
+        streams[origin] = num_applied, []
+        for length in _read_ints(header_ints, num_buffered):
             streams[origin][1].append(record[start : start + length])
             start += length
-    return BaseBlock(block, edition, streams, record[start:] if start else record)
+    return BaseBlock(block, version, streams, record[start:] if start else record)
 
 
-def _read_ints(numbers: Iterator[int], count: int) -> list[int]:
-    return [next(numbers) for _ in range(count)]
+def _read_ints(header_ints: Iterator[int], count: int) -> list[int]:
+    return [next(header_ints) for _ in range(count)]

@@ -24,7 +24,7 @@ from gosgd.gossip.weights.tensor_pieces import checksum
 
 _log = logging.getLogger("gosgd")
 _SMALL_MODEL_LOG_BYTES, _SMALL_MODEL_LOG_PACKETS = 64 << 20, 1024
-"""Packet logs may grow to the model size. Small models may use up to this many bytes, or packets per block."""
+"""Buffered updates normally use at most the model's size. Small models get up to 64 MiB or 1024 updates per block."""
 
 
 class SharedBase:
@@ -48,24 +48,26 @@ class SharedBase:
         self._has_warned = False
 
     def _sizes(self, transport: Transport) -> DeliveryLimits:
-        base, count, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
+        base, num_blocks, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
         packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
         return DeliveryLimits(
-            blocks=count,
+            blocks=num_blocks,
             slot_bytes=slot_bytes,
             timed_bytes=min(packet_bytes, slot_bytes),
             log_bytes=max(
-                base.nbytes // count, min(_SMALL_MODEL_LOG_BYTES // count, _SMALL_MODEL_LOG_PACKETS * packet_bytes)
+                base.nbytes // num_blocks,
+                min(_SMALL_MODEL_LOG_BYTES // num_blocks, _SMALL_MODEL_LOG_PACKETS * packet_bytes),
             ),
-            requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all mailboxes
+            requests=1
+            + transport.blocks * slot_bytes * num_blocks // base.nbytes,  # enough to keep a peer's channel full
         )
 
     def _write_back_block(self, block: int) -> None:
-        for part in self.weights.blocks[block]:
-            if part.start < part.stop:
-                self._flat.write_back(part)
+        for span in self.weights.blocks[block]:
+            if span.start < span.stop:
+                self._flat.write_back(span)
 
-    # ---- called by the exchange
+    # ---- called by `AsyncDiLoCo`
 
     def begin(self) -> None:
         """Initialize the global weights from this worker's local weights."""
@@ -100,7 +102,7 @@ class SharedBase:
         self.delivery.record_direct_update(block)
 
     def exchange(self, now: float) -> None:
-        """Apply the local packets that the device has finished, then run one round of the delivery protocol."""
+        """Apply the local updates that the device has finished compressing, then send and receive pending updates."""
         self._completions.run_completed()
         self.delivery.exchange(now)
 

@@ -26,7 +26,7 @@ _GROUP_SIZES = GROUP_SIZE, 64, 8
 """Quantization group sizes. The smaller sizes cover the remainder at the end of a vector."""
 SCALE_DTYPE = torch.bfloat16
 ROTATIONS = 4096
-"""Number of different rotations."""
+"""Number of distinct random rotations that can be applied before quantization."""
 _CPU_CHUNK_NUMEL = 1 << 19
 """Smaller chunks add PyTorch dispatch overhead, and larger chunks do not fit in the CPU cache."""
 _GPU_CHUNK_NUMEL = 1 << 23
@@ -58,18 +58,18 @@ def split_into_chunks(length: int, device: torch.device) -> Iterator[Piece]:
     max_numel = _CPU_CHUNK_NUMEL if device.type == "cpu" else _GPU_CHUNK_NUMEL
     start = first_group = 0
     for group_size in _GROUP_SIZES:
-        while groups := min(length - start, max_numel) // group_size:
-            yield Piece(start, first_group, groups, group_size // 8)
-            start += groups * group_size
-            first_group += groups
+        while num_groups := min(length - start, max_numel) // group_size:
+            yield Piece(start, first_group, num_groups, group_size // 8)
+            start += num_groups * group_size
+            first_group += num_groups
 
 
 def count_groups(length: int) -> int:
     """Return the number of quantization groups, and therefore of scales, for a vector of this length."""
     count = 0
     for group_size in _GROUP_SIZES:
-        groups, length = divmod(length, group_size)
-        count += groups
+        num_groups, length = divmod(length, group_size)
+        count += num_groups
     return count
 
 
@@ -78,9 +78,9 @@ def compressed_bytes(length: int) -> int:
     return count_groups(length) * SCALE_DTYPE.itemsize + length // 8
 
 
-def retained_fraction(planes: int) -> float:
-    """Return the expected fraction of a Gaussian vector that survives `planes` rounds of residual sign quantization."""
-    return 1 - (1 - 2 / math.pi) ** planes
+def retained_fraction(bits: int) -> float:
+    """Return the expected fraction of a Gaussian vector that survives `bits` rounds of residual sign quantization."""
+    return 1 - (1 - 2 / math.pi) ** bits
 
 
 def _hadamard(size: int) -> Tensor:
@@ -111,33 +111,37 @@ class SignCompression:
         rotated_scales = rotated.abs().mean((1, 2), keepdim=True).mul_(values[0].numel() ** -0.5)
         use_rotation = rotated_scales > plain_scales
         scales.copy_(torch.where(use_rotation, -rotated_scales, plain_scales))
-        chosen = rotated.mul_(use_rotation).addcmul_(values, ~use_rotation)  # on a CPU several times as fast as `where`
-        all_bits_if_negative = chosen.view(torch.int32).bitwise_right_shift_(31)
+        to_quantize = rotated.mul_(use_rotation).addcmul_(values, ~use_rotation)  # `torch.where`, but faster on a CPU
+        all_bits_if_negative = to_quantize.view(torch.int32).bitwise_right_shift_(31)
         signs.copy_(all_bits_if_negative.bitwise_and_(self._place_values).sum(1, keepdim=True, dtype=torch.int32))
         values.sub_(self.expand(rotation, scales.float(), signs))
 
     def expand(self, rotation: int, scales: Tensor, signs: Tensor) -> Tensor:
         """Dequantize packed signs with their float32 scales."""
-        units = (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_FLOAT32_ONE_BITS).view(torch.float32)
-        flips, is_rotated = self._flips_for(units, rotation), scales < 0
+        unit_signs = (
+            (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_FLOAT32_ONE_BITS).view(torch.float32)
+        )
+        flips, is_rotated = self._flips_for(unit_signs, rotation), scales < 0
         if self.selects_groups:
-            (groups,) = is_rotated.flatten().nonzero(as_tuple=True)
-            units.index_copy_(0, groups, self._hadamard_transform(units.index_select(0, groups)).mul_(flips))
+            (rotated_groups,) = is_rotated.flatten().nonzero(as_tuple=True)
+            unit_signs.index_copy_(
+                0, rotated_groups, self._hadamard_transform(unit_signs.index_select(0, rotated_groups)).mul_(flips)
+            )
         else:
-            torch.where(is_rotated, self._hadamard_transform(units).mul_(flips), units, out=units)
-        return units.mul_(torch.where(is_rotated, scales * -(flips.numel() ** -0.5), scales))
+            torch.where(is_rotated, self._hadamard_transform(unit_signs).mul_(flips), unit_signs, out=unit_signs)
+        return unit_signs.mul_(torch.where(is_rotated, scales * -(flips.numel() ** -0.5), scales))
 
     def _flips_for(self, values: Tensor, rotation: int) -> Tensor:
         return self._flips.narrow(0, rotation % ROTATIONS, values[0].numel()).view(8, -1)
 
     def _hadamard_transform(self, values: Tensor) -> Tensor:
         """Multiply each group by the Hadamard matrix of its length, the Kronecker product of two small ones."""
-        groups, length = len(values), 8 * values.shape[2]
-        rows = 16 if length == GROUP_SIZE else 8  # two matrices of similar size need the fewest operations
-        grid = values.view(groups, rows, length // rows)
+        num_groups, numel = len(values), 8 * values.shape[2]
+        rows = 16 if numel == GROUP_SIZE else 8  # a near-square Kronecker factorization needs the fewest FLOPs
+        grid = values.view(num_groups, rows, numel // rows)
         # `out=` keeps autocast from lowering the precision.
-        row_transformed = torch.matmul(grid, self._hadamard[length // rows], out=torch.empty_like(grid))
+        row_transformed = torch.matmul(grid, self._hadamard[numel // rows], out=torch.empty_like(grid))
         transformed = torch.bmm(
-            self._hadamard[rows].expand(groups, rows, rows), row_transformed, out=torch.empty_like(grid)
+            self._hadamard[rows].expand(num_groups, rows, rows), row_transformed, out=torch.empty_like(grid)
         )
         return transformed.view_as(values)

@@ -73,19 +73,19 @@ class Buckets:
         flat_buffer = self._reusable_buffers.pop(len(self._sums), None)
         if flat_buffer is None or _is_in_use(flat_buffer):
             flat_buffer = bucket[0].new_empty(sum(map(_padded_numel, bucket)))
-        targets, gradients, zeros = [], [], []
+        bucket_views, gradients, segments_to_zero = [], [], []
         for parameter, segment in zip(bucket, torch.split(flat_buffer, [*map(_padded_numel, bucket)]), strict=True):
             if parameter.grad is None:
-                zeros.append(segment)
+                segments_to_zero.append(segment)
                 continue
             if parameter.grad.is_sparse:
                 raise UserError("got a sparse gradient with balanced_sync, expected dense ones; set sparse=False")
-            targets.append(_view_like(parameter, segment))
+            bucket_views.append(_view_like(parameter, segment))
             gradients.append(parameter.grad)
         if gradients:
-            torch._foreach_copy_(targets, gradients)
-        if zeros:
-            torch._foreach_zero_(zeros)
+            torch._foreach_copy_(bucket_views, gradients)
+        if segments_to_zero:
+            torch._foreach_zero_(segments_to_zero)
         self._sums.append(flat_buffer)
         self._waits.append(group.begin_sum(flat_buffer))
 
@@ -97,8 +97,8 @@ class Buckets:
 
     def wait(self) -> None:
         """Wait for all bucket all-reduces. Raise `GroupBrokenError` if a worker has failed."""
-        waits, self._waits = self._waits, []
-        for wait in waits:
+        wait_fns, self._waits = self._waits, []
+        for wait in wait_fns:
             wait()
 
     @torch.no_grad()

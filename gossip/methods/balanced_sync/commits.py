@@ -16,21 +16,13 @@ from typing import NamedTuple
 
 
 class CommitState(NamedTuple):
-    """A worker's position in the commit protocol, which is all-gathered when a new process group forms.
+    """A worker's position in the commit protocol, which is all-gathered when a new process group forms."""
 
-    Attributes:
-        in_job: True once the worker has synced with a group; False for freshly initialized or checkpointed state.
-        steps: number of optimizer steps taken.
-        sums: all-reduces committed since the last step. A step may have several backward passes.
-        committed: ID of the last committed all-reduce. Workers with the same ID have the same state.
-        pending: ID of an all-reduce that has completed locally but is not committed yet.
-    """
-
-    in_job: bool
+    in_job: bool  # True once synced with a process group; False for freshly initialized or checkpointed state
     steps: int
-    sums: int
-    committed: str
-    pending: str | None = None
+    sums: int  # all-reduces committed since the last optimizer step, which may have several backward passes
+    committed: str  # ID of the last committed all-reduce; workers with the same ID have the same state
+    pending: str | None = None  # ID of an all-reduce that has completed locally but is not committed yet
 
     @property
     def progress(self) -> tuple[bool, int, int]:
@@ -56,7 +48,7 @@ class CommitTracker:
     """
 
     def __init__(self, name: str, steps: int) -> None:
-        self.standing = CommitState(False, steps, 0, name)
+        self.standing = CommitState(False, steps, 0, name)  # this worker's current commit state
         self._group = ""
         self._count = 0
 
@@ -66,15 +58,14 @@ class CommitTracker:
         self.standing = self.standing._replace(in_job=True)
 
     def mark_pending(self) -> None:
-        """Mark a locally completed all-reduce as pending. Call this before the commit all-gather."""
+        """Mark a locally completed all-reduce as pending, before asking the peers whether they completed it too."""
         self._count += 1
         self.standing = self.standing._replace(pending=f"{self._group}/{self._count}")
 
     def commit(self) -> None:
-        """Mark the pending all-reduce as committed."""
-        standing = self.standing
-        assert standing.pending is not None
-        self.standing = standing._replace(sums=standing.sums + 1, committed=standing.pending, pending=None)
+        state = self.standing
+        assert state.pending is not None
+        self.standing = state._replace(sums=state.sums + 1, committed=state.pending, pending=None)
 
     def discard(self) -> None:
         """Drop the pending all-reduce, once it is known that no worker will commit it."""
@@ -88,14 +79,14 @@ class CommitTracker:
         self.standing = source._replace(pending=None)
 
 
-def reconcile(standings: Sequence[CommitState]) -> tuple[int, list[CatchUpAction]]:
+def reconcile(states: Sequence[CommitState]) -> tuple[int, list[CatchUpAction]]:
     """Return the index of a new group's most advanced worker, and each worker's catch-up action."""
-    source = max(range(len(standings)), key=lambda index: standings[index].progress)
-    most_advanced = standings[source]
+    source_index = max(range(len(states)), key=lambda index: states[index].progress)
+    most_advanced = states[source_index]
 
-    def action(standing: CommitState) -> CatchUpAction:
-        if (standing.committed, standing.steps) == (most_advanced.committed, most_advanced.steps):
+    def choose_action(state: CommitState) -> CatchUpAction:
+        if (state.committed, state.steps) == (most_advanced.committed, most_advanced.steps):
             return CatchUpAction.CONTINUE
-        return CatchUpAction.COMMIT if standing.pending == most_advanced.committed else CatchUpAction.RECEIVE
+        return CatchUpAction.COMMIT if state.pending == most_advanced.committed else CatchUpAction.RECEIVE
 
-    return source, [action(standing) for standing in standings]
+    return source_index, [choose_action(state) for state in states]

@@ -21,7 +21,7 @@ class DirectLinks:
 
     Args:
         host: the address at which peers can reach this worker.
-        look: called every `look_s` seconds while waiting. It may raise to abort the wait.
+        check_liveness: called every `check_interval_s` seconds while waiting. It may raise to abort the wait.
 
     Attributes:
         endpoint: the (host, port, token) that peers connect to. The token keeps other processes from posing as a peer.
@@ -76,20 +76,20 @@ class DirectLinks:
         messages = self._receive(self._links, len(own)) | {self._rank: own}
         return [messages[rank] for rank in sorted(messages)]
 
-    def _receive(self, links: dict[int, socket.socket], size: int) -> dict[int, bytes]:
+    def _receive(self, links: dict[int, socket.socket], nbytes: int) -> dict[int, bytes]:
         messages = dict.fromkeys(links, b"")
         with selectors.PollSelector() as selector:
             for rank, link in links.items():
                 selector.register(link, selectors.EVENT_READ, rank)
             while selector.get_map():
-                ready = [key.data for key, _ in selector.select(self._check_interval_s)]
-                for rank in ready:
-                    if not (data := links[rank].recv(size - len(messages[rank]))):
+                readable_ranks = [key.data for key, _ in selector.select(self._check_interval_s)]
+                for rank in readable_ranks:
+                    if not (data := links[rank].recv(nbytes - len(messages[rank]))):
                         raise ConnectionResetError("a worker has closed its connection")
                     messages[rank] += data
-                    if len(messages[rank]) == size:
+                    if len(messages[rank]) == nbytes:
                         selector.unregister(links[rank])
-                if not ready:
+                if not readable_ranks:
                     self._check_liveness()
         return messages
 

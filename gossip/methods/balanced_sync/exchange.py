@@ -43,7 +43,7 @@ _FINGERPRINT = 0x62616C616E636564
 
 
 class BalancedSyncConfig(MethodConfig):
-    """Options of `balanced_sync`.
+    """Options of `balanced_sync`: synchronous SGD with load balancing and fault tolerance.
 
     Attributes:
         split: load balancing of the global batch. `auto`: by measured speed; `equal`: an even split; or one ratio per
@@ -130,17 +130,13 @@ class BalancedSync(Exchange):
         self._split = Split(self.options.split)
         self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state_loaded)
         self._timer = WorkTimer(device)
-        self._runtime.added.harmless = {
-            CHANGED,
-            OPTIMIZER_COPY,
-            OUTSIDE,
-            UNFROZEN,
-        }  # these tensors stay in sync because all workers apply the same gradients
+        # Do not warn about tensors outside the flat vector: identical gradients keep them in sync on all workers.
+        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY, OUTSIDE, UNFROZEN}
         self._sync_on_backward = True  # False inside `no_sync`
         self._all_reduce_queued = False
         self._has_local_gradient = False
         self._max_micro_batch: int | None = None
-        self._is_timed = False  # the first step is not timed, because it includes data loading and compilation
+        self._is_timed = False  # the first step includes data loading and compilation
         self._weights_differ = False
         self._idle: set[int] = set()
         self.status.set_part(0)
@@ -260,24 +256,26 @@ class BalancedSync(Exchange):
         self._timer.reset()
         batch_size = 0
 
-        def compute(group: QuorumGroup) -> None:
+        def compute_local_gradient(group: QuorumGroup) -> None:
             nonlocal batch_size
             batch_size = samples(self.steps) if callable(samples) else samples
             if not reducer.held:
                 self._timer.reset()
-            missing = self._local_ranges(uncovered_ranges(batch_size, reducer.covered_ranges), group, smallest_pass)
-            self._run_micro_batches(backward, missing, batch_size, largest_pass, smallest_pass)
+            missing_ranges = self._local_ranges(
+                uncovered_ranges(batch_size, reducer.covered_ranges), group, smallest_pass
+            )
+            self._run_micro_batches(backward, missing_ranges, batch_size, largest_pass, smallest_pass)
 
-        def report() -> Report:
-            measured = self._timer.seconds()
-            seconds = self.job.clock.compute_seconds(reducer.samples, measured if self._is_timed else 0.0)
+        def build_report() -> Report:
+            measured_s = self._timer.seconds()
+            compute_s = self.job.clock.compute_seconds(reducer.samples, measured_s if self._is_timed else 0.0)
             return Report(
-                seconds=seconds, batch=batch_size, checksum=self._checksum(), began=self.job.clock.step_began()
+                seconds=compute_s, batch=batch_size, checksum=self._checksum(), began=self.job.clock.step_began()
             )
 
         try:
             with self.no_sync():
-                reducer.run(compute, report)
+                reducer.run(compute_local_gradient, build_report)
         except BaseException as error:
             self._membership.abort_group(repr(error))  # some buckets may already be in an all-reduce
             self._has_local_gradient = False
@@ -293,24 +291,31 @@ class BalancedSync(Exchange):
         """Exclude the current step from this worker's speed estimate. Call this from the `backward` callback."""
         self._is_timed = False
 
-    def _local_ranges(self, missing: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
+    def _local_ranges(self, missing_ranges: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
         ranks = [worker_id.rank for worker_id in self._membership.members]
         local_ranges = []
-        for gap in missing:
-            parts = self._split.parts(len(gap), ranks, min_size)
-            local_ranges.append(gap[sum(parts[: group.rank]) :][: parts[group.rank]])
+        for gap in missing_ranges:
+            local_batch_sizes = self._split.parts(len(gap), ranks, min_size)
+            local_ranges.append(gap[sum(local_batch_sizes[: group.rank]) :][: local_batch_sizes[group.rank]])
         return local_ranges
 
     def _run_micro_batches(
-        self, backward: Callable[[Part], object], parts: list[range], batch: int, max_size: int | None, min_size: int
+        self,
+        backward: Callable[[Part], object],
+        sample_ranges: list[range],
+        batch: int,
+        max_size: int | None,
+        min_size: int,
     ) -> None:
         reducer = self._sum
         while True:
-            limit = min(filter(None, (max_size, self._max_micro_batch)), default=None)
+            size_limit = min(filter(None, (max_size, self._max_micro_batch)), default=None)
             micro_batches = [
-                micro_batch for part in parts for micro_batch in split_into_micro_batches(part, limit, min_size)
+                micro_batch
+                for span in sample_ranges
+                for micro_batch in split_into_micro_batches(span, size_limit, min_size)
             ]
-            retry_ranges = [*reducer.held, *parts]
+            retry_ranges = [*reducer.held, *sample_ranges]
             self._timer.start()
             try:
                 for index, micro_batch in enumerate(micro_batches):
@@ -326,7 +331,7 @@ class BalancedSync(Exchange):
             else:
                 self._timer.stop()
                 return
-            # Buckets that were already sent are valid. The failed pass has corrupted the rest, so recompute them.
+            # Out of memory: the interrupted backward pass left partial gradients, so recompute all local samples.
             log.warning(
                 "worker %d: out of memory with %d samples; retrying with smaller micro-batches",
                 self.me.rank,
@@ -335,30 +340,30 @@ class BalancedSync(Exchange):
             reducer.buckets.send_when_ready(None)
             reducer.drop_gradient()
             self._timer.reset()
-            parts = retry_ranges
+            sample_ranges = retry_ranges
 
     def _update_load_balance(self, min_size: int) -> None:
         reports = self._sum.outcome.reports
         ranks = [worker_id.rank for worker_id in self._membership.members]
-        samples, seconds = [int(report.samples) for report in reports], [report.seconds for report in reports]
-        local_samples = samples[ranks.index(self.me.rank)]
+        sample_counts, compute_s = [int(report.samples) for report in reports], [report.seconds for report in reports]
+        local_samples = sample_counts[ranks.index(self.me.rank)]
         self.status.set_part(local_samples)
         self._is_timed |= local_samples > 0
-        self._split.observe(ranks, samples, seconds, min_size)
+        self._split.observe(ranks, sample_counts, compute_s, min_size)
         if self.job.clock.simulated:
-            self._simulate_step(max(report.began for report in reports), dict(zip(ranks, seconds, strict=True)))
-            seconds = [self._timer.seconds()]  # failure detection stays on the wall clock
-        self._membership.set_step_time(max(seconds), self.options.silence_s)
-        idle = self._split.idle(sum(samples), ranks, min_size)
-        if idle != self._idle and self.evaluates():
-            for rank in sorted(idle - self._idle):
+            self._simulate_step(max(report.began for report in reports), dict(zip(ranks, compute_s, strict=True)))
+            compute_s = [self._timer.seconds()]  # timeouts need the real step time, not the simulated one
+        self._membership.set_step_time(max(compute_s), self.options.silence_s)
+        idle_ranks = self._split.idle(sum(sample_counts), ranks, min_size)
+        if idle_ranks != self._idle and self.evaluates():
+            for rank in sorted(idle_ranks - self._idle):
                 self._show(f"worker {rank} gets no samples, because it would only slow the others down")
-            for rank in sorted((self._idle - idle) & {*ranks}):
+            for rank in sorted((self._idle - idle_ranks) & {*ranks}):
                 self._show(f"worker {rank} gets samples again")
-        self._idle = idle
+        self._idle = idle_ranks
 
     def _simulate_step(self, began: float, seconds: dict[int, float]) -> None:
-        """Advance the simulated clock by the computation, the gradient and buffer all-reduces, and the commit."""
+        """Advance the simulated clock by one step's computation and collectives."""
         clock = self.job.clock
         clock.divide_step(began, seconds)
         clock.all_reduce_gradients(self._sum.buckets.parameters)
@@ -370,11 +375,11 @@ class BalancedSync(Exchange):
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Context manager that accumulates gradients locally without an all-reduce, like DDP's `no_sync`."""
-        previous, self._sync_on_backward = self._sync_on_backward, False
+        was_syncing, self._sync_on_backward = self._sync_on_backward, False
         try:
             yield
         finally:
-            self._sync_on_backward = previous
+            self._sync_on_backward = was_syncing
 
     def _on_gradient(self) -> None:
         self._has_local_gradient = True
@@ -391,7 +396,7 @@ class BalancedSync(Exchange):
         self._sum.run(lambda group: None, lambda: Report(checksum=self._checksum()))
         self._after_all_reduce()
 
-    # ---- shared by both styles of training loop
+    # ---- shared by `compute_gradient` and DDP-style loops
 
     def _prepare_all_reduce(self) -> None:
         if self._closed:
@@ -439,10 +444,10 @@ class BalancedSync(Exchange):
         group = self._membership.group
         assert group is not None
         try:
-            for piece in pieces(self.flat.vector[: self.flat.parameter_size]):
-                received = piece.clone()  # a failed broadcast leaves undefined values in its buffer
+            for chunk in pieces(self.flat.vector[: self.flat.parameter_size]):
+                received = chunk.clone()  # a failed broadcast leaves undefined values in its buffer
                 group.broadcast(received, source=0)
-                piece.copy_(received)
+                chunk.copy_(received)
         except GroupBrokenError as error:
             self._membership.abort_group(str(error))
         self.flat.write_back()

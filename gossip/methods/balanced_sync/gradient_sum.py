@@ -34,37 +34,26 @@ _log = logging.getLogger("gosgd")
 
 
 class Report(NamedTuple):
-    """Per-worker metadata that is all-gathered after each gradient all-reduce. All fields are sent as float64.
+    """Per-worker metadata that is all-gathered after each gradient all-reduce. All fields are sent as float64."""
 
-    Attributes:
-        samples: number of samples in the local gradient; 1 in a DDP-style loop without `compute_gradient`.
-        seconds: local compute time; 0 if the step was not timed.
-        batch: global batch size; 0 in a DDP-style loop.
-        checksum: checksum of the weights, on steps where they are compared.
-        learning_rates: sum of all learning rates.
-        sees_applicant: whether a worker is waiting to join.
-        send_again: whether a gradient changed after its bucket was all-reduced.
-        began: simulated start time of the step.
-    """
-
-    samples: float = 0.0
-    seconds: float = 0.0
-    batch: float = 0.0
-    checksum: float = 0.0
-    learning_rates: float = 0.0
-    sees_applicant: float = 0.0
-    send_again: float = 0.0
-    began: float = 0.0
+    samples: float = 0.0  # number of samples in the local gradient; 1 if the loop does not use `compute_gradient`
+    seconds: float = 0.0  # local compute time; 0 if the step was not timed
+    batch: float = 0.0  # global batch size; 0 if the loop does not use `compute_gradient`
+    checksum: float = 0.0  # checksum of the weights, on the steps at which workers compare them
+    learning_rates: float = 0.0  # sum of all learning rates, used to detect mismatched schedules
+    sees_applicant: float = 0.0  # 1 if a worker is waiting to join
+    send_again: float = 0.0  # 1 if a gradient changed after its bucket was all-reduced
+    began: float = 0.0  # start time of the step on the simulated clock
 
 
 _REPORT_STRUCT = struct.Struct(f"<{len(Report._fields)}d")
 
 
 class AllReduceOutcome(NamedTuple):
-    """Metadata of a committed all-reduce: every worker's report, and which parameters had a gradient on any worker."""
+    """Metadata gathered from all workers after a successful gradient all-reduce."""
 
     reports: Sequence[Report]
-    used: Sequence[bool]
+    used: Sequence[bool]  # per parameter: whether any worker had a gradient for it
 
 
 class GradientSum:
@@ -76,12 +65,9 @@ class GradientSum:
 
     Attributes:
         samples: number of samples that the local gradient contains; see `Report`.
-        held: the ranges of the global batch that the local gradient contains.
         covered_ranges: the ranges that some worker had already computed when the process group was formed.
-        totals: user accumulators that are all-reduced together with the gradients.
         outcome: metadata of the last committed all-reduce.
         has_fresh_outcome: whether `outcome` comes from the current group, so that all its workers act on it together.
-        groups: number of process groups in which this worker has trained.
         waited_s: total time spent waiting for all-reduces.
         sent_bytes: gradient and buffer bytes sent in completed all-reduces.
     """
@@ -104,12 +90,12 @@ class GradientSum:
         self._joiner_waiting = False
         self._extra_reductions: list[Tensor] = []
         self.samples = 0
-        self.held: list[range] = []
+        self.held: list[range] = []  # the samples of the global batch that the local gradient contains
         self.covered_ranges: list[range] = []
-        self.totals: Sequence[Tensor] = ()
+        self.totals: Sequence[Tensor] = ()  # user accumulators that are all-reduced with the gradients
         self.outcome = AllReduceOutcome((), ())
         self.has_fresh_outcome = False
-        self.groups = 0
+        self.groups = 0  # number of process groups in which this worker has trained
         self.waited_s = 0.0
         self.sent_bytes = 0
 
@@ -183,77 +169,78 @@ class GradientSum:
     def _parameters_changed(self) -> bool:
         return [*map(id, self._state.trained())] != [*map(id, self.buckets.parameters)]
 
-    # ---- send and commit
+    # ---- all-reducing and applying the gradients
 
     def _send(self, group: QuorumGroup) -> None:
         self.buckets.send_rest(group)
-        delta = self._state.buffer_delta().mul_(self.samples)
-        self._extra_reductions = [delta, *(total.clone() for total in self.totals)]
-        waits = [group.begin_sum(tensor) for tensor in self._extra_reductions if tensor.numel()]
+        buffer_delta = self._state.buffer_delta().mul_(self.samples)
+        self._extra_reductions = [buffer_delta, *(total.clone() for total in self.totals)]
+        wait_fns = [group.begin_sum(tensor) for tensor in self._extra_reductions if tensor.numel()]
         self.buckets.wait()
-        for wait in waits:
+        for wait in wait_fns:
             wait()
-        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + delta.nbytes, group.size)
+        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + buffer_delta.nbytes, group.size)
         self.commits.mark_pending()
 
-    def _commit(self, group: QuorumGroup, local: Report) -> bool:
-        """All-gather the reports and commit the gradients. Return False if the all-reduce must be repeated."""
-        local = local._replace(
+    def _commit(self, group: QuorumGroup, local_report: Report) -> bool:
+        """Confirm that all workers have the reduced gradients, and apply them. Return False if a retry is needed."""
+        local_report = local_report._replace(
             samples=self.samples,
             learning_rates=self._state.learning_rates(),
             sees_applicant=self._membership.has_pending_joiner(),
             send_again=self.buckets.changed_after_send or self._parameters_changed(),
         )
         has_gradient = np.packbits([item.grad is not None for item in self.buckets.parameters])
-        messages = group.gather_bytes(_REPORT_STRUCT.pack(*local) + has_gradient.tobytes())
+        messages = group.gather_bytes(_REPORT_STRUCT.pack(*local_report) + has_gradient.tobytes())
         reports = [Report(*_REPORT_STRUCT.unpack_from(message)) for message in messages]
-        self._check_agreement(local, reports)
+        self._check_agreement(local_report, reports)
         if any(item.send_again for item in reports):
             self.commits.discard()
             self._overlap_enabled &= not self.buckets.changed_after_send
             self.buckets.discard_reductions()
             self.rebuild_buckets_if_needed()
-            self.covered_ranges = [range(int(local.batch))]
+            self.covered_ranges = [range(int(local_report.batch))]
             return False
-        used = np.bitwise_or.reduce(
+        used_mask = np.bitwise_or.reduce(
             [np.frombuffer(message, np.uint8, offset=_REPORT_STRUCT.size) for message in messages]
         )
         self._apply_results(
-            AllReduceOutcome(reports, [*map(bool, np.unpackbits(used, count=len(self.buckets.parameters)))])
+            AllReduceOutcome(reports, [*map(bool, np.unpackbits(used_mask, count=len(self.buckets.parameters)))])
         )
         self.has_fresh_outcome = True
         self.covered_ranges = []
         self._joiner_waiting = all(item.sees_applicant for item in reports)
         return True
 
-    def _check_agreement(self, local: Report, reports: Sequence[Report]) -> None:
-        """Fail a worker whose batch size or learning rate differs from the oldest worker's. Its peers continue."""
-        seats = self._membership.quorum.seats
-        oldest = reports[max(range(len(seats)), key=lambda index: (seats[index].attempt, -index))]
-        if all(_hyperparameters_match(report, oldest) for report in reports):
+    def _check_agreement(self, local_report: Report, reports: Sequence[Report]) -> None:
+        """Raise `UserError` on a worker whose batch size or learning rate differs from the longest-running worker's."""
+        entries = self._membership.quorum.seats
+        reference_report = reports[max(range(len(entries)), key=lambda index: (entries[index].attempt, -index))]
+        if all(_hyperparameters_match(report, reference_report) for report in reports):
             return
         self.commits.discard()
-        if local.batch != oldest.batch:
+        if local_report.batch != reference_report.batch:
             raise UserError(
-                f"got a batch of {local.batch:.0f} samples, expected {oldest.batch:.0f} as on the other workers: all of"
-                " them must load the same global batch for a step"
+                f"got a batch of {local_report.batch:.0f} samples, expected {reference_report.batch:.0f} as on the"
+                " other workers: all of them must load the same global batch for a step"
             )
-        if not _hyperparameters_match(local, oldest):
+        if not _hyperparameters_match(local_report, reference_report):
             raise UserError(
-                f"got the learning rate {local.learning_rates:g}, expected {oldest.learning_rates:g} as on the other"
-                " workers; compute it from exchange.steps, or call exchange.share(scheduler) before the loop"
+                f"got the learning rate {local_report.learning_rates:g}, expected {reference_report.learning_rates:g}"
+                " as on the other workers; compute it from exchange.steps, or call exchange.share(scheduler) before"
+                " the loop"
             )
         raise GroupBrokenError("a worker has a different batch size or learning rate")
 
     def _apply_results(self, outcome: AllReduceOutcome) -> None:
         self.commits.commit()
         self.outcome = outcome
-        samples = int(sum(report.samples for report in outcome.reports))
-        batch = int(outcome.reports[0].batch)
-        assert samples == batch or not batch, "every sample is in exactly one gradient"
-        self.buckets.deliver(outcome.used, divisor=1 if batch else samples)
-        delta, *totals = self._extra_reductions
-        self._state.apply_buffer_delta(delta.div_(max(1, samples)))
+        total_samples = int(sum(report.samples for report in outcome.reports))
+        batch_size = int(outcome.reports[0].batch)
+        assert total_samples == batch_size or not batch_size, "every sample is in exactly one gradient"
+        self.buckets.deliver(outcome.used, divisor=1 if batch_size else total_samples)
+        buffer_delta, *totals = self._extra_reductions
+        self._state.apply_buffer_delta(buffer_delta.div_(max(1, total_samples)))
         for local_total, total in zip(self.totals, totals, strict=True):
             local_total.copy_(total)
         self._extra_reductions = []
@@ -274,54 +261,58 @@ class GradientSum:
                 "split": self._split.state.model_dump(),
             }
         )
-        standings = [CommitState(*handshake["standing"]) for handshake in handshakes]
-        source, actions = reconcile(standings)
+        commit_states = [CommitState(*handshake["standing"]) for handshake in handshakes]
+        source_rank, actions = reconcile(commit_states)
         action = actions[group.rank]
-        reports, used = handshakes[source]["outcome"]
-        outcome = AllReduceOutcome([Report(*fields) for fields in reports], used)
+        reports, used_mask = handshakes[source_rank]["outcome"]
+        outcome = AllReduceOutcome([Report(*fields) for fields in reports], used_mask)
         if CatchUpAction.RECEIVE in actions:
-            state = self._state.state_dict() if group.rank == source else None
-            state = transfer_state(group, source, state, receives=action is CatchUpAction.RECEIVE)
+            state = self._state.state_dict() if group.rank == source_rank else None
+            state = transfer_state(group, source_rank, state, receives=action is CatchUpAction.RECEIVE)
             if state is not None:
-                self._receive(state, standings[source])
-                self.outcome = outcome  # needed if this worker is the state source in the next group
+                self._receive(state, commit_states[source_rank])
+                self.outcome = outcome  # kept so that this worker can later pass it on to another lagging peer
         group.barrier()
 
         self._membership.confirm()
         commits.enter_group(hashlib.sha256(repr(self._membership.quorum).encode()).hexdigest()[:16])
         self.groups += 1
-        self._split.state = SplitState.model_validate(handshakes[source]["split"])
+        self._split.state = SplitState.model_validate(handshakes[source_rank]["split"])
         if action is CatchUpAction.COMMIT:
             self._apply_results(outcome)
         commits.discard()
         self.buckets.discard_reductions()
         self._reuse_computed_samples(handshakes, actions, group.rank)
         ranks = [worker_id.rank for worker_id in self._membership.members]
-        _log.info("worker %d: trains with workers %s from step %d", ranks[group.rank], ranks, standings[source].steps)
+        _log.info(
+            "worker %d: trains with workers %s from step %d", ranks[group.rank], ranks, commit_states[source_rank].steps
+        )
         return action
 
-    def _receive(self, state: dict[str, Any], source: CommitState) -> None:
-        if source.sums != self.commits.standing.sums:
+    def _receive(self, state: dict[str, Any], source_commit: CommitState) -> None:
+        if source_commit.sums != self.commits.standing.sums:
             raise RuntimeError(
                 f"this worker has run {self.commits.standing.sums} backward passes in the current step, but the other"
-                f" workers have run {source.sums}; it must be restarted to rejoin them"
+                f" workers have run {source_commit.sums}; it must be restarted to rejoin them"
             )
         # A compiled model runs its first backward pass before `start`. Keep that gradient if the weights are equal.
-        if self.held or source.steps != self.commits.standing.steps or not self._state.has_same_weights(state):
+        if self.held or source_commit.steps != self.commits.standing.steps or not self._state.has_same_weights(state):
             self.drop_gradient()
         self._state.load_state_dict(state)
-        self.commits.received(source)
-        self._on_state_loaded(source.steps)
+        self.commits.received(source_commit)
+        self._on_state_loaded(source_commit.steps)
 
     def _reuse_computed_samples(self, handshakes: Sequence[Any], actions: Sequence[CatchUpAction], rank: int) -> None:
-        """Find the samples that need no recomputation. If a rejoining worker causes an overlap, drop one gradient."""
+        """Collect the sample ranges that workers have already computed. Drop any gradient that duplicates samples."""
         self.covered_ranges = []
         for index, (handshake, action) in enumerate(zip(handshakes, actions, strict=True)):
-            held = [range(*part) for part in handshake["held"]] if action is CatchUpAction.CONTINUE else []
+            computed_ranges = [range(*part) for part in handshake["held"]] if action is CatchUpAction.CONTINUE else []
             if not any(
-                span.start < other.stop and other.start < span.stop for span in held for other in self.covered_ranges
+                span.start < other.stop and other.start < span.stop
+                for span in computed_ranges
+                for other in self.covered_ranges
             ):
-                self.covered_ranges += held
+                self.covered_ranges += computed_ranges
             elif index == rank:
                 self.drop_gradient()
 

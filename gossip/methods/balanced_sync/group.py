@@ -73,7 +73,7 @@ class Peers(Protocol):
 
 
 class QuorumGroup:
-    """The process group of one quorum. It is independent of torch.distributed's default group.
+    """A process group of the currently live workers. It is independent of torch.distributed's default group.
 
     Every wait also polls the peers' liveness, and raises `GroupBrokenError` if a peer is lost. The caller must then
     `close` the group, and must not reuse the tensors of unfinished operations.
@@ -132,8 +132,9 @@ class QuorumGroup:
         self.gloo = self._run_rendezvous(lambda: gloo(self._store, self.rank, self.size, options))
         self.gloo._set_default_timeout(timedelta(seconds=2 * self._timeout_s))
 
-        gpus = self.gather(str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else None)
-        if all(gpus) and len(set(gpus)) == self.size and dist.is_nccl_available():  # NCCL needs one GPU per rank
+        gpu_uuids = self.gather(str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else None)
+        # NCCL needs a separate GPU for each rank.
+        if all(gpu_uuids) and len(set(gpu_uuids)) == self.size and dist.is_nccl_available():
             self._connect_gpus(device, pg_options)
 
     def _connect_gpus(self, device: torch.device, pg_options: Any) -> None:
@@ -146,27 +147,27 @@ class QuorumGroup:
 
     def _run_rendezvous(self, connect: Callable[[], Any]) -> Any:
         """Run the blocking `connect` in a thread, while syncing the local rendezvous store with the peers' stores."""
-        result: Future[Any] = Future()
+        future: Future[Any] = Future()
 
-        def call() -> None:
+        def run_connect() -> None:
             try:
-                result.set_result(connect())
+                future.set_result(connect())
             except RuntimeError as error:
-                result.set_exception(ConnectError(format_backend_error(error)))
+                future.set_exception(ConnectError(format_backend_error(error)))
 
-        thread = threading.Thread(target=call, name="gosgd-connect")
+        thread = threading.Thread(target=run_connect, name="gosgd-connect")
         thread.start()
         self.waiting_since = time.monotonic()
         while True:
             thread.join(0.001)
-            done = result.done()  # read before syncing, so that the thread's final entries are still published
+            done = future.done()  # read before syncing, so that the thread's final entries are still published
             local_records = {key: self._store.get(key) for key in self._store.list_keys() if key not in self._peer_keys}
             for key, value in self._peers.swap_records(local_records).items():
                 if key not in self._peer_keys:
                     self._peer_keys.add(key)
                     self._store.set(key, value)
             if done:
-                return result.result()
+                return future.result()
             self._check_liveness()
 
     def mark_failed(self, reason: str) -> None:
@@ -200,12 +201,11 @@ class QuorumGroup:
     def begin_sum(self, tensor: Tensor) -> Callable[[], None]:
         """Start an asynchronous in-place all-reduce, and return a function that waits for it.
 
-        A GPU result is valid only once a later CPU collective has also succeeded; see `_complete`.
+        An aborted NCCL operation can appear to succeed, so trust a GPU result only after a later CPU collective.
         """
         return self._begin(tensor, lambda backend: backend.allreduce([tensor]))
 
     def sum(self, tensor: Tensor) -> None:
-        """Sum a tensor over all workers in place (blocking all-reduce)."""
         self._complete(tensor, self.begin_sum(tensor))
 
     def broadcast(self, tensor: Tensor, source: int) -> None:
@@ -223,15 +223,15 @@ class QuorumGroup:
 
     def gather(self, value: Any) -> list[Any]:
         """All-gather one value per worker. It is sent as JSON, because unpickling would run the sender's code."""
-        text = json.dumps(value).encode()
+        payload = json.dumps(value).encode()
         lengths = torch.zeros(self.size, dtype=torch.int64, device="cpu")
-        lengths[self.rank] = len(text)
+        lengths[self.rank] = len(payload)
         self.sum(lengths)
         gathered = torch.zeros(int(lengths.sum()), dtype=torch.uint8, device="cpu")
-        parts = torch.split(gathered, lengths.tolist())
-        parts[self.rank].copy_(torch.frombuffer(bytearray(text), dtype=torch.uint8))
+        rank_payloads = torch.split(gathered, lengths.tolist())
+        rank_payloads[self.rank].copy_(torch.frombuffer(bytearray(payload), dtype=torch.uint8))
         self.sum(gathered)
-        return [json.loads(part.numpy().tobytes()) for part in parts]
+        return [json.loads(part.numpy().tobytes()) for part in rank_payloads]
 
     def gather_bytes(self, own: bytes) -> list[bytes]:
         """All-gather equal-length byte strings over direct TCP connections."""
@@ -286,9 +286,8 @@ class QuorumGroup:
             try:
                 if poll_work(work) and not self._failure:  # an aborted operation may report success
                     self._pending_nccl_work.pop(work, None)
-                    self._pending_gloo_work = [
-                        other for other in self._pending_gloo_work if other is not work
-                    ]  # releases the work's tensor
+                    # Drop the reference to the finished work, so that its tensor can be freed.
+                    self._pending_gloo_work = [other for other in self._pending_gloo_work if other is not work]
                     return
             except RuntimeError as error:
                 self._failure = self._failure or format_backend_error(error)

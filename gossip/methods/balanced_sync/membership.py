@@ -48,7 +48,7 @@ _MAX_FAILED_CONNECTIONS = 3
 """Connection attempts for a new worker. Established workers get twice as many, so a faulty newcomer exits first."""
 _HEARTBEAT_INTERVAL_S = 0.2
 _MAX_CHECK_GAP_S = 0.5
-"""Cap on the peer silence counted between two liveness checks, because this process itself may have been paused."""
+"""At most this much time between two checks counts against a peer's heartbeat, since this process may have paused."""
 
 
 class StoppedError(RuntimeError):
@@ -94,11 +94,15 @@ class _TransportQuorumPeers:
 
     def notes(self) -> dict[WorkerId, QuorumState]:
         for worker_id in self._transport.members():
-            text = "" if worker_id == self._transport.me else self._transport.note_of(worker_id)
-            if text and (worker_id.rank not in self._parsed_notes or self._parsed_notes[worker_id.rank][0] != text):
-                self._parsed_notes[worker_id.rank] = text, QuorumState.model_validate_json(text)
+            state_json = "" if worker_id == self._transport.me else self._transport.note_of(worker_id)
+            if state_json and (
+                worker_id.rank not in self._parsed_notes or self._parsed_notes[worker_id.rank][0] != state_json
+            ):
+                self._parsed_notes[worker_id.rank] = state_json, QuorumState.model_validate_json(state_json)
         return {
-            note.seat.member: note for _, note in self._parsed_notes.values() if note.seat.member != self._transport.me
+            state.seat.member: state
+            for _, state in self._parsed_notes.values()
+            if state.seat.member != self._transport.me
         }
 
 
@@ -153,9 +157,9 @@ class Membership:
 
     @property
     def members(self) -> list[WorkerId]:
-        """The workers in the latest confirmed quorum known to this worker."""
-        confirmed = self._agreement.note.confirmed
-        return confirmed.members if confirmed else [self._transport.me]
+        """The workers of the most recent fully synced process group that this worker knows of."""
+        confirmed_quorum = self._agreement.note.confirmed
+        return confirmed_quorum.members if confirmed_quorum else [self._transport.me]
 
     # ---- forming a group
 
@@ -180,8 +184,8 @@ class Membership:
             group.connect(self._host, self._device)
         except GroupBrokenError as error:
             # Limit the retries, because a worker that can never connect would block training forever.
-            has_waited = not self._was_confirmed and time.monotonic() - start_time > _WARN_AFTER_S
-            if has_waited or isinstance(error, ConnectError):
+            connect_was_slow = not self._was_confirmed and time.monotonic() - start_time > _WARN_AFTER_S
+            if connect_was_slow or isinstance(error, ConnectError):
                 self._count_failed_connection(quorum, str(error))
             raise
         self._failed_connections.clear()
@@ -189,9 +193,9 @@ class Membership:
 
     def _count_failed_connection(self, quorum: Quorum, reason: str) -> None:
         """Raise `UserError` if the same set of workers repeatedly fails to connect. Each set is counted separately."""
-        members = tuple(quorum.members)
-        self._failed_connections[members] += 1
-        if self._failed_connections[members] == _MAX_FAILED_CONNECTIONS * (1 + self._was_confirmed):
+        worker_ids = tuple(quorum.members)
+        self._failed_connections[worker_ids] += 1
+        if self._failed_connections[worker_ids] == _MAX_FAILED_CONNECTIONS * (1 + self._was_confirmed):
             advice = (
                 "set NCCL_DEBUG=WARN to see NCCL's details in the logs"
                 if "NCCL" in reason
@@ -203,7 +207,7 @@ class Membership:
             raise UserError(f"could not connect to the other workers ({reason}); {advice}") from None
 
     def _wait_for_quorum(self, interrupted: Callable[[], bool], steps: int) -> Quorum:
-        agreement, me = self._agreement, self._transport.me
+        protocol, me = self._agreement, self._transport.me
         start_time = last_warning_time = last_proposal_time = time.monotonic()
         waiting_since = self._waiting_since or start_time
         self._waiting_since = None
@@ -212,20 +216,20 @@ class Membership:
             self.joining.check_membership()
             if not self._was_confirmed:  # on a model mismatch, only the newcomer fails
                 check_models(self._transport)
-            waiting_for = self._startup_wait_reason(now - start_time) or self._shutdown_wait_reason(steps)
-            if not waiting_for:
-                proposal = agreement.note.wish
-                if quorum := agreement.poll(patient=now - waiting_since < self._timeout_s):
+            wait_reason = self._startup_wait_reason(now - start_time) or self._shutdown_wait_reason(steps)
+            if not wait_reason:
+                proposal = protocol.note.wish
+                if quorum := protocol.poll(patient=now - waiting_since < self._timeout_s):
                     return quorum
-                waiting_for = agreement.obstacle
-                if agreement.note.wish != proposal:
+                wait_reason = protocol.obstacle
+                if protocol.note.wish != proposal:
                     last_proposal_time = now
                 elif now - last_proposal_time > self._detector.silence_s:
-                    agreement.pass_over_dissenter()
+                    protocol.pass_over_dissenter()
                     last_proposal_time = now
             if interrupted() and (now - start_time > _STOP_GRACE_S or not self._was_confirmed):
                 raise StoppedError(
-                    f"worker {me.rank} was stopped while it waited for {waiting_for or 'a process group to form'}"
+                    f"worker {me.rank} was stopped while it waited for {wait_reason or 'a process group to form'}"
                 )
             if now - start_time > _NO_WEIGHTS_TIMEOUT_S and not self._anybody_has_state():
                 raise UserError(
@@ -238,28 +242,30 @@ class Membership:
                     "worker %d: has waited %.0f s for %s",
                     me.rank,
                     now - start_time,
-                    waiting_for or "a process group to form",
+                    wait_reason or "a process group to form",
                 )
             time.sleep(_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
 
     def _startup_wait_reason(self, waited_s: float) -> str:
         """Return a reason to wait while initial workers are starting, so that the first does not train alone."""
-        notes = self._others.notes()
-        if waited_s > RENDEZVOUS_TIMEOUT_S or any(note.confirmed for note in [self._agreement.note, *notes.values()]):
+        peer_states = self._others.notes()
+        if waited_s > RENDEZVOUS_TIMEOUT_S or any(
+            state.confirmed for state in [self._agreement.note, *peer_states.values()]
+        ):
             return ""
         directory, me = self._transport.directory, self._transport.me
-        known_ranks = {worker_id.rank for worker_id in (me, *notes)}
-        missing = [
+        known_ranks = {worker_id.rank for worker_id in (me, *peer_states)}
+        missing_ranks = [
             rank for rank in range(directory.founders) if rank not in known_ranks and not directory.given_up(rank)
         ]
-        if missing:
-            return f"workers {missing} to start"
+        if missing_ranks:
+            return f"workers {missing_ranks} to start"
         return "an answer from the other hosts" if self.joining.awaits_members() else ""
 
     def _shutdown_wait_reason(self, steps: int) -> str:
         """Return a reason to wait if a peer is writing the final model, so that a straggler does not train alone."""
-        for worker_id, note in self._others.notes().items():
-            if not self._reports_final_model(note):
+        for worker_id, state in self._others.notes().items():
+            if not self._reports_final_model(state):
                 continue
             if self._was_confirmed and steps + 1 >= self._view.status(worker_id).step:
                 continue  # this worker is only missing the last step, which it can repeat
@@ -268,23 +274,23 @@ class Membership:
             return f"worker {worker_id.rank} to end the job"
         return ""
 
-    def _reports_final_model(self, note: QuorumState) -> bool:
-        """Return whether a worker has ended the job or is about to. Its final `QuorumState` may already be deleted."""
-        has_ended = self._others.liveness(note.seat) is Liveness.ENDED  # read first, so the status below is final
-        if self._view.status(note.seat.member).job_phase == JobPhase.OVER:
+    def _reports_final_model(self, state: QuorumState) -> bool:
+        """Return whether a peer has finished the job, or has been elected to write the final model."""
+        has_ended = self._others.liveness(state.seat) is Liveness.ENDED  # before the status, to avoid a race
+        if self._view.status(state.seat.member).job_phase == JobPhase.OVER:
             return True
-        return note.departure is not None and bool(note.departure.holds_model) and not has_ended
+        return state.departure is not None and bool(state.departure.holds_model) and not has_ended
 
     def _anybody_has_state(self) -> bool:
-        notes = [note for note in self._others.notes().values() if note.has_state and note.departure is None]
-        any_peer_has_state = any(self._others.liveness(note.seat) is not Liveness.ENDED for note in notes)
+        peer_states = [state for state in self._others.notes().values() if state.has_state and state.departure is None]
+        any_peer_has_state = any(self._others.liveness(state.seat) is not Liveness.ENDED for state in peer_states)
         return any_peer_has_state or self._agreement.note.has_state
 
     def swap_records(self, own: Mapping[str, bytes]) -> dict[str, bytes]:
         """Publish this worker's rendezvous store entries, and return the entries received from its peers so far."""
         self._agreement.change(records=tuple((key, base64.b64encode(own[key]).decode()) for key in sorted(own)))
-        notes = [note for note in self._others.notes().values() if note.wish == self.quorum]
-        return {key: base64.b64decode(value) for note in notes for key, value in note.records}
+        peer_states = [state for state in self._others.notes().values() if state.wish == self.quorum]
+        return {key: base64.b64decode(value) for state in peer_states for key, value in state.records}
 
     # ---- while a process group is active
 
@@ -299,7 +305,6 @@ class Membership:
             raise GroupBrokenError(reason)
 
     def has_pending_joiner(self) -> bool:
-        """Return whether a worker is waiting to join the process group."""
         return self._agreement.has_pending_joiner()
 
     def set_step_time(self, seconds: float, min_silence_s: float) -> None:
@@ -318,8 +323,8 @@ class Membership:
             reason,
         )
         group.mark_failed(reason)
-        for seat in self.quorum.seats:
-            self._detector.test(seat.member, seat.address)
+        for entry in self.quorum.seats:
+            self._detector.test(entry.member, entry.address)
         self._agreement.give_up()
         group.close()
         if time.monotonic() - group.waiting_since > self._timeout_s:
@@ -348,24 +353,25 @@ class Membership:
         """Return whether this is the last worker, or None if that still depends on a peer's decision."""
         me = self._transport.me
         undecided = False
-        for worker_id, note in self._others.notes().items():
-            if quorum is None or note.confirmed is None or worker_id not in note.confirmed.members:
+        for worker_id, state in self._others.notes().items():
+            if quorum is None or state.confirmed is None or worker_id not in state.confirmed.members:
                 continue  # ignore workers that have never trained
-            liveness = self._others.liveness(note.seat)
-            competes = self._transport.evaluated_here(worker_id)  # in an elastic job, each host reports a final model
-            if competes and self._reports_final_model(note) and self._view.status(worker_id).step >= steps:
+            liveness = self._others.liveness(state.seat)
+            # In an elastic job, each host writes a final model, so only peers on this host compete for that role.
+            may_hold_model = self._transport.evaluated_here(worker_id)
+            if may_hold_model and self._reports_final_model(state) and self._view.status(worker_id).step >= steps:
                 return False
-            if note.departure is None:
-                if liveness is Liveness.RESPONDS and note.confirmed == quorum and not timed_out:
+            if state.departure is None:
+                if liveness is Liveness.RESPONDS and state.confirmed == quorum and not timed_out:
                     undecided = True  # the peer will either leave too or form a group without this worker
                     continue
-                still_training = liveness is Liveness.RESPONDS and note.confirmed >= quorum
-                if (still_training and competes) or (
+                still_training = liveness is Liveness.RESPONDS and state.confirmed >= quorum
+                if (still_training and may_hold_model) or (
                     not finished and (still_training or liveness is Liveness.UNREACHABLE)
                 ):
                     return False
-            elif competes and note.departure.holds_model is None:
-                undecided |= liveness is Liveness.RESPONDS and (note.departure.steps, me) > (steps, worker_id)
+            elif may_hold_model and state.departure.holds_model is None:
+                undecided |= liveness is Liveness.RESPONDS and (state.departure.steps, me) > (steps, worker_id)
         return None if undecided else True
 
     def close(self) -> None:

@@ -24,63 +24,44 @@ Voter = TypeVar("Voter")
 
 
 class QuorumEntry(NamedTuple):
-    """A worker's entry in a quorum.
-
-    Attributes:
-        attempt: number of quorums that the worker has entered before, which makes every quorum unique.
-        address: where other hosts probe the worker's liveness; None in a single-host job.
-    """
+    """One worker of a quorum, the agreed set of workers for a process group."""
 
     member: WorkerId
-    attempt: int
-    address: tuple[str, int] | None = None
+    attempt: int  # number of quorums that the worker has entered before, which makes every quorum unique
+    address: tuple[str, int] | None = None  # where other hosts probe the worker's liveness; None on a single host
 
 
 class Quorum(NamedTuple):
     """The workers of a process group, in group rank order. Later quorums have higher numbers."""
 
     number: int
-    seats: tuple[QuorumEntry, ...]
+    seats: tuple[QuorumEntry, ...]  # one entry per worker
 
     @property
     def members(self) -> list[WorkerId]:
-        return [seat.member for seat in self.seats]
+        return [entry.member for entry in self.seats]
 
 
 class Departure(NamedTuple):
-    """Announces that a worker has stopped training.
-
-    Attributes:
-        steps: the worker's final step count.
-        holds_model: whether the worker reports the final model; None until that is decided.
-    """
+    """Announces that a worker has stopped training after `steps` steps."""
 
     steps: int
-    holds_model: bool | None = None
+    holds_model: bool | None = None  # whether this worker writes the final model; None until that is decided
 
 
 class QuorumState(BaseModel):
-    """A worker's full quorum protocol state. Each note supersedes the last, so lost or duplicate notes are harmless.
-
-    Attributes:
-        has_state: whether training could continue from this worker's state.
-        wish: the quorum that the worker proposes or has entered.
-        awaits: the workers that must finish their step before this worker can propose a quorum.
-        confirmed: the latest confirmed quorum known to the worker.
-        unconfirmed: later quorums that are known to have been entered.
-        records: rendezvous store entries for connecting the process group of `wish`.
-    """
+    """A worker's published protocol state. Each version replaces the last, so loss or duplication is harmless."""
 
     model_config = ConfigDict(frozen=True)
 
-    seat: QuorumEntry
-    has_state: bool = False
-    wish: Quorum | None = None
-    entered: bool = False
-    awaits: tuple[WorkerId, ...] = ()
-    confirmed: Quorum | None = None
-    unconfirmed: tuple[Quorum, ...] = ()
-    records: tuple[tuple[str, str], ...] = ()
+    seat: QuorumEntry  # identifies the publishing worker
+    has_state: bool = False  # whether training could continue from this worker's weights
+    wish: Quorum | None = None  # the quorum that the worker proposes or has entered
+    entered: bool = False  # whether all workers of the proposed quorum have agreed to it
+    awaits: tuple[WorkerId, ...] = ()  # workers that must finish their step before this worker can propose a quorum
+    confirmed: Quorum | None = None  # the latest known quorum whose workers all had the training state
+    unconfirmed: tuple[Quorum, ...] = ()  # later quorums that were entered, but are not known to have synced
+    records: tuple[tuple[str, str], ...] = ()  # rendezvous store entries for connecting the process group
     departure: Departure | None = None
 
     @property
@@ -105,7 +86,6 @@ class QuorumProtocol:
     """One worker's state machine for the quorum protocol.
 
     Attributes:
-        note: the state that this worker last published.
         obstacle: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
     """
 
@@ -114,7 +94,7 @@ class QuorumProtocol:
         self._worker_id = seat.member
         self._excluded_workers: set[WorkerId] = set()
         self.obstacle = ""
-        self.note = QuorumState(seat=seat, has_state=has_state)
+        self.note = QuorumState(seat=seat, has_state=has_state)  # the state that this worker last published
         # Learn the existing quorums first: after a restart, other hosts may still be training.
         confirmed, unconfirmed = self._known_quorums(others.notes())
         self.change(confirmed=confirmed, unconfirmed=unconfirmed)
@@ -134,77 +114,80 @@ class QuorumProtocol:
         Args:
             patient: whether to wait for responsive workers that are still busy with a step or an evaluation.
         """
-        notes = self._others.notes()
+        states = self._others.notes()
         proposal = self.note.wish
-        if proposal is not None and not self._dissenters(proposal, notes):
+        if proposal is not None and not self._dissenters(proposal, states):
             self._excluded_workers.clear()
             self.change(entered=True, unconfirmed=(*self.note.unconfirmed, proposal))
             return proposal
-        self._update_proposal({**notes, self._worker_id: self.note}, patient)
+        self._update_proposal({**states, self._worker_id: self.note}, patient)
         return None
 
     def pass_over_dissenter(self) -> None:
         """Exclude one worker that keeps proposing a different quorum, typically because it cannot reach all peers."""
-        notes = self._others.notes()
-        dissenters = [] if self.note.wish is None else self._dissenters(self.note.wish, notes)
-        if not dissenters:
+        states = self._others.notes()
+        disagreeing_peers = [] if self.note.wish is None else self._dissenters(self.note.wish, states)
+        if not disagreeing_peers:
             self._excluded_workers.clear()
             return
         previous_workers = self.note.confirmed.members if self.note.confirmed else []
-        self._excluded_workers.add(max(dissenters, key=lambda worker: (worker not in previous_workers, worker)))
+        self._excluded_workers.add(max(disagreeing_peers, key=lambda worker: (worker not in previous_workers, worker)))
 
-    def _dissenters(self, wish: Quorum, notes: Mapping[WorkerId, QuorumState]) -> list[WorkerId]:
+    def _dissenters(self, wish: Quorum, states: Mapping[WorkerId, QuorumState]) -> list[WorkerId]:
         peers = [worker for worker in wish.members if worker != self._worker_id]
-        return [worker for worker in peers if worker not in notes or notes[worker].wish != wish]
+        return [worker for worker in peers if worker not in states or states[worker].wish != wish]
 
-    def _update_proposal(self, notes: Mapping[WorkerId, QuorumState], patient: bool) -> None:
-        confirmed, unconfirmed = self._known_quorums(notes)
+    def _update_proposal(self, states: Mapping[WorkerId, QuorumState], patient: bool) -> None:
+        confirmed, unconfirmed = self._known_quorums(states)
         previous_quorums = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
-        voters = {seat.member: seat for quorum in previous_quorums for seat in quorum.seats}
-        seats = voters | {worker: note.seat for worker, note in notes.items()}
-        liveness = {worker: self._liveness(seat, notes.get(worker)) for worker, seat in seats.items()}
-        responding = [worker for worker in sorted(seats) if liveness[worker] is Liveness.RESPONDS]
-        candidates = [worker for worker in responding if worker in notes and self._is_available(notes[worker])]
-        busy = [worker for worker in responding if worker in voters and worker not in candidates]
-        liveness |= dict.fromkeys(busy, Liveness.FROZEN)  # like paused workers, they will see the new quorum later
+        voters = {entry.member: entry for quorum in previous_quorums for entry in quorum.seats}
+        entries = voters | {worker: state.seat for worker, state in states.items()}
+        liveness = {worker: self._liveness(entry, states.get(worker)) for worker, entry in entries.items()}
+        responsive_workers = [worker for worker in sorted(entries) if liveness[worker] is Liveness.RESPONDS]
+        candidates = [
+            worker for worker in responsive_workers if worker in states and self._is_available(states[worker])
+        ]
+        busy_workers = [worker for worker in responsive_workers if worker in voters and worker not in candidates]
+        # Treat busy workers like paused ones, which do not count towards a majority and see the new quorum later.
+        liveness |= dict.fromkeys(busy_workers, Liveness.FROZEN)
 
         self.obstacle = ""
-        if busy and patient:
-            self.obstacle = f"{_format_workers(busy)} to finish a step"
-        elif not any(notes[worker].has_state for worker in candidates):
+        if busy_workers and patient:
+            self.obstacle = f"{_format_workers(busy_workers)} to finish a step"
+        elif not any(states[worker].has_state for worker in candidates):
             self.obstacle = "a worker that has weights"
         for quorum in previous_quorums:
             if not self.obstacle and not has_majority(quorum.members, candidates, liveness, quorum is confirmed):
-                missing = [
+                missing_workers = [
                     worker_id
                     for worker_id in quorum.members
                     if worker_id not in candidates and liveness[worker_id] != Liveness.ENDED
                 ]
-                self.obstacle = f"{_format_workers(missing)}, which may be training without it"
-        number = 1 + max((quorum.number for quorum in previous_quorums), default=0)
-        proposal = None if self.obstacle else Quorum(number, tuple(seats[worker] for worker in candidates))
-        awaits = tuple(worker for worker in busy if worker in notes)
-        self.change(wish=proposal, awaits=awaits, confirmed=confirmed, unconfirmed=unconfirmed)
+                self.obstacle = f"{_format_workers(missing_workers)}, which may be training without it"
+        quorum_number = 1 + max((quorum.number for quorum in previous_quorums), default=0)
+        proposal = None if self.obstacle else Quorum(quorum_number, tuple(entries[worker] for worker in candidates))
+        awaited_workers = tuple(worker for worker in busy_workers if worker in states)
+        self.change(wish=proposal, awaits=awaited_workers, confirmed=confirmed, unconfirmed=unconfirmed)
 
-    def _is_available(self, note: QuorumState) -> bool:
+    def _is_available(self, state: QuorumState) -> bool:
         """Return whether a peer is seeking a quorum, or has already entered the quorum that this worker proposes."""
-        return note.is_seeking_quorum or (note.wish is not None and note.wish == self.note.wish)
+        return state.is_seeking_quorum or (state.wish is not None and state.wish == self.note.wish)
 
-    def _liveness(self, seat: QuorumEntry, note: QuorumState | None) -> Liveness:
+    def _liveness(self, seat: QuorumEntry, state: QuorumState | None) -> Liveness:
         if seat.member == self._worker_id:
             return Liveness.RESPONDS
-        if note is not None and note.departure is not None:
+        if state is not None and state.departure is not None:
             return Liveness.ENDED
         liveness = self._others.liveness(seat)
         is_excluded = liveness is Liveness.RESPONDS and seat.member in self._excluded_workers
         return Liveness.UNREACHABLE if is_excluded else liveness
 
-    def _known_quorums(self, notes: Mapping[WorkerId, QuorumState]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
+    def _known_quorums(self, states: Mapping[WorkerId, QuorumState]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
         """Return the latest confirmed quorum and the quorums entered after it, excluding the current proposal."""
-        all_notes = [self.note, *notes.values()]
-        confirmed = max((note.confirmed for note in all_notes if note.confirmed), default=None)
+        all_states = [self.note, *states.values()]
+        confirmed = max((state.confirmed for state in all_states if state.confirmed), default=None)
         unconfirmed = {
-            quorum for note in all_notes for quorum in note.unconfirmed if not confirmed or quorum > confirmed
+            quorum for state in all_states for quorum in state.unconfirmed if not confirmed or quorum > confirmed
         }
         return confirmed, tuple(sorted(unconfirmed - {self.note.wish}))
 
@@ -218,17 +201,17 @@ class QuorumProtocol:
         """Return why the current quorum can no longer complete collectives, or an empty string if it is healthy."""
         quorum = self.note.wish
         assert quorum is not None and self.note.entered
-        notes = self._others.notes()
-        for seat in quorum.seats:
-            if seat.member == self._worker_id:
+        states = self._others.notes()
+        for entry in quorum.seats:
+            if entry.member == self._worker_id:
                 continue
-            note = notes.get(seat.member)
-            liveness = self._liveness(seat, note)
+            state = states.get(entry.member)
+            liveness = self._liveness(entry, state)
             if liveness is not Liveness.RESPONDS:
-                return f"worker {seat.member.rank} {_LIVENESS_DESCRIPTIONS[liveness]}"
-            if note is None or note.wish != quorum:
-                return f"worker {seat.member.rank} has left the group"
-        if any(note.confirmed and note.confirmed > quorum for note in notes.values()):
+                return f"worker {entry.member.rank} {_LIVENESS_DESCRIPTIONS[liveness]}"
+            if state is None or state.wish != quorum:
+                return f"worker {entry.member.rank} has left the group"
+        if any(state.confirmed and state.confirmed > quorum for state in states.values()):
             return "other workers have formed a new process group"
         return ""
 
@@ -237,16 +220,16 @@ class QuorumProtocol:
         quorum = self.note.wish
         assert quorum is not None
         return any(
-            note.is_seeking_quorum
-            and {*note.awaits} >= {*quorum.members}
-            and self._liveness(note.seat, note) is Liveness.RESPONDS
-            for note in self._others.notes().values()
+            state.is_seeking_quorum
+            and {*state.awaits} >= {*quorum.members}
+            and self._liveness(state.seat, state) is Liveness.RESPONDS
+            for state in self._others.notes().values()
         )
 
     def give_up(self) -> None:
         """Leave the current quorum and start seeking a new one."""
-        seat = self.note.seat
-        self.change(seat=seat._replace(attempt=seat.attempt + 1), wish=None, entered=False, awaits=(), records=())
+        entry = self.note.seat
+        self.change(seat=entry._replace(attempt=entry.attempt + 1), wish=None, entered=False, awaits=(), records=())
 
 
 _LIVENESS_DESCRIPTIONS = {
@@ -266,10 +249,10 @@ def has_majority(
     Args:
         needs_member: if only paused workers remain, whether to wait for them because they alone have the latest state.
     """
-    alive = [worker for worker in members if liveness[worker] is not Liveness.ENDED]
-    voters = [worker for worker in alive if liveness[worker] is not Liveness.FROZEN]
+    live_workers = [worker for worker in members if liveness[worker] is not Liveness.ENDED]
+    voters = [worker for worker in live_workers if liveness[worker] is not Liveness.FROZEN]
     if not voters:
-        return not (alive and needs_member)
+        return not (live_workers and needs_member)
     votes = sum(worker in candidates for worker in voters)
     return 2 * votes > len(voters) or (2 * votes == len(voters) and voters[0] in candidates)
 

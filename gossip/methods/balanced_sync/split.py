@@ -19,7 +19,7 @@ SplitOption = Literal["auto", "equal"] | Sequence[float]
 
 _HISTORY_SIZE = 32
 _LARGE_CHANGE = 0.25
-"""The timing history is reset when two consecutive measurements deviate by more than this fraction and the noise."""
+"""Two consecutive timings that deviate by more than this fraction count as a speed change and reset the history."""
 _MIN_GAIN = 0.03
 _MIN_GAIN_S = 0.003
 """Minimum time saved by rebalancing. Smaller gains are scheduling jitter, which dominates for tiny models."""
@@ -33,20 +33,13 @@ _COOLDOWN_STEPS = 500
 
 
 class Speed(BaseModel):
-    """Timing history of one rank. A *cost* is the time per sample in seconds.
+    """History of one rank's measured time per sample."""
 
-    Attributes:
-        costs: measurements since the last large change in speed, oldest first.
-        outlier: the latest measurement, if it was far from `costs`.
-        jumps: relative differences between consecutive measurements, used to estimate noise.
-        idle_s: time since the rank last received samples.
-    """
-
-    costs: list[float] = []
-    outlier: float | None = None
-    last: float | None = None
-    jumps: list[float] = []
-    idle_s: float = 0.0
+    costs: list[float] = []  # seconds per sample since the last large change in speed, oldest first
+    outlier: float | None = None  # the latest measurement, if it was far from the median
+    last: float | None = None  # the latest measurement
+    jumps: list[float] = []  # relative differences between consecutive measurements, used to estimate noise
+    idle_s: float = 0.0  # time since the rank last received samples
 
     @property
     def cost(self) -> float:
@@ -71,9 +64,8 @@ class Speed(BaseModel):
         elif outlier is None or (outlier > baseline) != (cost > baseline):
             self.outlier = cost
         else:
-            self.costs = [
-                median([baseline, outlier, cost])
-            ] * 2  # restart the history from the milder of the two outliers
+            # Two consecutive outliers indicate a real speed change. Restart the history from the milder one.
+            self.costs = [median([baseline, outlier, cost])] * 2
         if self.last is not None:
             self.jumps = [*self.jumps, _relative_difference(cost, self.last)][-_HISTORY_SIZE:]
         self.last = cost
@@ -88,33 +80,21 @@ class SplitChange(BaseModel):
     """The latest rebalancing, which is reverted if its first two steps are slower than before.
 
     That can happen when a larger local batch needs an extra micro-batch with a high fixed cost.
-
-    Attributes:
-        before: the per-sample times behind the previous split.
-        measured: the per-sample times that triggered the rebalancing.
-        limit_s: the previous step time plus a noise margin.
-        slower: number of consecutive slower steps since the rebalancing.
     """
 
-    before: dict[int, float]
-    measured: dict[int, float]
-    limit_s: float
-    slower: int = 0
+    before: dict[int, float]  # each rank's time per sample, as assumed by the previous split
+    measured: dict[int, float]  # each rank's time per sample that triggered the rebalancing
+    limit_s: float  # the previous step time plus a noise margin
+    slower: int = 0  # number of consecutive slower steps since the rebalancing
 
 
 class SplitState(BaseModel):
-    """The load balancer's full state, which is sent to joining workers.
-
-    Attributes:
-        speeds: timing history by rank.
-        in_effect: the per-sample times behind the current split; empty for an even split.
-        kept_steps: remaining cooldown steps before a reverted `change` may be retried.
-    """
+    """The load balancer's full state, which is sent to joining workers."""
 
     speeds: dict[int, Speed] = {}
-    in_effect: dict[int, float] = {}
+    in_effect: dict[int, float] = {}  # each rank's time per sample assumed by the current split; empty if even
     change: SplitChange | None = None
-    kept_steps: int = 0
+    kept_steps: int = 0  # remaining cooldown steps before a reverted rebalancing may be retried
 
 
 class Split:
@@ -128,12 +108,12 @@ class Split:
         """Return each rank's local batch size: either 0 or, if the batch is large enough, at least `smallest`."""
         if self._option != "auto":
             return [*divide(samples, self._fixed_costs(ranks), smallest)]
-        parts = [*_split_by_costs(samples, ranks, self.state.in_effect, smallest)]
+        batch_sizes = [*_split_by_costs(samples, ranks, self.state.in_effect, smallest)]
         for index, rank in enumerate(ranks):
-            if not parts[index] and self._is_probe_due(rank, smallest) and max(parts) >= 2 * smallest:
-                parts[parts.index(max(parts))] -= smallest
-                parts[index] = smallest
-        return parts
+            if not batch_sizes[index] and self._is_probe_due(rank, smallest) and max(batch_sizes) >= 2 * smallest:
+                batch_sizes[batch_sizes.index(max(batch_sizes))] -= smallest
+                batch_sizes[index] = smallest
+        return batch_sizes
 
     def costs(self, ranks: Sequence[int]) -> tuple[float, ...]:
         """Return each rank's relative time per sample, as assumed by the current split."""
@@ -148,13 +128,13 @@ class Split:
             return (1.0,) * len(ranks)
         return tuple(1 / share if share else math.inf for share in shares)
 
-    def _is_probe_due(self, rank: int, smallest: int) -> bool:
+    def _is_probe_due(self, rank: int, min_batch: int) -> bool:
         if rank not in self.state.in_effect:
             return False
         speed = self.state.speeds.get(rank)
         if speed is None or not speed.costs:  # the worker has rejoined and has no measurements yet
             return True
-        return speed.outlier is not None or _PROBE_TIME_FRACTION * speed.idle_s > smallest * speed.cost
+        return speed.outlier is not None or _PROBE_TIME_FRACTION * speed.idle_s > min_batch * speed.cost
 
     def observe(
         self, ranks: Sequence[int], samples: Sequence[int], seconds: Sequence[float], smallest: int, step_s: float = 0.0
@@ -168,39 +148,48 @@ class Split:
         state = self.state
         for rank in state.speeds.keys() - {*ranks}:  # a departed rank may rejoin on different hardware
             del state.speeds[rank]
-        for rank, count, time in zip(ranks, samples, seconds, strict=True):
+        for rank, count, elapsed_s in zip(ranks, samples, seconds, strict=True):
             speed = state.speeds.get(rank) or state.speeds.setdefault(rank, Speed())
-            if count and time:
-                speed.add(time / count)
+            if count and elapsed_s:
+                speed.add(elapsed_s / count)
             else:
                 speed.idle_s += max(seconds)
-        measured = {rank: state.speeds[rank].cost for rank in ranks if state.speeds[rank].costs}
-        if self._option != "auto" or not measured or self._review_last_rebalance(measured, step_s or max(seconds)):
+        measured_costs = {rank: state.speeds[rank].cost for rank in ranks if state.speeds[rank].costs}
+        if (
+            self._option != "auto"
+            or not measured_costs
+            or self._review_last_rebalance(measured_costs, step_s or max(seconds))
+        ):
             return
-        if any(count and rank not in measured for rank, count in zip(ranks, samples, strict=True)):
-            return  # the first step of a process is not timed
-        total, costs = sum(samples), _fill_missing_costs(ranks, measured)
-        current, best, equal = (
-            _split_by_costs(total, ranks, rank_costs, smallest) for rank_costs in (state.in_effect, measured, {})
+        if any(count and rank not in measured_costs for rank, count in zip(ranks, samples, strict=True)):
+            return  # a new worker has no timing yet, because its first step is not measured
+        total_samples, costs = sum(samples), _fill_missing_costs(ranks, measured_costs)
+        current_split, best_split, even_split = (
+            _split_by_costs(total_samples, ranks, rank_costs, smallest)
+            for rank_costs in (state.in_effect, measured_costs, {})
         )
         active_ranks = [
-            rank for rank, old_size, new_size in zip(ranks, current, best, strict=True) if old_size or new_size
+            rank
+            for rank, old_size, new_size in zip(ranks, current_split, best_split, strict=True)
+            if old_size or new_size
         ]
-        margin = max([_MIN_GAIN, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured)])
+        margin = max([_MIN_GAIN, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured_costs)])
 
-        def duration(parts: Sequence[int]) -> float:
-            return max(part * cost for part, cost in zip(parts, costs, strict=True))
+        def step_time(batch_sizes: Sequence[int]) -> float:
+            return max(size * cost for size, cost in zip(batch_sizes, costs, strict=True))
 
-        if duration(equal) <= min((1 + margin / 2) * duration(best), (1 + _MIN_GAIN) * duration(current)):
-            in_effect, parts = {}, equal
-        elif duration(current) - duration(best) > max(margin * duration(best), _MIN_GAIN_S):
-            in_effect, parts = measured, best
+        if step_time(even_split) <= min(
+            (1 + margin / 2) * step_time(best_split), (1 + _MIN_GAIN) * step_time(current_split)
+        ):
+            new_costs, batch_sizes = {}, even_split
+        elif step_time(current_split) - step_time(best_split) > max(margin * step_time(best_split), _MIN_GAIN_S):
+            new_costs, batch_sizes = measured_costs, best_split
         else:
             return
-        if parts != current:
-            limit_s = (1 + _MIN_GAIN) * step_s if step_s else (1 + margin) * duration(current)
-            state.change = SplitChange(before=state.in_effect, measured=measured, limit_s=limit_s)
-        state.in_effect = in_effect
+        if batch_sizes != current_split:
+            limit_s = (1 + _MIN_GAIN) * step_s if step_s else (1 + margin) * step_time(current_split)
+            state.change = SplitChange(before=state.in_effect, measured=measured_costs, limit_s=limit_s)
+        state.in_effect = new_costs
 
     def _review_last_rebalance(self, measured: Mapping[int, float], step_s: float) -> bool:
         """Revert the last rebalancing if it slowed training. Return True while further rebalancing is on hold."""
@@ -226,8 +215,10 @@ class Split:
 
     def idle(self, samples: int, ranks: Sequence[int], smallest: int) -> set[int]:
         """Return the ranks that get no samples because they are too slow."""
-        parts = _split_by_costs(samples, ranks, self.state.in_effect, smallest)
-        return {rank for rank, part in zip(ranks, parts, strict=True) if not part and rank in self.state.in_effect}
+        batch_sizes = _split_by_costs(samples, ranks, self.state.in_effect, smallest)
+        return {
+            rank for rank, size in zip(ranks, batch_sizes, strict=True) if not size and rank in self.state.in_effect
+        }
 
     def samples_per_second(self, rank: int) -> float | None:
         """Return a rank's throughput excluding communication, or None if it has not been measured."""
@@ -241,48 +232,49 @@ def _fill_missing_costs(ranks: Sequence[int], costs: Mapping[int, float]) -> tup
     return tuple(costs.get(rank, median_cost) for rank in ranks)
 
 
-def _split_by_costs(samples: int, ranks: Sequence[int], costs: Mapping[int, float], smallest: int) -> tuple[int, ...]:
-    unit = 1 << max(0, (samples // (_SPLIT_RESOLUTION * len(ranks))).bit_length() - 1) if costs else 1
-    return divide(samples, _fill_missing_costs(ranks, costs), smallest, unit)
+def _split_by_costs(samples: int, ranks: Sequence[int], costs: Mapping[int, float], min_batch: int) -> tuple[int, ...]:
+    granularity = 1 << max(0, (samples // (_SPLIT_RESOLUTION * len(ranks))).bit_length() - 1) if costs else 1
+    return divide(samples, _fill_missing_costs(ranks, costs), min_batch, granularity)
 
 
 @lru_cache(maxsize=16)
 def divide(samples: int, costs: tuple[float, ...], smallest: int = 1, unit: int = 1) -> tuple[int, ...]:
     """Split samples to minimize the step time, greedily giving each `unit` to the worker that would finish it first."""
     min_size = max(unit, smallest)
-    # This is a lower bound on the step time, so the samples that fit within it can be assigned directly.
-    earliest_end = samples / math.fsum(1 / cost for cost in costs)
-    capacities = [int(earliest_end / cost) for cost in costs]
-    parts = [count - (count - min_size) % unit if count >= min_size else 0 for count in capacities]
+    # Start from the ideal fractional split, rounded down, so that the greedy loop only assigns the remainder.
+    ideal_step_time = samples / math.fsum(1 / cost for cost in costs)
+    capacities = [int(ideal_step_time / cost) for cost in costs]
+    batch_sizes = [count - (count - min_size) % unit if count >= min_size else 0 for count in capacities]
     finish_times = [
-        ((parts[index] + unit if parts[index] else min_size) * cost, index) for index, cost in enumerate(costs)
+        ((batch_sizes[index] + unit if batch_sizes[index] else min_size) * cost, index)
+        for index, cost in enumerate(costs)
     ]
     heapq.heapify(finish_times)
-    remaining = samples - sum(parts)
+    remaining = samples - sum(batch_sizes)
     while remaining:
         _, index = heapq.heappop(finish_times)
-        if not parts[index] and remaining < min(smallest, samples):
+        if not batch_sizes[index] and remaining < min(smallest, samples):
             continue
-        increment = min(remaining, unit if parts[index] else min_size)
-        parts[index] += increment
+        increment = min(remaining, unit if batch_sizes[index] else min_size)
+        batch_sizes[index] += increment
         remaining -= increment
-        heapq.heappush(finish_times, ((parts[index] + unit) * costs[index], index))
-    return tuple(parts)
+        heapq.heappush(finish_times, ((batch_sizes[index] + unit) * costs[index], index))
+    return tuple(batch_sizes)
 
 
 def uncovered_ranges(samples: int, covered: Sequence[range]) -> list[range]:
     """Return the sample ranges missing from `covered`, which must be disjoint ranges."""
-    missing, start = [], 0
-    for part in [*sorted(covered, key=lambda part: part.start), range(samples, samples)]:
-        if part.start > start:
-            missing.append(range(start, part.start))
-        start = part.stop
-    return missing
+    missing_ranges, start = [], 0
+    for span in [*sorted(covered, key=lambda span: span.start), range(samples, samples)]:
+        if span.start > start:
+            missing_ranges.append(range(start, span.start))
+        start = span.stop
+    return missing_ranges
 
 
-def split_into_micro_batches(part: range, largest: int | None, smallest: int) -> list[range]:
+def split_into_micro_batches(part: range, max_batch: int | None, smallest: int) -> list[range]:
     """Split a range into the fewest near-equal micro-batches. The minimum size takes priority over the maximum."""
     if not part:
         return []
-    count = max(1, min(-(-len(part) // (largest or len(part))), len(part) // smallest))
+    count = max(1, min(-(-len(part) // (max_batch or len(part))), len(part) // smallest))
     return [part[len(part) * index // count : len(part) * (index + 1) // count] for index in range(count)]

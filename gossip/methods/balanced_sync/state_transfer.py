@@ -27,11 +27,11 @@ def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) 
     """
     is_source = group.rank == source
     tensors: dict[str, Any] = {}
-    description = None
+    metadata = None
     if is_source:
         tree, tensors = to_tree(state)
-        description = tree, [(name, str(tensor.dtype), tensor.shape) for name, tensor in tensors.items()]
-    tree, layouts = group.gather(description)[source]
+        metadata = tree, [(name, str(tensor.dtype), tensor.shape) for name, tensor in tensors.items()]
+    tree, layouts = group.gather(metadata)[source]
     for name, dtype_name, shape in layouts:
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         if receives:

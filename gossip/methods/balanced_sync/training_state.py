@@ -37,7 +37,7 @@ class TrainingState:
         self._modules = nn.ModuleList(modules)
         self._optimizers = optimizers
         self.objects: list[Stateful] = []
-        # Reverse each module's parameters to match backward order. Regularizers get gradients throughout, so come last.
+        # Approximate the backward order. Regularizers follow the model, since their gradients are complete last.
         self._parameters = [p for module in modules for p in reversed([*module.parameters()])]
         self._buffers = flat.vector[flat.parameter_size :]
         self._synced_buffers = self._buffers.clone()
@@ -60,7 +60,6 @@ class TrainingState:
         self._synced_buffers.copy_(self._buffers)
 
     def restore_buffers(self) -> None:
-        """Undo the changes since `snapshot_buffers`."""
         self._buffers.copy_(self._synced_buffers)
         self._flat.write_back(slice(self._flat.parameter_size, self._flat.dimension))
 
@@ -87,7 +86,7 @@ class TrainingState:
             "objects": [obj.state_dict() for obj in self.objects],
         }
 
-    def _tensors_outside_vector(self, constants: set[int]) -> dict[str, Tensor]:
+    def _tensors_outside_vector(self, constant_ids: set[int]) -> dict[str, Tensor]:
         """Return the tensors outside the flat vector: counters, initially frozen and optimizer-only parameters."""
         tensors = {name: t for name, t in self._modules.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
         model_param_ids = {*map(id, self._parameters)}
@@ -95,21 +94,21 @@ class TrainingState:
             t for optimizer in self._optimizers for group in optimizer.param_groups for t in group["params"]
         ]
         tensors |= {f"stepped {index}": t for index, t in enumerate(optimizer_params) if id(t) not in model_param_ids}
-        return {name: t for name, t in tensors.items() if id(t) not in constants and not self._flat.exchanges(t)}
+        return {name: t for name, t in tensors.items() if id(t) not in constant_ids and not self._flat.exchanges(t)}
 
     def has_same_weights(self, state: dict[str, Any]) -> bool:
-        """Return whether another worker's state dict has the same weights as this worker."""
         pairs = zip(pieces(self._flat.vector[: self._flat.parameter_size]), pieces(state["weights"]), strict=True)
         return all(torch.equal(local.cpu(), received) for local, received in pairs)
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load another worker's state. Raise `UserError` if it has a different number of optimizers or objects."""
-        for name, dst in (("optimizers", self._optimizers), ("objects", self.objects)):
-            if len(state[name]) != len(dst):
+        for name, local_objects in (("optimizers", self._optimizers), ("objects", self.objects)):
+            if len(state[name]) != len(local_objects):
                 raise UserError(
-                    f"got {len(dst)} shared {name} on this worker, expected {len(state[name])} as on the other workers;"
-                    " make the same exchange.share() calls on every worker, before the first forward pass"
+                    f"got {len(local_objects)} shared {name} on this worker, expected {len(state[name])} as on the"
+                    " other workers; make the same exchange.share() calls on every worker, before the first forward"
+                    " pass"
                 )
         self._flat.check()
         self._flat.vector[: self._flat.parameter_size].copy_(state["weights"])

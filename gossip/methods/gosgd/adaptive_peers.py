@@ -19,11 +19,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _GAIN_EMA_DECAY = 0.95
-"""Decay of the exponential moving average of the gain."""
+"""Decay of the moving average of the consensus error reduction per message."""
 _COST_JITTER = 0.5
-"""Random jitter on a message's cost of one credit. With fixed intervals, some groups of workers would never mix."""
+"""Relative jitter of the interval between messages. With fixed intervals, some groups of workers would never mix."""
 _FORCE_SEND_CREDIT = 3.0
-"""Credit level above which a message is sent even if its gain is small."""
+"""With more than this many messages overdue, a worker sends even if the expected error reduction is small."""
 
 
 class PeerState(NamedTuple):
@@ -34,7 +34,7 @@ class PeerState(NamedTuple):
 
 
 class AdaptiveRule:
-    """Decides when a worker sends, and which receiver gains most.
+    """Decides when a worker sends, and estimates which receiver would reduce the consensus error most.
 
     Attributes:
         rho: average messages per local step; may be changed at any time.
@@ -49,28 +49,28 @@ class AdaptiveRule:
         self.drift = 0.0
 
     def step(self) -> bool:
-        """Count a local step; returns whether there is credit for a message."""
+        """Count a local step, and return whether the target rate allows another message."""
         self.drift += 1.0
         self._credit = min(self._credit + self.rho, _FORCE_SEND_CREDIT + 1.0)
         return self._credit >= 1.0
 
     def merged(self, weight: float, sender_drift: float) -> None:
-        """Update the drift after a merge with `weight`, given the sender's drift."""
+        """Update this worker's estimated squared distance from the mean weights after merging a message."""
         self.drift = (1.0 - weight) ** 2 * self.drift + weight**2 * sender_drift
 
     def gains(self, mass_units: int, others: Sequence[PeerState]) -> list[float]:
         """Return each candidate receiver's expected error reduction from a message with this much mass."""
         gains = []
         for mass, drift in others:
-            a = mass_units / (mass + mass_units)
-            gains.append(a * (2.0 * drift - a * (drift + self.drift)))
+            merge_weight = mass_units / (mass + mass_units)
+            gains.append(merge_weight * (2.0 * drift - merge_weight * (drift + self.drift)))
         return gains
 
     def should_send(self, gain: float) -> bool:
-        """Return whether this gain justifies sending now instead of waiting for a larger gain."""
+        """Return whether the expected error reduction (`gain`) is above average, or sending is overdue."""
         return gain > self._mean_gain or self._credit > _FORCE_SEND_CREDIT
 
     def sent(self, gain: float) -> None:
-        """Deduct a sent message's cost from the credit, and update the average gain."""
+        """Charge a sent message to the rate budget, and update the average error reduction."""
         self._credit -= self._generator.uniform(1.0 - _COST_JITTER, 1.0 + _COST_JITTER)
         self._mean_gain = _GAIN_EMA_DECAY * self._mean_gain + (1.0 - _GAIN_EMA_DECAY) * max(gain, 0.0)

@@ -31,7 +31,7 @@ _FIRST_DIRECTORY_INDEX = 1000
 
 
 class GroupExchange(Protocol):
-    """The part of `Exchange` that a group uses."""
+    """The subset of the `Exchange` interface that a `TensorGroup` needs."""
 
     status: OwnStatus
 
@@ -46,11 +46,11 @@ OpenGroup = Callable[[nn.Module, Job, bool], E]
 
 
 class TensorGroup(Generic[E]):
-    """Added tensors that are exchanged together. The script's tensors share storage with the group's placeholders.
+    """Late-added tensors that are exchanged together, through placeholder parameters that share their storage.
 
     Args:
         layout: name, shape and dtype of each tensor.
-        present: the tensors that this worker has already, by name.
+        local_tensors: the tensors that this worker already has, by name.
     """
 
     exchange: E
@@ -68,14 +68,12 @@ class TensorGroup(Generic[E]):
         self._local_tensors = local_tensors
 
     def open(self, open_group: OpenGroup[E], job: Job, announced: bool) -> None:
-        """Open the exchange with this worker's values, and start it."""
         self.exchange = open_group(self.module, job, announced)
         self.bind(self._local_tensors)
         self._local_tensors = {}
         self.exchange.start()
 
     def unbound(self) -> list[str]:
-        """Return the names of the tensors that this worker's script does not have."""
         return [name for name in self.placeholders if name not in self._bound]
 
     def bind(self, local_tensors: dict[str, AddedTensor]) -> None:
@@ -104,7 +102,7 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
 
 
 class AddedTensorGroups(AddedTensorSearch, Generic[E]):
-    """Announces, joins and steps one worker's tensor groups, which are kept in announcement order."""
+    """Manages a separate gossip exchange for each group of tensors created or unfrozen during training."""
 
     exchanges_added_tensors = True
 
@@ -133,14 +131,12 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
 
     def after_step(self, process_steps: int) -> None:
-        """Periodically search for added tensors, and step every group's exchange."""
         super().after_step(process_steps)
         for group in self.groups:
             group.restore_views()
             group.exchange.step()
 
     def follow(self) -> None:
-        """Join the groups that other workers have announced since the last call."""
         if self._next_announcement_path().exists():
             self.update(compare_values=False)
 
@@ -183,23 +179,27 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
         # `supervised=True` leaves directory cleanup to the main exchange.
         job = replace(self._job, directory=directory, supervised=True)
-        announced = WorkerId(*announcement["announcer"]) == self._worker_id
-        group.open(self._open_group, job, announced)
+        is_creator = WorkerId(*announcement["announcer"]) == self._worker_id
+        group.open(self._open_group, job, is_creator)
         self.groups.append(group)
-        first, *others = group.placeholders
-        _log.info("worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first, len(others))
-        if announced:
+        first_name, *other_names = group.placeholders
+        _log.info(
+            "worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first_name, len(other_names)
+        )
+        if is_creator:
             self._report([local_tensors[name] for name in group.placeholders])
 
-    def _report(self, adopted: list[AddedTensor]) -> None:
-        """Log the newly exchanged tensors: averaging a per-worker head or optimizer state changes the algorithm."""
-        for reason in dict.fromkeys(added.reason for added in adopted):
-            names = [repr(added.name) for added in adopted if added.reason == reason]
-            more = f" and {len(names) - _MAX_NAMES_SHOWN} more" if len(names) > _MAX_NAMES_SHOWN else ""
-            opt_out = "local=[patterns]" if reason == UNFROZEN else "adopt=False (in YAML, exchange.adopt: false)"
+    def _report(self, added_tensors: list[AddedTensor]) -> None:
+        """Tell the user which extra tensors are now averaged, since they may have been meant to stay per worker."""
+        for reason in dict.fromkeys(added.reason for added in added_tensors):
+            names = [repr(added.name) for added in added_tensors if added.reason == reason]
+            overflow_suffix = f" and {len(names) - _MAX_NAMES_SHOWN} more" if len(names) > _MAX_NAMES_SHOWN else ""
+            opt_out_option = (
+                "local=[patterns]" if reason == UNFROZEN else "adopt=False (in YAML, exchange.adopt: false)"
+            )
             self._show(
-                f"GoSGD also averages {', '.join(names[:_MAX_NAMES_SHOWN])}{more}: each {reason}. To keep them on each"
-                f" worker, set the option {opt_out}"
+                f"GoSGD also averages {', '.join(names[:_MAX_NAMES_SHOWN])}{overflow_suffix}: each {reason}. To keep"
+                f" them on each worker, set the option {opt_out_option}"
             )
 
     def warn_about_unbound(self) -> None:

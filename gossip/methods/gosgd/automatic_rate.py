@@ -23,14 +23,14 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 AUTO = "auto"
 INITIAL_RHO = 1.0
-"""The rate until the first steps have been measured."""
+"""Messages per step until the first steps have been timed."""
 _STEP_OVERHEAD_COEFFICIENT = 0.1
-"""The constant k in the module docstring, measured on small language models as 0.04 with four workers and 0.14 with
-eight. The optimum is flat: an error of 4x in either direction slows a job by only a few percent."""
+"""Gossip at rho messages per step needs 1 + k / rho times as many steps as DDP; this is k. Small language models gave
+0.04 with four workers and 0.14 with eight. An error of 4x in either direction slows a job by only a few percent."""
 _WINDOW_HISTORY_SIZE = 5
 _WINDOWS_TO_SETTLE = 2
 _WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _WINDOW_HISTORY_SIZE
-"""A GPU needs a longer warm-up, because the first steps synchronize to time messages, which hides the usual delay."""
+"""Measure longer on a GPU: the first steps synchronize it for timing, so they understate the message latency."""
 _MAX_LINK_WAIT_WINDOWS = 25
 """Maximum number of measurement windows to wait for a message from another host before reporting the rate."""
 
@@ -45,32 +45,25 @@ class RateBottleneck(Enum):
 
 
 class Rate(NamedTuple):
-    """A worker's chosen push rate and the measurements behind it.
+    """A worker's chosen push rate and the measurements behind it."""
 
-    Attributes:
-        rho: messages per step.
-        between_hosts: the part of `rho` that goes to other hosts, or None in a job on one host.
-        limit: the bottleneck that limits `rho`.
-        step_s: duration of a step, as the harmonic mean over the workers.
-        message_s: time that a worker spends on a message, as the mean over the workers.
-        transfer_s: time that a message from another host takes, if one has arrived.
-    """
-
-    rho: float
-    between_hosts: float | None
+    rho: float  # messages per step
+    between_hosts: float | None  # messages per step to other hosts; None in a single-host job
     limit: RateBottleneck
-    step_s: float
-    message_s: float
-    transfer_s: float | None
+    step_s: float  # step time, as the harmonic mean over the workers
+    message_s: float  # mean time that a worker spends on a message
+    transfer_s: float | None  # network transfer time of a message; None until one has arrived from another host
 
     def describe(self) -> str:
-        rate = f"{self.rho:.2g} messages per step"
+        rate_text = f"{self.rho:.2g} messages per step"
         if self.between_hosts is not None:
-            rate += f" ({self.between_hosts:.2g} to other hosts)"
-        times = f"a step takes {_format_duration(self.step_s)}, a message costs {_format_duration(self.message_s)}"
+            rate_text += f" ({self.between_hosts:.2g} to other hosts)"
+        timing_text = (
+            f"a step takes {_format_duration(self.step_s)}, a message costs {_format_duration(self.message_s)}"
+        )
         if self.transfer_s is not None:
-            times += f" and travels for {_format_duration(self.transfer_s)}"
-        return f"rho auto: {rate}, limited by {self.limit.value}; {times}"
+            timing_text += f" and travels for {_format_duration(self.transfer_s)}"
+        return f"rho auto: {rate_text}, limited by {self.limit.value}; {timing_text}"
 
 
 class _Counts(NamedTuple):
@@ -146,11 +139,11 @@ class AutomaticRate:
 
     def _device_rate_limit(self) -> float:
         """Return the achieved rate if in-flight GPU copies caused many skipped pushes, and infinity otherwise."""
-        first, last = self._counts[0], self._counts[-1]
-        sent = last.sent - first.sent
-        skipped = last.skipped - first.skipped
-        if self._on_device and sent > 0 and skipped > sent / 2:
-            return sent / (last.steps - first.steps)
+        oldest, newest = self._counts[0], self._counts[-1]
+        num_sent = newest.sent - oldest.sent
+        num_skipped = newest.skipped - oldest.skipped
+        if self._on_device and num_sent > 0 and num_skipped > num_sent / 2:
+            return num_sent / (newest.steps - oldest.steps)
         return math.inf
 
     def _update_rate(self) -> None:
@@ -162,22 +155,22 @@ class AutomaticRate:
         optimal_rho = best_rho(step_times, message_costs)
         # Keep the rate above zero without peers, because a peer may join at any time.
         self.rho = min(optimal_rho, self._max_rate, max(1, len(peers)))
-        limit = RateBottleneck.COST if self.rho == optimal_rho else RateBottleneck.PEERS
+        bottleneck = RateBottleneck.COST if self.rho == optimal_rho else RateBottleneck.PEERS
 
         step_s = harmonic_mean(step_times)
         rho = min(self.rho, len(peers))
         device_limit = self._device_rate_limit()
         if device_limit < rho:
             rho = device_limit
-            limit = RateBottleneck.DEVICE
+            bottleneck = RateBottleneck.DEVICE
         between_hosts = None
-        remote = [peer for peer in peers if self.pacer.is_remote(peer)]
-        if remote:
-            remote_demand = rho * len(remote) / len(peers)
-            # A pair exchanges at most one message per step.
-            link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote)
+        remote_peers = [peer for peer in peers if self.pacer.is_remote(peer)]
+        if remote_peers:
+            remote_demand = rho * len(remote_peers) / len(peers)
+            # Each remote peer gets one message per send interval, but at most one per step.
+            link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote_peers)
             between_hosts = min(remote_demand, link_capacity)
             if link_capacity < remote_demand:
-                limit = RateBottleneck.LINK
-                rho = min(rho, link_capacity + len(peers) - len(remote))
-        self.rate = Rate(rho, between_hosts, limit, step_s, fmean(message_costs), self.pacer.transfer_s())
+                bottleneck = RateBottleneck.LINK
+                rho = min(rho, link_capacity + len(peers) - len(remote_peers))
+        self.rate = Rate(rho, between_hosts, bottleneck, step_s, fmean(message_costs), self.pacer.transfer_s())

@@ -30,10 +30,10 @@ _WINDOW_STEPS = 4
 _WINDOW_DECAY = 0.5
 """Exponential decay applied to the update statistics after each window."""
 _TOLERANCE = 0.02
-"""The learning rate is not scaled while the progress relative to DDP is within this tolerance of 1."""
+"""The learning rate is not scaled while the effective learning rate is within this fraction of DDP's."""
 _LR_FACTOR_RANGE = 0.5, 2.5
 _LOW_PROGRESS = 0.8
-"""When the progress relative to DDP falls below this threshold, messages carry less push-sum weight."""
+"""When the effective learning rate falls below this fraction of DDP's, messages carry less push-sum weight."""
 _REMOTE_STATUS_TIMEOUT_S = 5.0
 """Grace period before a remote worker counts as stalled, because a busy link can delay its status updates."""
 
@@ -43,13 +43,13 @@ class _CounterSnapshot:
     """A worker's last observed counters, and the global step and time at which they last changed."""
 
     steps: int
-    weight: float
+    weight: float  # sum, over the worker's steps, of its push-sum weight relative to the mean
     changed_at_step: float
     changed_at: float
 
 
 class Compensation:
-    """Estimates the job's progress per step relative to DDP, without waiting for other workers.
+    """Estimates the effective learning rate relative to DDP and the factors that correct it, without blocking.
 
     Args:
         on: enables compensation. If False, both factors stay 1.
@@ -69,18 +69,18 @@ class Compensation:
         self._updates = 0
         self._readings: dict[WorkerId, _CounterSnapshot] = {}
         self._training_workers: list[WorkerId] = []
-        self._checksum = 0  # CRC of `_training_workers`
+        self._checksum = 0
         self._global_step = 0.0
         self._recent_steps = 0.0
         self._recent_weight = 0.0
 
     def count_update(self) -> None:
-        """Count a local update. Call it before the mass changes."""
+        """Record a local update with the current push-sum weight. Call this before sending or merging messages."""
         if not self._on:
             return
         queue = self._queue
         if self._equal_share:
-            # Clamp, because a leaving worker's mass may arrive before the equal share is recomputed.
+            # Cap at the worker count: the mean may be stale when a leaving peer hands over its push-sum weight.
             self._local_update_weight += min(queue.mass / self._equal_share, len(self._readings))
         else:  # workers disagree on the membership, for example just after a worker failure
             self._local_update_weight += 1.0
@@ -95,36 +95,36 @@ class Compensation:
         """Accumulate all workers' updates since the last call, and return the peers that are still training."""
         queue = self._queue
         now = time.monotonic()
-        active = int(State.ACTIVE)
-        peers = [peer for peer in queue.reachable() if peer.status.state == active]
+        active_state = int(State.ACTIVE)
+        peers = [peer for peer in queue.reachable() if peer.status.state == active_state]
         statuses = {queue.transport.me: queue.status} | {peer.member: peer.status for peer in peers}
         self._recent_steps *= _WINDOW_DECAY
         self._recent_weight *= _WINDOW_DECAY
-        readings = {}
+        snapshots = {}
         for worker_id, status in statuses.items():
             steps, weight = status.process_steps, status.update_weight
-            last = readings[worker_id] = self._readings.get(worker_id) or _CounterSnapshot(
+            snapshot = snapshots[worker_id] = self._readings.get(worker_id) or _CounterSnapshot(
                 steps, weight, self._global_step, now
             )
-            if steps != last.steps or weight != last.weight:
-                last.changed_at_step, last.changed_at = self._global_step, now
-                self._recent_steps += steps - last.steps
-                self._recent_weight += weight - last.weight
-                self._global_step += (steps - last.steps) / len(statuses)
-                last.steps, last.weight = steps, weight
-        self._readings = readings
+            if steps != snapshot.steps or weight != snapshot.weight:
+                snapshot.changed_at_step, snapshot.changed_at = self._global_step, now
+                self._recent_steps += steps - snapshot.steps
+                self._recent_weight += weight - snapshot.weight
+                self._global_step += (steps - snapshot.steps) / len(statuses)
+                snapshot.steps, snapshot.weight = steps, weight
+        self._readings = snapshots
         return [peer for peer in peers if not self._is_stalled(peer, now)]
 
     def _is_stalled(self, peer: Peer, now: float) -> bool:
-        """Return whether a peer has stalled. Its mass, including unread messages, is then excluded from the total."""
+        """Return whether a peer has stopped taking steps, in which case its push-sum weight is not counted."""
         transport = self._queue.transport
-        reading = self._readings[peer.member]
-        if self._global_step - reading.changed_at_step <= self._queue.patience:
+        snapshot = self._readings[peer.member]
+        if self._global_step - snapshot.changed_at_step <= self._queue.patience:
             return False
-        return transport.same_host(transport.me, peer.member) or now - reading.changed_at > _REMOTE_STATUS_TIMEOUT_S
+        return transport.same_host(transport.me, peer.member) or now - snapshot.changed_at > _REMOTE_STATUS_TIMEOUT_S
 
     def _compute_equal_share(self, peers: list[Peer]) -> float | None:
-        """Publish this worker's mass claim. Return the mean mass per worker, or None if membership views differ."""
+        """Return the mean push-sum weight per worker, including messages, or None if membership views differ."""
         queue = self._queue
         worker_ids = [queue.transport.me] + [peer.member for peer in peers]
         if worker_ids != self._training_workers:
@@ -132,17 +132,17 @@ class Compensation:
         checksum = self._checksum
         local_claim = queue.mass + sum([peer.net_sent for peer in peers])
         queue.status.set_claim(local_claim, checksum)
-        total = local_claim
+        total_mass = local_claim
         for peer in peers:
             claim = peer.status.claim(checksum)
             if claim is None:
                 return None
-            total += claim
-        # Mass can flow in cycles, so individual claims may overflow, but their sum is bounded and exact modulo 2^64.
-        return (total & MASK) / len(worker_ids)
+            total_mass += claim
+        # The workers' 64-bit counters may wrap around, but their true sum fits in 64 bits, so masking recovers it.
+        return (total_mass & MASK) / len(worker_ids)
 
-    def _choose_factors(self, progress: float) -> None:
+    def _choose_factors(self, relative_lr: float) -> None:
         min_factor, max_factor = _LR_FACTOR_RANGE
-        progress = max(progress, 1 / max_factor)
-        self.lr_factor = 1.0 if abs(progress - 1) < _TOLERANCE else max(min_factor, 1 / progress)
-        self.mass_factor = min(1.0, progress / _LOW_PROGRESS) ** 3
+        relative_lr = max(relative_lr, 1 / max_factor)
+        self.lr_factor = 1.0 if abs(relative_lr - 1) < _TOLERANCE else max(min_factor, 1 / relative_lr)
+        self.mass_factor = min(1.0, relative_lr / _LOW_PROGRESS) ** 3

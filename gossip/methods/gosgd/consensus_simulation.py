@@ -21,7 +21,7 @@ class Message(NamedTuple):
     """A message that is not merged yet."""
 
     vector: NDArray[Any]
-    shares: int
+    shares: int  # push-sum weight, in integer units
     sender: int
 
 
@@ -44,7 +44,7 @@ class PeerRanks(Sequence[int]):
 
 
 class GossipSimulation(Simulation):
-    """Workers push a part of their mass with their weights and merge by the ratio of masses (thesis alg. 3 and 4).
+    """Simulates push-sum gossip between workers (thesis alg. 3 and 4).
 
     Args:
         rho: pushes per local step, on average.
@@ -74,7 +74,7 @@ class GossipSimulation(Simulation):
         return super().nbytes + self._pushes.nbytes + self.shares.nbytes + self._credited_steps.nbytes
 
     def before_update(self, turn: ActiveWorkers) -> None:
-        """Accrue push credit, then merge the received messages."""
+        """Update the workers' push budgets, then merge their received messages."""
         self._accrue_credit(turn.rows)
         for repeat, inbox in enumerate(self.inbox):
             for worker in turn.active_among(repeat, inbox):
@@ -87,45 +87,44 @@ class GossipSimulation(Simulation):
             for repeat, worker in turn.selected(min(self._rho, 1.0)):
                 self._push_to_peers(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
             return
-        due = np.minimum(self._credit[turn.rows].astype(int), self._max_pushes)
-        self._credit[turn.rows] = np.minimum(self._credit[turn.rows] - due, max(1.0, self._rho))
-        for count in range(1, int(due.max(initial=0)) + 1):
-            for repeat, worker in turn.pairs(due == count):
+        due_counts = np.minimum(self._credit[turn.rows].astype(int), self._max_pushes)
+        self._credit[turn.rows] = np.minimum(self._credit[turn.rows] - due_counts, max(1.0, self._rho))
+        for count in range(1, int(due_counts.max(initial=0)) + 1):
+            for repeat, worker in turn.pairs(due_counts == count):
                 self._push_to_peers(repeat, worker, count)
 
     def _accrue_credit(self, rows: Any) -> None:
-        """Add push credit for the steps since the last call. Call this before the workers' masses change."""
+        """Grow the push budgets in proportion to elapsed steps and push-sum weight, before that weight changes."""
         if self._credit is not None:
-            steps = self.events // self.settings.repeats + self.settings.workers  # the first step counts as a round
-            masses = self.shares[rows] / np.broadcast_to(self._total_held_mass, self.shares.shape)[rows]
-            self._credit[rows] += self._rho * (steps - self._credited_steps[rows]) * masses
+            steps = self.events // self.settings.repeats + self.settings.workers  # include the step in progress
+            mass_fractions = self.shares[rows] / np.broadcast_to(self._total_held_mass, self.shares.shape)[rows]
+            self._credit[rows] += self._rho * (steps - self._credited_steps[rows]) * mass_fractions
             self._credited_steps[rows] = steps
 
     def _push_to_peers(self, repeat: int, worker: int, count: int) -> None:
-        """Push to `count` peers, in the same way as `RandomPushes`."""
         ranks: Sequence[int] = PeerRanks(self.settings.workers, worker)
-        for parts in range(min(count, len(ranks)) + 1, 1, -1):
+        for mass_divisor in range(min(count, len(ranks)) + 1, 1, -1):
             peer = self._choose(ranks, worker, int(self._pushes[repeat, worker]), self.peers)
             self._pushes[repeat, worker] += 1
             if peer is not None:
-                self.push(repeat, worker, peer, parts)
-            if parts > 2:
+                self.push(repeat, worker, peer, mass_divisor)
+            if mass_divisor > 2:
                 ranks = [rank for rank in ranks if rank != peer]
 
     def effective_workers(self) -> float:
         """Return the effective sample size 1 / sum lambda_m^2 of the push-sum weights, averaged over the repeats."""
-        masses = self.shares / self.shares.sum(1, keepdims=True)
-        return float((1.0 / (masses**2).sum(1)).mean())
+        mass_fractions = self.shares / self.shares.sum(1, keepdims=True)
+        return float((1.0 / (mass_fractions**2).sum(1)).mean())
 
     def push(self, repeat: int, sender: int, receiver: int, parts: int = 2) -> None:
-        """Send a snapshot of the weights with 1 / `parts` of the sender's mass."""
-        kept, sent = split(int(self.shares[repeat, sender]), parts)
-        if not sent:
+        """Send a snapshot of the model with 1 / `parts` of the sender's push-sum weight."""
+        kept_mass, sent_mass = split(int(self.shares[repeat, sender]), parts)
+        if not sent_mass:
             return
-        self.shares[repeat, sender] = kept
-        self._total_held_mass[repeat] -= sent
+        self.shares[repeat, sender] = kept_mass
+        self._total_held_mass[repeat] -= sent_mass
         self.sent += 1
-        message = Message(self.weights[repeat, sender], sent, sender)
+        message = Message(self.weights[repeat, sender], sent_mass, sender)
         if self.settings.delivery == "queued":
             message = message._replace(vector=message.vector.copy())
             self.inbox[repeat].setdefault(receiver, []).append(message)
@@ -171,7 +170,6 @@ class AdaptiveGossipSimulation(GossipSimulation):
                 return
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
-        """Merge a message and update the receiver's estimated drift."""
         rules = self._schedules[repeat]
         weight = merge_weight(int(self.shares[repeat, receiver]), message.shares)
         rules[receiver].merged(weight, rules[message.sender].drift)

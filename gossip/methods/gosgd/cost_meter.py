@@ -43,19 +43,18 @@ class CostMeter:
     @property
     def message_s(self) -> float:
         """Combined time to send one message and merge one message."""
-        measured = median(self._message_costs) if self._message_costs else 0.0
-        return measured if self._device is None else max(measured, self._device.message_s)
+        host_s = median(self._message_costs) if self._message_costs else 0.0
+        return host_s if self._device is None else max(host_s, self._device.message_s)
 
     def add_exchange(self, seconds: float) -> None:
-        """Count time that the training thread has spent on messages."""
         self._exchange_in_step_s += seconds
 
-    def end_step(self, now: float, transfers: int) -> bool:
+    def end_step(self, now: float, transfer_count: int) -> bool:
         """Record a finished step and its exchange. Return True at the end of a measurement window.
 
         Args:
             now: a `time.perf_counter` timestamp.
-            transfers: number of messages that the worker has sent or merged since its start.
+            transfer_count: number of messages that the worker has sent or merged since its start.
         """
         waited_s, merging_s = (0.0, 0.0) if self._device is None else self._device.end_step()
         exchange_s = self._exchange_in_step_s - waited_s
@@ -66,12 +65,12 @@ class CostMeter:
         self._exchange_in_step_s = 0.0
         self._steps_in_window += 1
 
-        messages = (transfers - self._transfers_before_window) / 2
-        if self._steps_in_window < (WINDOW_STEPS if messages >= 1 else _MAX_WINDOW_STEPS):
+        num_messages = (transfer_count - self._transfers_before_window) / 2
+        if self._steps_in_window < (WINDOW_STEPS if num_messages >= 1 else _MAX_WINDOW_STEPS):
             return False
-        if messages >= 1:
-            self._message_costs.append(self._exchange_in_window_s / messages)
+        if num_messages >= 1:
+            self._message_costs.append(self._exchange_in_window_s / num_messages)
         self._exchange_in_window_s = 0.0
         self._steps_in_window = 0
-        self._transfers_before_window = transfers
+        self._transfers_before_window = transfer_count
         return True

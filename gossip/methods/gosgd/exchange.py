@@ -116,10 +116,9 @@ class GoSGD(RuleGossip):
         self._check_scaling()
 
     def _check_scaling(self) -> None:
-        """Warn once if the learning rate repeatedly needs scaling but no optimizer is registered."""
         self._scaling.end_search()
-        factor = self._compensation.lr_factor
-        if abs(factor - 1) > _LR_FACTOR_TOLERANCE and not self._scaling.optimizers:
+        lr_factor = self._compensation.lr_factor
+        if abs(lr_factor - 1) > _LR_FACTOR_TOLERANCE and not self._scaling.optimizers:
             self._unscaled_steps += 1
             if self._unscaled_steps == _STEPS_TO_WARN:
                 log.warning(
@@ -127,10 +126,10 @@ class GoSGD(RuleGossip):
                     " cannot be corrected without the optimizer; call exchange.overlap(optimizer), or set"
                     " compensate=False",
                     self.me.rank,
-                    1 / factor,
+                    1 / lr_factor,
                 )
 
-    # ---- added tensor groups, each with a separate exchange
+    # ---- tensors created or unfrozen during training, which use separate exchanges
 
     def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
         options = self.options.model_dump() | {"rho": self._pushes.rho, "local": None}
@@ -146,13 +145,13 @@ class GoSGD(RuleGossip):
         return [group for group in self._groups.exchanges if group.has_had_weights]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Start tracing for `gosgd replay`. Traces cover only the flat vector, so tensor groups are disabled."""
+        """Start tracing for `gosgd replay`. Tensors added later cannot be traced, so they are not exchanged."""
         super().record(folder, updates, job_step)
         self.exchange_only_vector()
 
     def check_weights(self) -> bool:
-        healthy = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
-        return all(healthy)
+        check_results = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
+        return all(check_results)
 
     def _answer(self) -> None:
         self._join_new_groups()
@@ -182,11 +181,11 @@ class GoSGD(RuleGossip):
         super().publish()
 
     def all_published(self, job_step: int) -> bool:
-        complete = super().all_published(job_step)
-        if complete:
+        is_published = super().all_published(job_step)
+        if is_published:
             for group in self._groups.exchanges:
                 group._consensus.confirm(job_step)
-        return complete
+        return is_published
 
     def copy_weights(self) -> list[Tensor]:
         return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._groups.exchanges)]
@@ -201,13 +200,13 @@ class GoSGD(RuleGossip):
         self._join_new_groups()
         if self._final_model is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
             self._final_model.request()
-        last = super()._leave(timeout_s)
+        is_last = super()._leave(timeout_s)
         if self._final_model is not None:  # in an elastic job, every host receives the final consensus model
-            last = self._final_model.share(last, timeout_s)
+            is_last = self._final_model.share(is_last, timeout_s)
         for group in self._groups.exchanges:
-            group.leave_after_leader(last, timeout_s)
+            group.leave_after_leader(is_last, timeout_s)
         self._groups.warn_about_unbound()
-        return last
+        return is_last
 
     def release(self, last: bool) -> None:
         self._scaling.close()

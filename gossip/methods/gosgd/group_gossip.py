@@ -24,7 +24,7 @@ class GroupGossip(VectorGossip):
 
     Args:
         leader: the main exchange, whose push rate this exchange follows.
-        announced: whether this worker created the group, and therefore starts with all of its mass.
+        announced: whether this worker created the group, and therefore starts with all of its push-sum weight.
     """
 
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:

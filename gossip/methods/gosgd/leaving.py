@@ -8,7 +8,7 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 def leave(queue: MessageQueue, step: int) -> bool | None:
-    """Make one attempt to leave the job: read all messages, then send the whole mass to another worker.
+    """Make one attempt to leave the job: read all messages, then send all push-sum weight (mass) to a peer.
 
     Workers that have long been unreachable are ignored. Their mass and any messages sent to them are lost.
 
@@ -35,22 +35,22 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
 
 
 def _choose_mass_recipient(queue: MessageQueue, remaining_peers: list[Peer]) -> Peer | None:
-    """Return the peer that gets the mass of a leaving worker, or None if the worker has to wait.
+    """Return the peer that gets a leaving worker's push-sum weight (mass), or None if the worker must wait.
 
     The recipient is the lowest rank that is not leaving. If all workers are leaving, mass flows only to lower ranks
     and the lowest rank waits, so exactly one worker ends up with all the mass.
     """
     me = queue.transport.me
-    reachable = queue.reachable()
-    staying = [peer for peer in reachable if peer.state() in (State.JOINING, State.ACTIVE)]
-    recipient = _lowest_ranked(staying or remaining_peers)
+    reachable_peers = queue.reachable()
+    staying_peers = [peer for peer in reachable_peers if peer.state() in (State.JOINING, State.ACTIVE)]
+    recipient = _lowest_ranked(staying_peers or remaining_peers)
     if not queue.transport.same_host(me, recipient.member):
         # Prefer a peer on this host, so that the workers do not all send over the lowest rank's network link.
-        candidates = staying or [peer for peer in reachable if peer.member < me]
+        candidates = staying_peers or [peer for peer in reachable_peers if peer.member < me]
         local_peers = [peer for peer in candidates if queue.transport.same_host(me, peer.member)]
         if local_peers:
             recipient = _lowest_ranked(local_peers)
-    if staying or (recipient in reachable and recipient.member < me):
+    if staying_peers or (recipient in reachable_peers and recipient.member < me):
         return recipient
     return None
 

@@ -23,7 +23,7 @@ _CONCURRENT_TRANSFERS = 1.5
 _MAX_IN_FLIGHT = 2
 """Maximum number of in-flight messages from one worker to other hosts."""
 _READ_DELAY_STEPS = 3
-"""Steps that a delivered message may stay unread. The in-flight limit applies only if transfers take longer."""
+"""Steps that a peer may take to read a message. If transfers are faster, unread messages do not imply a busy link."""
 _STALL_FACTOR = 3
 """After this multiple of the transfer time, an unread message counts as stalled rather than in flight."""
 
@@ -41,7 +41,7 @@ class LinkPacer:
         self._message_bytes = message_bytes
         self._processes = processes
         self._generator = generator
-        self._nominal_send_times: dict[WorkerId, float] = {}  # nominal send times, excluding the wait for a step to end
+        self._nominal_send_times: dict[WorkerId, float] = {}  # when each peer's last message was scheduled
         self._actual_send_times: dict[WorkerId, float] = {}
 
     def is_remote(self, peer: Peer) -> bool:
@@ -61,10 +61,10 @@ class LinkPacer:
         peers = self._queue.reachable()
         num_remote = sum(self.is_remote(peer) for peer in peers)
         num_local = 1 + len(peers) - num_remote
-        pairs = num_local * num_remote * self._processes
+        num_pairs = num_local * num_remote * self._processes
         # By Little's law, pairs * transfer_s / interval messages are in flight. This is self-correcting: too many
         # messages slow each other down, which lengthens the interval.
-        self._queue.status.set_link_interval_s(transfer_s * max(1.0, pairs / _CONCURRENT_TRANSFERS))
+        self._queue.status.set_link_interval_s(transfer_s * max(1.0, num_pairs / _CONCURRENT_TRANSFERS))
         peer_ids = {peer.member for peer in self._queue.peers}
         self._nominal_send_times = {
             worker_id: sent_at for worker_id, sent_at in self._nominal_send_times.items() if worker_id in peer_ids
@@ -79,20 +79,19 @@ class LinkPacer:
 
     def allowed(self, peers: list[Peer], now: float) -> list[Peer]:
         """Filter `peers` to those that may be sent a message now. Peers on this host are never rate-limited."""
-        due = [peer for peer in peers if self.is_remote(peer) and self._is_due(peer, now)]
-        if due:
-            due.sort(key=lambda peer: self._nominal_send_times.get(peer.member, -math.inf))
-            del due[self._send_capacity(now) :]
-        return [peer for peer in peers if peer in due or not self.is_remote(peer)]
+        due_peers = [peer for peer in peers if self.is_remote(peer) and self._is_due(peer, now)]
+        if due_peers:
+            due_peers.sort(key=lambda peer: self._nominal_send_times.get(peer.member, -math.inf))
+            del due_peers[self._send_capacity(now) :]
+        return [peer for peer in peers if peer in due_peers or not self.is_remote(peer)]
 
     def _send_capacity(self, now: float) -> int:
-        """Return how many more messages the in-flight limit allows."""
         transfer_s = self.transfer_s() or math.inf
         peers = self._queue.reachable()
         if transfer_s < _READ_DELAY_STEPS * self._queue.status.step_s:
             return len(peers)
-        ages = [now - self._actual_send_times.get(peer.member, -math.inf) for peer in peers if peer.pending]
-        return max(0, _MAX_IN_FLIGHT - sum(age < _STALL_FACTOR * transfer_s for age in ages))
+        unread_ages_s = [now - self._actual_send_times.get(peer.member, -math.inf) for peer in peers if peer.pending]
+        return max(0, _MAX_IN_FLIGHT - sum(age < _STALL_FACTOR * transfer_s for age in unread_ages_s))
 
     def _is_due(self, peer: Peer, now: float) -> bool:
         interval_s = self.interval_s(peer)

@@ -25,11 +25,11 @@ _MAX_RHO = 64.0
 _LARGE_MODEL_NUMEL = 32_000_000
 """Model size, in elements, from which `rho: auto` caps buffer memory at one model copy and skips messages instead."""
 _LARGE_RECEIVE_BUFFERS = 3
-"""Number of a large model's eight block buffers that are reserved for messages from other hosts."""
+"""A large model gets eight message buffers in total. This many are reserved for receiving from other hosts."""
 
 
 class GoSGDConfig(MethodConfig):
-    """Options of `gosgd`.
+    """Options of `gosgd`, asynchronous push-sum gossip.
 
     Attributes:
         rho: communication rate: the average number of messages per local step. Above 1, a worker pushes to several
@@ -79,7 +79,7 @@ class GoSGDConfig(MethodConfig):
     compensate: bool = True
     adopt: bool = True
     rule: Any = None
-    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # update rules for the `matrix` method use different hooks
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # not kept when switching methods: `matrix` rules differ
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -93,7 +93,6 @@ class GoSGDConfig(MethodConfig):
         return create_rule(self.rule, "gosgd") if self.has_rule else None
 
     def check_sharding(self) -> None:
-        """Raise a `UserError` if the options do not work with a sharded model."""
         if self.has_rule:
             raise UserError(
                 "got an update rule with a sharded model, expected only one of them, because a rule needs all weights;"
@@ -149,12 +148,12 @@ class GoSGDConfig(MethodConfig):
 
         With rho >= 1, every block is sent at every step, possibly before the last copy was read, so each needs two.
         """
-        blocks = self.blocks_of(dimension)
+        num_blocks = self.blocks_of(dimension)
         if self.saves_memory(dimension):
-            return max(self.slots, blocks)
+            return max(self.slots, num_blocks)
         if self.first_rho >= 1:
-            return max(self.slots, 2 * blocks)
-        return max(self.slots, math.ceil(self.first_rho * blocks))
+            return max(self.slots, 2 * num_blocks)
+        return max(self.slots, math.ceil(self.first_rho * num_blocks))
 
     def slots_between_hosts(self, dimension: int) -> int:
         """Return the number of send buffers in a multi-host job, leaving room for the `receive_buffers`."""
@@ -176,16 +175,18 @@ class GoSGDConfig(MethodConfig):
 
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
         """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers."""
-        wire_dtype, blocks = WIRE_DTYPES[self.wire_dtype], self.blocks_of(dimension)
-        return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=blocks, buffers=buffers).message_bytes()
+        wire_dtype, num_blocks = WIRE_DTYPES[self.wire_dtype], self.blocks_of(dimension)
+        return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=num_blocks, buffers=buffers).message_bytes()
 
     def exchanges(self, workers: int) -> Schedule:
-        """Model a push between workers of equal mass. The merge weight is 1/3, or less if rho > 1."""
+        """Return an idealized schedule for analysis, which assumes that all workers have equal push-sum weights."""
         rate = min(self.first_rho, workers - 1)
-        parts = max(1, math.ceil(rate)) + 2
-        event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
-        rule = PeerMixing(event, lambda sender, receiver: Merge(receiver, sender, 1 / parts), rate, exact=False)
-        return [rule] if workers > 1 else []
+        merge_divisor = max(1, math.ceil(rate)) + 2
+        description = f"a message from worker 1 to worker 2 at equal masses, a = 1/{merge_divisor}"
+        mixing = PeerMixing(
+            description, lambda sender, receiver: Merge(receiver, sender, 1 / merge_divisor), rate, exact=False
+        )
+        return [mixing] if workers > 1 else []
 
     def simulation(self, settings: ConsensusSimConfig) -> Simulation:
         """Return a simulation that tracks the push-sum weights of workers and messages."""

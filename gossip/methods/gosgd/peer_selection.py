@@ -45,10 +45,10 @@ class Hierarchical:
         self._leave, self._is_local = leave, local
 
     def __call__(self, ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-        local = [other for other in ranks if self._is_local(other)]
-        remote = [other for other in ranks if other not in local]
-        use_remote = bool(remote) and (not local or generator.random() < self._leave)
-        return uniform(remote if use_remote else local, rank, sent, generator)
+        local_ranks = [other for other in ranks if self._is_local(other)]
+        remote_ranks = [other for other in ranks if other not in local_ranks]
+        use_remote = bool(remote_ranks) and (not local_ranks or generator.random() < self._leave)
+        return uniform(remote_ranks if use_remote else local_ranks, rank, sent, generator)
 
 
 CHOOSERS: dict[str, Chooser] = {UNIFORM: uniform, "ring": ring, "exponential": exponential}

@@ -46,16 +46,11 @@ _ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than read
 
 
 class _SlotRef(NamedTuple):
-    """The message buffer chosen for an outgoing message.
-
-    Attributes:
-        location: the encoded buffer address that is stored in the message header.
-        filled: whether the buffer already holds the current weights, from a message to another peer.
-    """
+    """The message buffer chosen for an outgoing message."""
 
     slot: int
-    location: int
-    filled: bool
+    location: int  # the encoded buffer address that is stored in the message header
+    filled: bool  # the buffer was already written for another peer, so no copy is needed
 
 
 class MessageQueue(Peers[Peer]):
@@ -96,23 +91,23 @@ class MessageQueue(Peers[Peer]):
         self.transit_steps = transit_steps
         self.approve = approve
         self.counters = Counters()
-        blocks = transport.blocks
+        num_blocks = transport.blocks
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
-        # For each block, the index in a peer's control block at which it announces messages to this worker.
+        # For each weight block, the index of the shared-memory word in which a peer signals a message to this worker.
         self._inboxes = [
             (block, control_block.announcement_index(self._mailboxes.of(transport.me.rank, block)))
-            for block in range(blocks)
+            for block in range(num_blocks)
         ]
         self._awaiting_cleanup = transport.ended_predecessors()
-        # Running totals per mailbox.
+        # Running totals for each (peer, weight block) pair.
         self._sequence = [0] * self._mailboxes.total
         self._sent_mass = [0] * self._mailboxes.total
         self._received_mass = [0] * self._mailboxes.total
         self._received_counts = [0] * self._mailboxes.total
-        mass_per_block, remainder = divmod(self.mass, blocks)
-        self.masses = [mass_per_block + 1 if block < remainder else mass_per_block for block in range(blocks)]
+        mass_per_block, remainder = divmod(self.mass, num_blocks)
+        self.masses = [mass_per_block + 1 if block < remainder else mass_per_block for block in range(num_blocks)]
         self.status.set_held_mass(self.masses[0])
 
     def _add_mass(self, block: int, mass_units: int) -> None:
@@ -168,7 +163,7 @@ class MessageQueue(Peers[Peer]):
         copies: ReusableSends | None = None,
         exact: bool = False,
     ) -> bool:
-        """Send one block of the weights, together with `shares` mass units.
+        """Send one block of the model weights, together with `shares` integer units of push-sum weight (mass).
 
         Args:
             copies: messages sent since the weights last changed, whose slots can be reused. Updated in place.
@@ -208,42 +203,44 @@ class MessageQueue(Peers[Peer]):
         self._completions.add(event, partial(self._announce, peer, message))
         return block in peer.pending
 
-    def _find_slot(self, peer: Peer, step: int, block: int, copies: ReusableSends, exact: bool) -> _SlotRef | None:
+    def _find_slot(
+        self, peer: Peer, step: int, block: int, reusable_sends: ReusableSends, exact: bool
+    ) -> _SlotRef | None:
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
         exact = peer.state() == State.JOINING or exact
-        copy = copies.get(block)
-        if copy is not None and self._location(copy.slot, exact, peer, block) == copy.location:
-            return _SlotRef(copy.slot, copy.location, filled=True)
-        unread = [message for other in self.peers if other.pending for message in other.pending.values()]
-        occupied = {message.slot for message in [*unread, *copies.values()]}
-        slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied), None)
+        earlier_send = reusable_sends.get(block)
+        if earlier_send is not None and self._location(earlier_send.slot, exact, peer, block) == earlier_send.location:
+            return _SlotRef(earlier_send.slot, earlier_send.location, filled=True)
+        unread_messages = [message for other in self.peers if other.pending for message in other.pending.values()]
+        occupied_slots = {message.slot for message in [*unread_messages, *reusable_sends.values()]}
+        slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
         if slot is None:
-            if self._may_add_slot(unread, step):
+            if self._may_add_slot(unread_messages, step):
                 self.transport.grow()
             return None
         location = self._location(slot, exact, peer, block)
         return None if location is None else _SlotRef(slot, location, filled=False)
 
-    def _may_add_slot(self, unread: list[PendingSend], step: int) -> bool:
-        if self.status.state == State.LEAVING:  # a leaving worker takes no steps, so its messages never age
+    def _may_add_slot(self, unread_messages: list[PendingSend], step: int) -> bool:
+        if self.status.state == State.LEAVING:  # the age checks below count steps, and a leaving worker takes none
             return True
-        if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread):
+        if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread_messages):
             return False
         if not self.slot_limit:
             return True
-        stalled_slots = {message.slot for message in unread if step - message.step > self.patience}
+        stalled_slots = {message.slot for message in unread_messages if step - message.step > self.patience}
         return self.transport.slots() - len(stalled_slots) < self.slot_limit
 
     def _location(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
         """Return the encoded slot address for the message header, or None if the peer cannot read the slot yet."""
-        word = self.transport.slot_word(slot, exact, peer.member)
-        return None if word is None else with_block(word, block)
+        address = self.transport.slot_word(slot, exact, peer.member)
+        return None if address is None else with_block(address, block)
 
     def _announce(self, peer: Peer, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
         mailbox = self._mailboxes.of(receiver.rank, block)
         if self.approve is not None and not self.approve(message.id):
-            # Rolling back is safe: the message is not announced yet, and is the newest in its mailbox.
+            # The weights have diverged, so undo the send. This is safe because the peer has not been notified yet.
             del peer.pending[block]
             self._sequence[mailbox] -= 1
             self._add_mass(block, message.shares)
@@ -252,19 +249,18 @@ class MessageQueue(Peers[Peer]):
                 self.counters.sent -= 1
             return
         self._sent_mass[mailbox] += message.shares
-        details = MessageDetails(message.shares, message.step, message.location)
-        self._writer.announce(receiver, block, sequence, details, self._sent_mass[mailbox])
+        header = MessageDetails(message.shares, message.step, message.location)
+        self._writer.announce(receiver, block, sequence, header, self._sent_mass[mailbox])
         transport = self.transport
         if transport.clock.simulated:
             nbytes = transport.slot(transport.me, message.location).nbytes
             transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
 
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
-        """Return a mailbox's key in the simulated clock. The directory name distinguishes added tensor groups."""
+        """Return a unique name for one sender-to-receiver channel, by which the simulated clock tracks messages."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
     def _free_acknowledged_slots(self, peer: Peer) -> None:
-        """Free the slots of the messages that a peer has acknowledged."""
         for block, message in [*peer.pending.items()]:
             if peer.mailboxes.has_acknowledged(self.transport.me, block, message.id.sequence):
                 del peer.pending[block]
@@ -274,15 +270,17 @@ class MessageQueue(Peers[Peer]):
     def poll(self) -> int:
         """Merge all new messages and free acknowledged slots, without blocking. Return the number of merges."""
         self._completions.run_completed()
-        merged = 0
+        num_merged = 0
         for peer in self.peers:
-            # After most steps nothing has arrived, so this loop compares raw words and decodes nothing.
-            for block, inbox in self._inboxes:
-                if (peer.pending or peer.words[inbox] != peer.seen[block]) and self.transport.readable(peer.member):
-                    merged += self._receive_arrived(peer)
+            # Fast path: usually nothing has arrived, so compare the raw message headers without decoding them.
+            for block, inbox_index in self._inboxes:
+                if (peer.pending or peer.words[inbox_index] != peer.seen[block]) and self.transport.readable(
+                    peer.member
+                ):
+                    num_merged += self._receive_arrived(peer)
                     self._free_acknowledged_slots(peer)
                     break
-        return merged
+        return num_merged
 
     def _receive_arrived(self, peer: Peer) -> int:
         transport = self.transport
@@ -300,20 +298,20 @@ class MessageQueue(Peers[Peer]):
     def _receive(self, peer: Peer, block: int) -> int:
         """Merge a peer's message for this block if there is a new one. Return the number of merges (0 or 1)."""
         me = self.transport.me
-        _, inbox = self._inboxes[block]
-        word = peer.words[inbox]
-        if word == peer.seen[block] or not peer.valid:
+        _, inbox_index = self._inboxes[block]
+        raw_announcement = peer.words[inbox_index]
+        if raw_announcement == peer.seen[block] or not peer.valid:
             return 0
-        peer.seen[block] = word
-        announcement = Announcement.decode(word)
+        peer.seen[block] = raw_announcement
+        announcement = Announcement.decode(raw_announcement)
         if announcement.taken_back or announcement.generation != me.generation:
             return 0
         self._fence()
-        details = peer.mailboxes.details(me.rank, block, announcement.sequence)
+        header = peer.mailboxes.details(me.rank, block, announcement.sequence)
         slot = None
         try:
-            self._validate_header(details)
-            slot = self.transport.slot(peer.member, details.location)
+            self._validate_header(header)
+            slot = self.transport.slot(peer.member, header.location)
         except SlotLostError as error:
             if not self.transport.dead(peer.member):
                 # Mark the message as unseen, so that it is retried after the sender has exited.
@@ -331,35 +329,34 @@ class MessageQueue(Peers[Peer]):
                 raise
             self._exclude_peer(peer, error)
             return 0
-        self._accept(MessageId(peer.member, me, announcement.sequence, block), details, slot)
-        peer.net_sent -= details.shares
+        self._accept(MessageId(peer.member, me, announcement.sequence, block), header, slot)
+        peer.net_sent -= header.shares
         return 1
 
-    def _accept(self, message_id: MessageId, details: MessageDetails, slot: Slot | None) -> None:
+    def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
         """Merge and acknowledge a valid message. If its buffer was lost, add only its push-sum weight."""
         block = message_id.block
         is_bootstrap = slot is not None and self.status.lacks(block)
         event = None
         if slot is not None:
-            weight = 1.0 if is_bootstrap else merge_weight(self.masses[block], details.shares)
-            event = self.merge(slot, weight, details.step, message_id)
-        self._add_mass(block, details.shares)
+            weight = 1.0 if is_bootstrap else merge_weight(self.masses[block], header.shares)
+            event = self.merge(slot, weight, header.step, message_id)
+        self._add_mass(block, header.shares)
         if block == 0:
             self.counters.received += 1
-        self._completions.add(event, partial(self._acknowledge, message_id, details.shares))
+        self._completions.add(event, partial(self._acknowledge, message_id, header.shares))
         if is_bootstrap:
             self.status.receive_block(block)
 
-    def _validate_header(self, details: MessageDetails) -> None:
-        """Reject a message header whose push-sum weight or step is out of range."""
+    def _validate_header(self, header: MessageDetails) -> None:
         max_mass = MAX_MASS - self.mass
-        if not 0 < details.shares <= max_mass:
+        if not 0 < header.shares <= max_mass:
             raise UserError(
-                f"got a message with {details.shares:,} shares of push-sum weight while holding {self.mass:,},"
+                f"got a message with {header.shares:,} shares of push-sum weight while holding {self.mass:,},"
                 f" expected 1 to {max_mass:,}"
             )
-        if details.step > _MAX_STEP:
-            raise UserError(f"got step {details.step:,}, expected at most {_MAX_STEP:,}")
+        if header.step > _MAX_STEP:
+            raise UserError(f"got step {header.step:,}, expected at most {_MAX_STEP:,}")
 
     def _exclude_peer(self, peer: Peer, error: Exception) -> None:
         peer.valid = False
@@ -375,7 +372,7 @@ class MessageQueue(Peers[Peer]):
         self._writer.acknowledge(sender, block, sequence, self._received_mass[mailbox], self._received_counts[mailbox])
 
     def finish(self) -> None:
-        """Wait for all GPU copies and merges, then write their deferred announcements and acknowledgements."""
+        """Wait for all GPU copies and merges, then notify the peers of the sent and merged messages."""
         self._completions.finish()
 
     def mint(self) -> None:
@@ -409,7 +406,7 @@ class MessageQueue(Peers[Peer]):
         if peer.slot_lost:
             peer.valid = True
         self._receive_all(peer)
-        # This is read before `_free_acknowledged_slots`, because the last acknowledgement may arrive at any moment.
+        # Check this first: a final acknowledgement arriving between the two calls would otherwise be missed.
         acks_known = self.transport.acknowledgements_known(peer.member)
         self._free_acknowledged_slots(peer)
         for message in peer.pending.values():
@@ -435,7 +432,7 @@ class MessageQueue(Peers[Peer]):
         self._writer.take_back(receiver, block, sequence)
 
     def _mark_lost(self, message: PendingSend) -> None:
-        """Write off a message as lost. The receiver may have merged it, so reclaiming it could duplicate its mass."""
+        """Count a message as lost. The receiver may have merged it, so reclaiming could duplicate push-sum weight."""
         _, receiver, sequence, block = message.id
         self._writer.give_up(receiver, block, sequence, message.shares)
         if block == 0:

@@ -20,7 +20,7 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 def max_pushes_per_step(rho: float, choose: Chooser, others: int) -> int:
-    """Return the maximum pushes per step. A second push would violate a `ring` or custom topology."""
+    """Return the maximum pushes per step. Most topologies allow one, since a second would reach a non-neighbour."""
     return others if rho > 1 or choose is exponential else 1
 
 
@@ -81,7 +81,6 @@ class PushPolicy(ABC):
         """Decide whether to push after this step, and push."""
 
     def pace_with(self, pacer: LinkPacer | None) -> None:
-        """Rate-limit messages to other hosts with `pacer`. None disables the limit."""
         self._pacer = pacer
 
     def receivers(self, step: int) -> list[Peer]:
@@ -97,7 +96,7 @@ class PushPolicy(ABC):
         """Hook called after a message was merged with the given interpolation weight."""
 
     def push(self, peer: Peer, step: int, parts: int = 2, copies: ReusableSends | None = None) -> bool:
-        """Send the weights with 1 / `parts` of this worker's mass, if the bandwidth limit allows.
+        """Send the model with 1 / `parts` of this worker's push-sum weight, if the bandwidth limit allows.
 
         The first block is sent now, and `push_next` sends the rest. See `MessageQueue.push` for `copies`.
 
@@ -108,34 +107,34 @@ class PushPolicy(ABC):
         if self._budget.messages() < 1:
             queue.counters.skipped_bandwidth += 1
             return False
-        sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
-        if sent:
+        was_sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
+        if was_sent:
             self._budget.spend()
             if self._pacer is not None:
                 self._pacer.sent(peer, time.monotonic())
             self._send_later(peer, 1, parts)
-        return sent
+        return was_sent
 
-    def _mass_to_send(self, block: int, parts: int) -> int:
-        _, mass_units = split(self._queue.masses[block], parts)
+    def _mass_to_send(self, block: int, mass_divisor: int) -> int:
+        _, mass_units = split(self._queue.masses[block], mass_divisor)
         return mass_units if self.mass_factor == 1.0 else int(mass_units * self.mass_factor)
 
-    def _send_later(self, peer: Peer, block: int, parts: int) -> None:
+    def _send_later(self, peer: Peer, block: int, mass_divisor: int) -> None:
         if block < self._queue.transport.blocks:
-            self._unsent_blocks.append((peer, block, parts))
+            self._unsent_blocks.append((peer, block, mass_divisor))
 
     def push_next(self, step: int) -> None:
-        """Send the next block of every incomplete push. Called after each step."""
+        """Send the next weight block of every unfinished push. Large models are sent one block per step."""
         if not self._unsent_blocks:
             return
         queue = self._queue
-        available = queue.available(step)
-        unsent, self._unsent_blocks = self._unsent_blocks, []
-        copies: ReusableSends = {}
-        for peer, block, parts in unsent:
-            if peer in available:
-                queue.push(peer, self._mass_to_send(block, parts), step, block, copies)
-                self._send_later(peer, block + 1, parts)
+        available_peers = queue.available(step)
+        unsent_blocks, self._unsent_blocks = self._unsent_blocks, []
+        reusable_sends: ReusableSends = {}
+        for peer, block, mass_divisor in unsent_blocks:
+            if peer in available_peers:
+                queue.push(peer, self._mass_to_send(block, mass_divisor), step, block, reusable_sends)
+                self._send_later(peer, block + 1, mass_divisor)
 
 
 class RandomPushes(PushPolicy):
@@ -156,9 +155,9 @@ class RandomPushes(PushPolicy):
             self._push_to_peers(step, count)
 
     def _push_to_peers(self, step: int, count: int) -> int:
-        """Split the mass evenly among this worker and `count` peers. Return the number of messages sent."""
+        """Push to `count` peers, sharing the push-sum weight evenly with them. Return the number of messages sent."""
         peers = {peer.member.rank: peer for peer in self.receivers(step)}
-        if count > 1:  # exclude pushes that would be skipped, because they would make the mass split uneven
+        if count > 1:  # drop pushes that would be skipped now, so that the push-sum weight still splits evenly
             counters = self._queue.counters
             num_requested = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
@@ -166,20 +165,18 @@ class RandomPushes(PushPolicy):
             count = int(min(num_ready, max(1, self._budget.messages())))
             counters.skipped_unread += num_requested - num_ready
             counters.skipped_bandwidth += num_ready - count
-        copies: ReusableSends = {}
-        sent = 0
-        for parts in range(min(count, len(peers)) + 1, 1, -1):
+        reusable_sends: ReusableSends = {}
+        num_sent = 0
+        for mass_divisor in range(min(count, len(peers)) + 1, 1, -1):
             rank = self._choose(sorted(peers), self._queue.transport.me.rank, self._num_selections, self._generator)
-            self._num_selections += (
-                1  # advance even if the push is skipped, so that a busy peer cannot stall the rotation
-            )
+            self._num_selections += 1  # even if the push is skipped, so that a busy peer is not chosen forever
             if rank is not None:
-                sent += self.push(peers.pop(rank), step, parts, copies)
-        return sent
+                num_sent += self.push(peers.pop(rank), step, mass_divisor, reusable_sends)
+        return num_sent
 
 
 class ProportionalPushes(RandomPushes):
-    """Pushes at a rate proportional to the worker's mass, so that slow workers do not accumulate mass.
+    """Pushes at a rate proportional to the worker's mass (push-sum weight), so that stragglers do not hoard it.
 
     Every local step in the job earns rho push credits, which are divided among the workers by mass. With equally fast
     workers, q <- q + rho M lambda after each local step, and a push happens at q >= 1. Skipped pushes are retried.
@@ -201,26 +198,26 @@ class ProportionalPushes(RandomPushes):
         self._accrue_credit()
         if self._credit >= 1:
             max_count = max_pushes_per_step(self.rho, self._choose, len(self._queue.peers))
-            sent = self._push_to_peers(step, min(int(self._credit), max_count))
-            # Cap the credit, so that skipped pushes do not cause a burst later.
-            self._credit = min(self._credit - sent, max(1.0, self.rho))
+            num_sent = self._push_to_peers(step, min(int(self._credit), max_count))
+            # Cap the backlog of due pushes, so that skipped pushes do not cause a burst later.
+            self._credit = min(self._credit - num_sent, max(1.0, self.rho))
 
     def _accrue_credit(self, pending_steps: int = 0) -> None:
-        """Add push credit for all workers' steps since the last call, plus `pending_steps` local steps not yet counted.
+        """Grow the push budget for all workers' steps since the last call, plus `pending_steps` uncounted local steps.
 
         Call this before merging. The sender was already credited for the incoming mass, and counting it twice would
         exceed rho messages per step.
         """
         queue = self._queue
         peers = queue.reachable_statuses()
-        steps, mass = total_steps_and_mass(peers)
+        total_steps, total_mass = total_steps_and_mass(peers)
         local_mass = queue.masses[0]
-        steps += queue.status.process_steps + pending_steps
-        mass += local_mass
-        # The step total drops when a peer is removed or unreachable, and jumps when a running peer is discovered.
-        new_steps = max(0, steps - self._credited_steps) if self._credited_steps else len(peers) + 1
-        self._credit += self.rho * new_steps * local_mass / max(1, mass)
-        self._credited_steps = steps
+        total_steps += queue.status.process_steps + pending_steps
+        total_mass += local_mass
+        # Clamp at 0, since the total drops when a peer leaves. On the first call, count only one step per worker.
+        new_steps = max(0, total_steps - self._credited_steps) if self._credited_steps else len(peers) + 1
+        self._credit += self.rho * new_steps * local_mass / max(1, total_mass)
+        self._credited_steps = total_steps
 
 
 class AdaptivePushes(PushPolicy):
@@ -239,13 +236,13 @@ class AdaptivePushes(PushPolicy):
         if not has_credit or not mass_units:
             return
         peers = self.receivers(step)
-        gains = rule.gains(mass_units, [_read_peer_state(peer.status) for peer in peers])
-        for gain, peer in sorted(zip(gains, peers, strict=True), key=itemgetter(0), reverse=True):
-            if not rule.should_send(gain):
+        error_reductions = rule.gains(mass_units, [_read_peer_state(peer.status) for peer in peers])
+        for reduction, peer in sorted(zip(error_reductions, peers, strict=True), key=itemgetter(0), reverse=True):
+            if not rule.should_send(reduction):
                 return
-            if not queue.has_unread(peer):  # a second message at the same time would gain little
+            if not queue.has_unread(peer):  # a peer with an unread message would benefit little from another
                 if self.push(peer, step):
-                    rule.sent(gain)
+                    rule.sent(reduction)
                 return
 
     def merged(self, weight: float, sender: WorkerId) -> None:

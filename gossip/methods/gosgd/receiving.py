@@ -37,8 +37,8 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
 
 
 def _needs_initial_weights(queue: MessageQueue, peer: Peer) -> bool:
-    joining = peer.state() == State.JOINING and peer in queue.reachable()
-    return joining and queue.joining.may_send_first_weights(peer.member)
+    is_joining = peer.state() == State.JOINING and peer in queue.reachable()
+    return is_joining and queue.joining.may_send_first_weights(peer.member)
 
 
 def forward_initial_weights(queue: MessageQueue, step: int) -> None:

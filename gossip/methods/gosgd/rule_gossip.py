@@ -42,10 +42,10 @@ class RuleGossip(VectorGossip):
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job, then initialize the update rule from the initial weights; see `PeerExchange.start`."""
-        received = super().start(steps, interrupted)
+        received_weights = super().start(steps, interrupted)
         if self.rule_runner is not None:
             self._prepare_rule()
-        return received
+        return received_weights
 
     def _prepare_rule(self) -> RuleRunner:
         """Return the initialized rule runner. Like optimizer state, its state is reset after a divergence."""
@@ -54,9 +54,9 @@ class RuleGossip(VectorGossip):
         if self._recoveries_at_init != self.recoveries:
             self._recoveries_at_init = self.recoveries
             runner.start(self.steps, None)
-            saved, self._saved_rule = self._saved_rule, None
-            if saved is not None and runner.can_restore(saved, None):
-                runner.restore(saved)
+            saved_state, self._saved_rule = self._saved_rule, None
+            if saved_state is not None and runner.can_restore(saved_state, None):
+                runner.restore(saved_state)
             elif self.steps and runner.overrides("init"):
                 self._show(
                     f"warning: worker {self.me.rank} initializes the rule's state at step {self.steps}, because it has"
@@ -71,7 +71,6 @@ class RuleGossip(VectorGossip):
         self._prepare_rule().change_gradient(None)
 
     def count_step(self) -> None:
-        """Check that the rule's gradient hook ran for this update, then count the step."""
         if self.rule_runner is not None:
             self.rule_runner.end_step(self.steps)
         super().count_step()
@@ -79,11 +78,11 @@ class RuleGossip(VectorGossip):
     def _merge_weights(self, slot: Tensor, weight: float, staleness: int, message_id: MessageId) -> Event | None:
         if self.rule_runner is None or not self.rule_runner.overrides("merge") or not self._is_gossip(message_id):
             return super()._merge_weights(slot, weight, staleness, message_id)
-        load = partial(self._copier.merge, slot, weight, self.steps, overwrite=True)
-        return self._prepare_rule().merge(load, message_id.sender.rank, staleness, weight)
+        load_message = partial(self._copier.merge, slot, weight, self.steps, overwrite=True)
+        return self._prepare_rule().merge(load_message, message_id.sender.rank, staleness, weight)
 
     def _is_gossip(self, message_id: MessageId) -> bool:
-        """Return False for special messages: initial weights, a leaving worker's handover, or a reclaimed message."""
+        """Return False for initial weights, a leaving worker's last message, or an undelivered message merged back."""
         sender = message_id.sender
         neither_is_leaving = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
         return neither_is_leaving and sender != self.me

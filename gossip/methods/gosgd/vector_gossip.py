@@ -73,7 +73,7 @@ class VectorGossip(PeerExchange):
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._message_bytes = spec.message_bytes()
         self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
-        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in block_slices]
+        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][span] for span in block_slices]
         self._newest_magnitudes: dict[int, Magnitude] = {}  # keyed by block index
         self._magnitudes: dict[MessageId, Magnitude] = {}  # for messages that await the divergence check
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock))
@@ -86,9 +86,9 @@ class VectorGossip(PeerExchange):
         options = self.options
         if options.peers == ADAPTIVE:
             return AdaptivePushes(self.queue, options.first_rho, self._generator, budget)
-        choose = chooser(options.peers, options.leave_host, self._on_this_host)
-        policy = RandomPushes if options.peers == UNIFORM else ProportionalPushes
-        return policy(self.queue, options.first_rho, self._generator, budget, choose)
+        choose_peer = chooser(options.peers, options.leave_host, self._on_this_host)
+        policy_class = RandomPushes if options.peers == UNIFORM else ProportionalPushes
+        return policy_class(self.queue, options.first_rho, self._generator, budget, choose_peer)
 
     def _on_this_host(self, rank: int) -> bool:
         """Return whether the worker with this rank runs on this host, or on this node of a simulated cluster."""
@@ -114,7 +114,6 @@ class VectorGossip(PeerExchange):
         self._apply_rho()
 
     def _apply_rho(self) -> None:
-        """Configure the push policy for a fixed or automatic `rho`."""
         if self.options.rho != AUTO:
             self._automatic = None
             self._copier.timer = None
@@ -167,21 +166,21 @@ class VectorGossip(PeerExchange):
         self.flat.reshard()
         return result
 
-    def _adapt_rate(self, automatic: AutomaticRate, exchange_start_time: float) -> None:
+    def _adapt_rate(self, rate_tuner: AutomaticRate, exchange_start_time: float) -> None:
         """Time this step and apply any new rate. The evaluating worker logs the rate once it has settled."""
         now = time.perf_counter()
-        automatic.meter.add_exchange(now - exchange_start_time)
-        if not automatic.end_step(now):
+        rate_tuner.meter.add_exchange(now - exchange_start_time)
+        if not rate_tuner.end_step(now):
             return
-        self._pushes.rho = automatic.rho
-        if not self._rate_shown and automatic.rate is not None and automatic.settled:
+        self._pushes.rho = rate_tuner.rho
+        if not self._rate_shown and rate_tuner.rate is not None and rate_tuner.settled:
             self._rate_shown = True
-            first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
-            if first_process and self.queue.peers and self.evaluates():
-                self._show(automatic.rate.describe())
+            is_first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
+            if is_first_process and self.queue.peers and self.evaluates():
+                self._show(rate_tuner.rate.describe())
 
     def answer(self) -> None:
-        """Merge messages and forward their mass, so that a paused worker neither accumulates mass nor goes stale."""
+        """Merge messages while training is paused, and pass on any above-average push-sum weight to active peers."""
         if self._consensus.is_loaded or self._runtime.guard.recovery.pending:
             return
         if self._runtime.guard.watch.suspects and not self.check_weights():
@@ -197,23 +196,22 @@ class VectorGossip(PeerExchange):
     def _answer(self) -> None:
         self._pushes.push_next(self.steps)
         receiving.poll(self.queue, self.steps)
-        # After worker failures, the survivors hold less than `TOTAL`. Add a third for mass that is in flight;
-        # otherwise every message between two peers would lower the average and trigger a push from this worker.
+        # Estimate the total push-sum weight, which is below `TOTAL` after worker failures. Add a third for in-flight
+        # messages, which would otherwise lower the average and trigger needless pushes.
         held_masses = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
         total_mass = min(TOTAL // self.transport.blocks, 4 * sum(held_masses) // 3)
-        average = total_mass // len(held_masses) + 1  # + 1 allows for rounding in the initial masses
+        mean_mass = total_mass // len(held_masses) + 1  # rounded up, since initial shares may differ by one unit
         peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
-        copies: ReusableSends = {}
+        reusable_sends: ReusableSends = {}
         for peer in self._generator.sample(peers, len(peers)):
-            if self.queue.masses[0] > average:  # check only block 0, because later blocks lag by a few steps
-                self._pushes.push(peer, self.steps, copies=copies)
+            if self.queue.masses[0] > mean_mass:  # only block 0 is current; the others are sent later
+                self._pushes.push(peer, self.steps, copies=reusable_sends)
         self._consensus.publish_if_due()
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
-        """Record a push or a merge if tracing is enabled."""
         if self.tracer.on:
-            part = self.transport.spec.part(message_id.block)
-            self._record_move(do, message=message(message_id), part=[part.start, part.stop], **fields)
+            span = self.transport.spec.part(message_id.block)
+            self._record_move(do, message=message(message_id), part=[span.start, span.stop], **fields)
 
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block = message_id.block
@@ -221,7 +219,7 @@ class VectorGossip(PeerExchange):
         if slot is not None and self._copier.can_measure:
             self._newest_magnitudes[block] = self._copier.write_and_measure(slot, block)
         elif slot is not None:
-            # Enqueue the measurement before the copy, so that the copy's GPU event covers both.
+            # Enqueue the divergence check before the copy, so that the copy's GPU event signals that both are done.
             self._newest_magnitudes[block] = self._runtime.guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
         self._magnitudes[message_id] = self._newest_magnitudes[block]
@@ -230,7 +228,7 @@ class VectorGossip(PeerExchange):
 
     def _approve(self, message_id: MessageId) -> bool:
         magnitude = self._magnitudes.pop(message_id)
-        # A leaving worker must hand over its mass, and its weights were already checked for divergence.
+        # Never block a leaving worker's messages: `leave` has already checked its weights for divergence.
         return self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
@@ -265,7 +263,7 @@ class VectorGossip(PeerExchange):
             "staleness_mean": mean_staleness,
             "staleness_max": max_staleness,
             "message_distance": self._copier.message_distance(),
-            # Kept for backward compatibility. It lags behind the true error and is biased by message staleness.
+            # A lagging, biased estimate of the consensus error, reported only for backward compatibility.
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
             **self._rate_stats(),
@@ -285,11 +283,11 @@ class VectorGossip(PeerExchange):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._check_state(state, "generator")
         self._loaded_job_step = state.get("job_step", 0)
-        version, internal, gauss = state["generator"]
-        self._generator.setstate((version, tuple(internal), gauss))
+        version, internal_state, gauss_next = state["generator"]
+        self._generator.setstate((version, tuple(internal_state), gauss_next))
 
     def _leave(self, timeout_s: float) -> bool:
-        """Hand over this worker's mass. Return True if it is the last worker and holds all the mass instead."""
+        """Hand this worker's push-sum weight to a peer. Return True if no peer is left to take it."""
         shard = self.job.shard
         if shard is None:
             return self._leave_queue(timeout_s)
@@ -311,7 +309,7 @@ class VectorGossip(PeerExchange):
         while (is_last := leaving.leave(self.queue, self.steps)) is None:
             handover_state = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
             if handover_state != last_handover_state and self.status.finish == StopReason.ALL_STEPS_DONE:
-                last_handover_state = handover_state  # a slow link may need longer than `timeout_s` for all blocks
+                last_handover_state = handover_state  # progress extends the deadline, to allow for slow links
                 deadline = time.monotonic() + timeout_s
             if time.monotonic() > deadline:
                 log.warning(

@@ -28,7 +28,7 @@ class WeightRequest:
     def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
         """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
         queue = self._queue
-        if not queue.status.process_steps:  # peers would mistake this worker for an already bootstrapped joiner
+        if not queue.status.process_steps:  # peers send weights only once to a worker that has taken no steps
             return RecoveryResult.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
             queue.finish()

@@ -1,7 +1,7 @@
 """Synchronous exchange that follows a schedule of mixing matrices (thesis (2.9), (2.10)).
 
-W(t+1) = K(t) W(t+1/2), with row-stochastic K(t) of shape [M+1, M+1]. Index 0 is the central variable, kept by worker 0.
-A column-stochastic matrix runs as push-sum, see gosgd.gossip.schedules.push_sum.
+After a local step, the stacked weights of the M workers are multiplied by a row-stochastic [M+1, M+1] matrix. Row 0 is
+the central variable, kept by worker 0. A column-stochastic matrix runs as push-sum (gosgd.gossip.schedules.push_sum).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class MatrixExchange(Overlapping):
         super().__init__(*arguments, **options)
         workers = self.job.workers
         self._rule = combine_rules(self.options.with_seed(self.seed).exchanges(workers), workers)
-        # A schedule function may be stateful, so a worker calls it once per step and never looks ahead.
+        # A schedule without a period is a user function, which may be stateful and must not be called ahead of time.
         self._has_schedule_function = self._rule.period is None
         fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
         update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
@@ -76,13 +76,13 @@ class MatrixExchange(Overlapping):
             self.job.rank, self.flat.vector.device, self._count_transfer, self._all_reduce
         )
         self._agreement: MatrixConsistencyCheck | None = None
-        self._check_agreement: Callable[[], None] = lambda: None  # checks that all workers use the same matrix
+        self._check_agreement: Callable[[], None] = lambda: None
         self._connected_edges: set[tuple[int, ...]] = set()
         self._initial_ops: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
         self._exchanges = self._sent_bytes = 0
         self._sent: float = 0
 
-        self._round: tuple[int, Mix | None] | None = None  # the current round's last step and mixing operation
+        self._round: tuple[int, Mix | None] | None = None  # the step and matrix of the upcoming exchange
         self.rule_runner: RuleRunner | None = None
         self._saved_rule: dict[str, Any] | None = None
         if update_rule is not None:
@@ -101,7 +101,7 @@ class MatrixExchange(Overlapping):
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
-        """Add the group in which the workers compare their matrices."""
+        """Add a gloo process group for checking that all workers use the same mixing matrices."""
         groups = super().create_side_groups(options, shard, workers)
         return groups | {"agreement": shard.group_with_replicas(workers, backend="gloo")}
 
@@ -129,10 +129,10 @@ class MatrixExchange(Overlapping):
             self._record_center(self._rows[0])
         if self._may_use_push_sum and not self._has_loaded_masses:
             mixing_ops = map(self._rule.at, range(self.steps))
-            applied = (
+            applied_ops = (
                 mixing_op for step, mixing_op in enumerate(mixing_ops) if step + self._overlap_steps < self.steps
             )
-            for mixing_op in filter(None, applied):
+            for mixing_op in filter(None, applied_ops):
                 self._masses.advance(mixing_op)
         self._publish_with_mass()
         if self.job.workers > 1:
@@ -148,19 +148,19 @@ class MatrixExchange(Overlapping):
 
     def _restore_rule(self, runner: RuleRunner) -> None:
         """Restore the rule's state on all workers or on none, because rules rely on sums over the workers' states."""
-        saved, self._saved_rule = self._saved_rule, None
+        saved_state, self._saved_rule = self._saved_rule, None
         if self.steps == 0:
-            if saved is not None:
+            if saved_state is not None:
                 self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
             return
         fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
-        (missing,) = self.sum([not runner.can_restore(saved, fixed_ops[0] if fixed_ops else None)])
-        if saved is not None and not missing:
-            runner.restore(saved)
+        (num_missing,) = self.sum([not runner.can_restore(saved_state, fixed_ops[0] if fixed_ops else None)])
+        if saved_state is not None and not num_missing:
+            runner.restore(saved_state)
         elif self.job.rank == 0:
             self._show(
-                f"warning: the rule's state is initialized again at step {self.steps}, because {missing} workers have"
-                " no saved state for this rule, topology and number of workers"
+                f"warning: the rule's state is initialized again at step {self.steps}, because {num_missing} workers"
+                " have no saved state for this rule, topology and number of workers"
             )
 
     def _compare_schedules(self) -> None:
@@ -172,13 +172,13 @@ class MatrixExchange(Overlapping):
         )
         self._agreement.wait()
         if self.job.clock.simulated and not self._has_schedule_function and self.rule_runner is None:
-            # A fixed schedule needs no more checks, and gloo's polling thread is costly with hundreds of workers.
+            # A fixed schedule is checked only once. Free the group: its polling thread slows large simulations.
             dist.destroy_process_group(self._agreement.group)
             self.side_groups = {name: group for name, group in self.side_groups.items() if name != "agreement"}
             self._agreement = None
 
     def _check_schedule(self) -> None:
-        """Warn about a poor schedule. For a schedule function, defer the check until its first matrices are known."""
+        """Warn if the topology may prevent consensus. A user function is checked later, from its first matrices."""
         if not self._has_schedule_function:
             for warning in self.options.warnings(self.job.workers):
                 log.warning("%s", warning)
@@ -194,7 +194,7 @@ class MatrixExchange(Overlapping):
     # ---- Training steps
 
     def _before_update(self) -> None:
-        """Run the update rule's gradient hook, passing the mixing matrix that ends the current round."""
+        """Run the update rule's gradient hook, passing the mixing matrix of the next exchange."""
         assert self.rule_runner is not None
         if self.steps == 0 and not self.status.started:
             self.start()
@@ -204,7 +204,7 @@ class MatrixExchange(Overlapping):
             self.rule_runner.change_gradient(self._round_mixing_op(last_step))
 
     def _round_mixing_op(self, last_step: int) -> Mix | None:
-        """Return the mixing operation after `last_step`, cached so that the schedule is queried once per round."""
+        """Return the mixing operation after `last_step`. It is cached, because a user's schedule may be stateful."""
         if self._round is None or self._round[0] != last_step:
             try:
                 mixing_op = self._mixing_op_after(last_step)
@@ -288,9 +288,9 @@ class MatrixExchange(Overlapping):
 
     def _count_transfer(self, transfer: MixingTraffic) -> None:
         """Add one mixing operation's traffic to the metrics and the clock. All training traffic is counted here."""
-        messages = transfer.messages_sent_by(self.job.rank)
-        self._sent += messages
-        self._sent_bytes += round(messages * transfer.nbytes)
+        num_messages = transfer.messages_sent_by(self.job.rank)
+        self._sent += num_messages
+        self._sent_bytes += round(num_messages * transfer.nbytes)
         clock = self.job.clock
         if transfer.is_all_reduce:
             clock.all_reduce(transfer.nbytes)
@@ -305,7 +305,7 @@ class MatrixExchange(Overlapping):
 
     @property
     def lr_factor(self) -> float:
-        """1 / mass for push-sum, and otherwise 1. A loop without an optimizer multiplies its update by this."""
+        """The inverse push-sum weight, or 1 without push-sum. A loop without an optimizer scales its update by this."""
         self._lr_factor_was_read = True
         return 1 / self._local_mass
 
@@ -319,7 +319,6 @@ class MatrixExchange(Overlapping):
             )
 
     def _publish_with_mass(self) -> None:
-        """Weight this worker's published snapshots by its current push-sum weight."""
         mass_units = int(TOTAL * self._local_mass / self.job.workers)
         self._consensus.masses = [mass_units] * self.transport.blocks
 
@@ -380,8 +379,8 @@ class MatrixExchange(Overlapping):
         return self._rows.get(0) if self._central else None
 
     def stats(self) -> dict[str, float | None]:
-        mass = {} if self._masses.are_equal else {"mass": self._local_mass / self.job.workers}
-        return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": self._sent_bytes, **mass}
+        mass_stats = {} if self._masses.are_equal else {"mass": self._local_mass / self.job.workers}
+        return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": self._sent_bytes, **mass_stats}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the push-sum weights, any update rule or overlap state, and the central weights (worker 0 only)."""

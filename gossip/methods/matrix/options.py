@@ -1,4 +1,4 @@
-"""Options of the method `matrix`."""
+"""Options of the `matrix` exchange method, and validation of its topology."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _NUM_PRECHECKED_EXCHANGES = 8
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
 _RESERVED_KEYS = ("seed", "job", "model", "process_group")
 _FORWARDABLE_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0}
-"""Options (with defaults) that go to the schedule function instead if it accepts them, for backward compatibility."""
+"""If the user's schedule function has a parameter with one of these names, it gets the option instead of gosgd."""
 
 
 def check_overlapped_matrix(move: Mix) -> None:
@@ -53,7 +53,7 @@ def check_overlapped_matrix(move: Mix) -> None:
 
 
 class MatrixConfig(MethodConfig):
-    """Options of `matrix`. Additional keys are passed to a custom topology function.
+    """Options of `matrix`, synchronous gossip on any topology. Additional keys go to a custom topology function.
 
     Attributes:
         schedule: the topology: a graph name such as `ring`, a `.npy` or `.csv` file of mixing matrices, or
@@ -72,7 +72,7 @@ class MatrixConfig(MethodConfig):
     schedule: Any
     tau: int | float = Field(default=1, ge=1)
     rule: Any = None
-    # These may be schedule function arguments of any type, so `local_patterns` and `exchange_delay` validate them.
+    # Skip pydantic validation: these may be forwarded to the user's schedule function, which can accept any type.
     local: Annotated[list[str] | None, SkipValidation, PlainSerializer(lambda value: value)] = None
     overlap_steps: Annotated[int, SkipValidation, PlainSerializer(lambda value: value)] = 0
     _seed: int = PrivateAttr(0)
@@ -150,9 +150,9 @@ class MatrixConfig(MethodConfig):
         return 1 / self.tau
 
     def with_seed(self, seed: int) -> Self:
-        seeded = self.model_copy()
-        seeded._seed = seed
-        return seeded
+        seeded_config = self.model_copy()
+        seeded_config._seed = seed
+        return seeded_config
 
     @property
     def is_built_in(self) -> bool:
@@ -232,7 +232,7 @@ class MatrixConfig(MethodConfig):
                 problems.append(
                     f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
                 )
-            elif mixing.problems(rule.search(NUM_CHECKED_OPS)):  # an infrequent exchange may still connect the graph
+            elif mixing.problems(rule.search(NUM_CHECKED_OPS)):  # search further, in case a rare edge fixes them
                 problems += mixing.problems(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
@@ -260,9 +260,9 @@ class MatrixConfig(MethodConfig):
     def _rule(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
         tau = Fraction(self.tau).limit_denominator(1000)
         period = int(tau * math.lcm(len(source.moves), tau.denominator)) if isinstance(source, FixedMatrices) else None
-        event = "the first exchange of the schedule"
+        description = "the first exchange of the schedule"
         delay = self.exchange_delay()
-        return SyncMixing(event, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period, delay=delay)
+        return SyncMixing(description, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period, delay=delay)
 
 
 def _is_deterministic(source: FixedMatrices | MatrixFunction) -> bool:
