@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Generic, TypeVar, get_args
 
 from pydantic import BaseModel, ConfigDict, Discriminator, Tag, create_model
 
-from gosgd.configs.user_code_location import message
+from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_callable, import_object, signature
 from gosgd.utils.errors import UserError, suggestion
 
@@ -113,7 +113,7 @@ class Registry(Generic[Component]):
         try:
             return factory(*arguments, **options)
         except ValueError as error:  # raised by torch's optimizers for values out of range, for example
-            raise UserError(message(error)) from error
+            raise UserError(format_user_error(error)) from error
 
     def unknown(self, name: object) -> str:
         """Error message for a name that is not registered."""

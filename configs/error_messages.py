@@ -12,12 +12,12 @@ from gosgd.configs.component_registry import Registry
 from gosgd.configs.user_code_location import is_user_error
 from gosgd.utils.errors import InvalidKeyError, KeyPath, describe, dotted, one_line, suggestion
 
-MISSING = "got nothing"
+MISSING_TEXT = "got nothing"
 MAX_HINTS = 50
 """Maximum number of problems that get a "did you mean" hint. Hints are slow, and only the first problems are shown."""
 
 # Describes the expected value for each pydantic error type. Placeholders are filled from the error's `ctx`.
-EXPECTED = {
+EXPECTED_TEXTS = {
     "int_type": "an integer",
     "float_type": "a number",
     "finite_number": "a finite number",
@@ -56,11 +56,11 @@ class Problem(NamedTuple):
         return one_line(f"{dotted(self.path)}: {sentence}" if self.path else sentence)
 
 
-def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
+def collect_problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
     """Convert a validation error of `schema` to one problem for each key."""
     problems_by_path: dict[KeyPath, Problem] = {}
     for details in error.errors(include_url=False):
-        problem = _problem(details, schema, with_hint=len(problems_by_path) < MAX_HINTS)
+        problem = _to_problem(details, schema, with_hint=len(problems_by_path) < MAX_HINTS)
         previous = problems_by_path.get(problem.path)
         if previous and previous.expected and problem.expected:  # two members of a union reject the same value
             expected = f"{previous.expected} or {problem.expected}"
@@ -71,15 +71,16 @@ def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
 
     def is_misspelt(path: KeyPath) -> bool:
         return (
-            problems_by_path[path].got == MISSING and (path[:-1], suggestion(str(path[-1]), [str(path[-1])])) in hints
+            problems_by_path[path].got == MISSING_TEXT
+            and (path[:-1], suggestion(str(path[-1]), [str(path[-1])])) in hints
         )
 
     return [problem for path, problem in problems_by_path.items() if not is_misspelt(path)]
 
 
-def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: bool) -> Problem:
+def _to_problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: bool) -> Problem:
     error_type, value, context = details["type"], details["input"], details.get("ctx", {})
-    path, _, registry = _resolve(schema, details["loc"])
+    path, _, registry = _resolve_loc(schema, details["loc"])
     if error_type == "value_error":
         if not is_user_error(context["error"]):
             raise context["error"]  # a bug in a validator, not an invalid value
@@ -87,9 +88,9 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
             path = (*path, *context["error"].path)
         return Problem(path, str(context["error"]))
     if error_type == "missing":
-        return Problem(path, MISSING, "a value (the key is required)")
+        return Problem(path, MISSING_TEXT, "a value (the key is required)")
     if error_type == "extra_forbidden":
-        field_names = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
+        field_names = list(_resolve_loc(schema, details["loc"][:-1])[1].model_fields)
         hint = ""
         if with_hint:
             hint = suggestion(str(path[-1]), field_names) or _suggest_section(path, schema)
@@ -97,11 +98,11 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
     if registry and error_type in ("union_tag_invalid", "union_tag_not_found"):
         return _component_problem(path, value, registry)
     got, message, prefix = describe(value, kind=error_type.endswith("_type")), details["msg"], "Input should be "
-    if error_type not in EXPECTED:
+    if error_type not in EXPECTED_TEXTS:
         if message.startswith(prefix):
             return Problem(path, f"got {got}", message.removeprefix(prefix))
         return Problem(path, f"got {got}: {message}")
-    expected = EXPECTED[error_type].format(**{name: _number(limit) for name, limit in context.items()})
+    expected = EXPECTED_TEXTS[error_type].format(**{name: _int_if_whole(limit) for name, limit in context.items()})
     hint = ""
     if error_type == "literal_error" and isinstance(value, str):
         hint = suggestion(value, expected.split("'")[1::2])
@@ -156,7 +157,7 @@ def _component_problem(path: KeyPath, value: Any, registry: Registry[Any]) -> Pr
     return Problem(path, f"got no {key!r}", expected, hint)
 
 
-def _resolve(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Registry[Any] | None]:
+def _resolve_loc(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Registry[Any] | None]:
     """Resolve a pydantic error `loc` to (key path, annotation, component registry or None), dropping union tags."""
     path: KeyPath = ()
     annotation, registry = _unwrap(schema)
@@ -187,7 +188,7 @@ def is_section(annotation: Any) -> TypeGuard[type[BaseModel]]:
     return isinstance(annotation, type) and not get_args(annotation) and issubclass(annotation, BaseModel)
 
 
-def components(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
+def component_registries(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
     """Return the registry of each top-level section that selects a component, by section name."""
     registries = {name: child_annotation(schema, name)[1] for name in schema.model_fields}
     return {name: registry for name, registry in registries.items() if registry}
@@ -208,5 +209,5 @@ def _unwrap(annotation: Any, metadata: Any = ()) -> tuple[Any, Registry[Any] | N
         annotation, metadata = union_types[0], ()
 
 
-def _number(limit: Any) -> Any:
+def _int_if_whole(limit: Any) -> Any:
     return int(limit) if isinstance(limit, float) and limit.is_integer() else limit

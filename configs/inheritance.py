@@ -35,13 +35,13 @@ def merge_documents(base: Document, own: Document) -> Document:
     """Merge two documents. Each key keeps the file and line that its value comes from."""
     document = Document(merge_settings(base.data, own.data))
     locations = base.places | own.places
-    for path in _paths(document.data, ()):
+    for path in _walk_key_paths(document.data, ()):
         document.set_location(path, locations[path])
     return document
 
 
-def _paths(value: Any, path: KeyPath) -> Iterator[KeyPath]:
+def _walk_key_paths(value: Any, path: KeyPath) -> Iterator[KeyPath]:
     yield path
     if isinstance(value, dict | list):
         for key, child in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _paths(child, (*path, key))
+            yield from _walk_key_paths(child, (*path, key))

@@ -13,18 +13,18 @@ import yaml
 from pydantic import ValidationError
 
 from gosgd.configs import stored_objects
-from gosgd.configs.error_messages import Problem, components, problems
+from gosgd.configs.error_messages import Problem, collect_problems, component_registries
 from gosgd.configs.inheritance import merge_documents
-from gosgd.configs.overrides import override
+from gosgd.configs.overrides import apply_override
 from gosgd.configs.references import References, escape_references
 from gosgd.configs.schema_base import Config
-from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, Document, parse
+from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX, Document, parse
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
 
 Schema = TypeVar("Schema", bound=Config)
 
 RECIPES = Path(__file__).parent
-RESOLVED = "config.resolved.yaml"
+RESOLVED_CONFIG_FILE = "config.resolved.yaml"
 """File name of a run's fully resolved configuration. `${...}` in this file is always treated as plain text."""
 _RESOLVED_HEADER = "# References are resolved: while this is the first line, ${...} is plain text.\n"
 
@@ -61,7 +61,9 @@ def bundled_sweeps() -> dict[str, Path]:
 def recipe_path(name: str) -> Path:
     """Return the path of a bundled recipe. Raises `ConfigError` if the name is unknown."""
     if name not in recipes():
-        raise ConfigError(f"no recipe called {describe(name)}{suggestion(name, recipes())}; expected {_names()}")
+        raise ConfigError(
+            f"no recipe called {describe(name)}{suggestion(name, recipes())}; expected {_describe_recipe_choices()}"
+        )
     return RECIPES / f"{name}.yaml"
 
 
@@ -81,7 +83,7 @@ def load(
     """
     path, text, document = read_document(source, schema)
     for assignment in overrides:
-        override(document, assignment, schema)
+        apply_override(document, assignment, schema)
     return validate(path, text, document, schema, known)
 
 
@@ -96,15 +98,15 @@ def read_document(
     Raises:
         ConfigError: the file cannot be read, or is not a mapping in plain YAML.
     """
-    path, raw_bytes = _read(source)
+    path, raw_bytes = _read_source(source)
     stored_objects.add_to_search_path(path.parent)
-    text = _decode(path, raw_bytes)
+    text = _decode_utf8(path, raw_bytes)
     document = parse(text, lambda line: f"{path}:{line}")
     if not isinstance(document.data, dict):
         actual = "an empty file" if document.data is None else describe(document.data, kind=True)
         keys = ", ".join(schema.model_fields)
         raise ConfigError(f"{document.place(())[1]}: got {actual}, expected a mapping with keys among {keys}")
-    if path.name == RESOLVED or text.startswith(_RESOLVED_HEADER):
+    if path.name == RESOLVED_CONFIG_FILE or text.startswith(_RESOLVED_HEADER):
         document.data = escape_references(document.data)
     if "extends" in document.data and "extends" not in schema.model_fields:
         document = _merge_with_base(path, document, schema, extended_by)
@@ -138,10 +140,10 @@ def validate(
         # pydantic's JSON mode is still strict, but accepts lists for tuples and strings for paths, as YAML requires.
         config = schema.model_validate_json(json.dumps(references.data))
     except ValidationError as error:
-        problems_by_path = {problem.path: problem for problem in problems(error, schema)} | problems_by_path
+        problems_by_path = {problem.path: problem for problem in collect_problems(error, schema)} | problems_by_path
     if problems_by_path:
         raise ConfigError(*_format_with_locations(document, list(problems_by_path.values())))
-    registries = components(schema)
+    registries = component_registries(schema)
     paths = {key: (key, registries[key].key) if key in registries else (key,) for key in schema.model_fields}
     locations = {dotted(key): location for key, location in document.places.items() if location.startswith("override ")}
     locations |= {key: document.place(paths[key])[1] for key in paths}
@@ -180,11 +182,11 @@ def flatten(value: Any, separator: str = ".", prefix: str = "") -> dict[str, Any
     return flat_values
 
 
-def _names() -> str:
+def _describe_recipe_choices() -> str:
     return f"one of {', '.join(recipes())}" if recipes() else "the name of a recipe (none is installed)"
 
 
-def _read(source: str | Path) -> tuple[Path, bytes]:
+def _read_source(source: str | Path) -> tuple[Path, bytes]:
     path = Path(source)
     name = str(source)
     try:
@@ -199,7 +201,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
             ) from None
         hint = suggestion(name, [*recipes(), *bundled_sweeps()])
         raise ConfigError(
-            f"no file and no recipe called {describe(name)}{hint}; expected a path or {_names()}"
+            f"no file and no recipe called {describe(name)}{hint}; expected a path or {_describe_recipe_choices()}"
         ) from None
     except IsADirectoryError:
         raise ConfigError(f"{clip(name, 300)}: got a directory, expected a YAML file") from None
@@ -211,7 +213,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
     return path, raw_bytes
 
 
-def _decode(path: Path, raw_bytes: bytes) -> str:
+def _decode_utf8(path: Path, raw_bytes: bytes) -> str:
     try:
         return raw_bytes.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -227,9 +229,9 @@ class _Dumper(yaml.SafeDumper):
 
     def text(self, text: str) -> yaml.ScalarNode:
         # Only double quotes preserve all line breaks and control characters.
-        return self.represent_scalar(f"{TAG}str", text, style=None if text.isprintable() else '"')
+        return self.represent_scalar(f"{TAG_PREFIX}str", text, style=None if text.isprintable() else '"')
 
 
-for _name, _pattern, _first in CORE_SCALARS:
-    _Dumper.add_implicit_resolver(TAG + _name, _pattern, _first)
+for _name, _pattern, _first in SCALAR_RESOLVERS:
+    _Dumper.add_implicit_resolver(TAG_PREFIX + _name, _pattern, _first)
 _Dumper.add_representer(str, _Dumper.text)

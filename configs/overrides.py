@@ -12,7 +12,7 @@ from gosgd.configs.yaml_document import Document, parse
 from gosgd.utils.errors import ConfigError, KeyPath, clip, describe, dotted
 
 
-def override(document: Document, text: str, schema: type[BaseModel]) -> None:
+def apply_override(document: Document, text: str, schema: type[BaseModel]) -> None:
     """Apply an `a.b.c=value` override to a document in place, creating missing sections.
 
     Switching components (`exchange.method=none`) removes the file's options that the new component does not accept.
@@ -34,7 +34,9 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
     path: KeyPath = ()
     annotation, registry = options_class(schema, None, section), None
     for part, next_part in zip(key_parts, [*key_parts[1:], None], strict=True):
-        item_key = part if isinstance(section, dict) else _index(section, part, f"{location}: {dotted(path)}")
+        item_key = (
+            part if isinstance(section, dict) else _parse_list_index(section, part, f"{location}: {dotted(path)}")
+        )
         path = (*path, item_key)
         if next_part is None:
             break
@@ -90,7 +92,7 @@ def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], 
     return [option for option in section if option in old_options - new_options]
 
 
-def _index(section: list[Any], part: str, error_prefix: str) -> int:
+def _parse_list_index(section: list[Any], part: str, error_prefix: str) -> int:
     if part.isdecimal() and part.isascii() and len(part) < 6 and int(part) <= len(section):
         return int(part)
     expected = f"an index from 0 to {len(section)} into {describe(section)} ({len(section)} appends)"

@@ -20,7 +20,7 @@ from gosgd.configs.overrides import options_class
 from gosgd.configs.yaml_document import MAX_BYTES
 from gosgd.utils.errors import KeyPath, describe, dotted, suggestion
 
-_REFERENCE = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
+_REFERENCE_PATTERN = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
 _NON_TEMPLATE_KEYS = (("name",), ("run", "dir"))
 """Keys that never hold templates, so an unresolvable `${...}` in them is an error rather than a warning."""
 
@@ -31,7 +31,7 @@ def escape_references(value: Any) -> Any:
         return {key: escape_references(child) for key, child in value.items()}
     if isinstance(value, list):
         return [escape_references(child) for child in value]
-    return _REFERENCE.sub(r"\\\g<0>", value) if isinstance(value, str) else value
+    return _REFERENCE_PATTERN.sub(r"\\\g<0>", value) if isinstance(value, str) else value
 
 
 class _InvalidReferenceError(Exception):
@@ -52,9 +52,9 @@ class References:
     def __init__(self, data: dict[str, Any], schema: type[BaseModel], known: Mapping[str, Any]) -> None:
         self._raw_data = data
         self._schema = schema
-        self._known = known
-        self._resolved: dict[KeyPath, Any] = {}
-        self._resolving: list[KeyPath] = []
+        self._known_values = known
+        self._resolved_values: dict[KeyPath, Any] = {}
+        self._path_stack: list[KeyPath] = []
         self._expanded_bytes = 0
         self.problems: list[Problem] = []
         self.warnings: list[Problem] = []
@@ -67,32 +67,32 @@ class References:
             return [self._resolve(child, (*path, index)) for index, child in enumerate(value)]
         if not isinstance(value, str) or "${" not in value:
             return value
-        if path in self._resolving:
-            cycle = " -> ".join(map(dotted, [*self._resolving[self._resolving.index(path) :], path]))
+        if path in self._path_stack:
+            cycle = " -> ".join(map(dotted, [*self._path_stack[self._path_stack.index(path) :], path]))
             raise _InvalidReferenceError(f"got circular references ({cycle}), expected a value for one of these keys")
-        if path not in self._resolved:
-            self._resolved[path] = self._resolve_text(value, path)
-        return self._resolved[path]
+        if path not in self._resolved_values:
+            self._resolved_values[path] = self._resolve_text(value, path)
+        return self._resolved_values[path]
 
     def _resolve_text(self, text: str, path: KeyPath) -> Any:
-        self._resolving.append(path)
+        self._path_stack.append(path)
         try:
-            full_match = _REFERENCE.fullmatch(text)
+            full_match = _REFERENCE_PATTERN.fullmatch(text)
             if full_match is None or full_match["escape"] or not self._refers_to_schema_key(full_match):
-                return _REFERENCE.sub(lambda match: self._substitute(match, path), text)
+                return _REFERENCE_PATTERN.sub(lambda match: self._substitute(match, path), text)
             value = self._referenced_value(full_match)
-            needs_text = isinstance(value, int | float) and self._annotation(path) is str
+            needs_text = isinstance(value, int | float) and self._annotation_at(path) is str
             return str(value) if needs_text else copy.deepcopy(value)
         except (_InvalidReferenceError, RecursionError) as error:
-            if len(self._resolving) > 1:
+            if len(self._path_stack) > 1:
                 raise
             self.problems.append(Problem(path, str(error)))
             return text
         finally:
-            self._resolving.pop()
+            self._path_stack.pop()
 
     def _refers_to_schema_key(self, match: re.Match[str]) -> bool:
-        return _parts(match)[0] in self._schema.model_fields
+        return _key_parts(match)[0] in self._schema.model_fields
 
     def _substitute(self, match: re.Match[str], path: KeyPath) -> str:
         """Return the replacement for a `${...}` match inside a longer string."""
@@ -103,8 +103,8 @@ class References:
                 match, path, "refers to an unknown key", suggestion(match["key"], self._schema.model_fields)
             )
         # In a custom component's option, ${name} may be meant as that component's own template placeholder.
-        may_be_placeholder = len(_parts(match)) == 1 and self._annotation(path) is Any
-        if len(_parts(match)) == 1 and not isinstance(self._find(match)[0], str | int | float):
+        may_be_placeholder = len(_key_parts(match)) == 1 and self._annotation_at(path) is Any
+        if len(_key_parts(match)) == 1 and not isinstance(self._look_up_key(match)[0], str | int | float):
             return self._keep_as_text(match, path, "refers to a whole section")
         value = self._referenced_value(match)
         if isinstance(value, dict | list):
@@ -124,9 +124,9 @@ class References:
         return match[0]
 
     def _referenced_value(self, match: re.Match[str]) -> Any:
-        if (key := ".".join(_parts(match))) in self._known:
-            return self._known[key]
-        value = self._resolve(*self._find(match))
+        if (key := ".".join(_key_parts(match))) in self._known_values:
+            return self._known_values[key]
+        value = self._resolve(*self._look_up_key(match))
         self._expanded_bytes += len(json.dumps(value)) if self._expanded_bytes <= MAX_BYTES else 0
         if self._expanded_bytes > MAX_BYTES:
             raise _InvalidReferenceError(
@@ -135,15 +135,15 @@ class References:
             )
         return value
 
-    def _find(self, match: re.Match[str]) -> tuple[Any, KeyPath]:
+    def _look_up_key(self, match: re.Match[str]) -> tuple[Any, KeyPath]:
         """Look up the referenced key, and return its unresolved value (or schema default) and its path."""
         value: Any = self._raw_data
         annotation: Any = self._schema
         path: KeyPath = ()
-        for part in _parts(match):
+        for part in _key_parts(match):
             if isinstance(value, str):  # the section is a reference itself
                 value = escape_references(self._resolve(value, path))
-            entries = _entries(value, annotation)
+            entries = _children_with_defaults(value, annotation)
             if part not in entries:
                 raise _InvalidReferenceError(f"got {match[0]}, expected an existing key{suggestion(part, entries)}")
             path = (*path, int(part) if isinstance(value, list) else part)
@@ -151,7 +151,7 @@ class References:
             annotation = options_class(*child_annotation(annotation, part), value)
         return value, path
 
-    def _annotation(self, path: KeyPath) -> Any:
+    def _annotation_at(self, path: KeyPath) -> Any:
         value: Any = self._raw_data
         annotation: Any = self._schema
         for part in path:
@@ -160,11 +160,11 @@ class References:
         return annotation
 
 
-def _parts(match: re.Match[str]) -> list[str]:
+def _key_parts(match: re.Match[str]) -> list[str]:
     return re.sub(r"\[(\d+)\]", r".\1", match["key"].strip()).split(".")
 
 
-def _entries(value: Any, annotation: Any) -> dict[str, Any]:
+def _children_with_defaults(value: Any, annotation: Any) -> dict[str, Any]:
     """Return the children of a list or section by key, including schema defaults."""
     if isinstance(value, list):
         return {str(index): entry for index, entry in enumerate(value)}

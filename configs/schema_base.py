@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from typing_extensions import Self
 
-from gosgd.configs.error_messages import problems
+from gosgd.configs.error_messages import collect_problems
 from gosgd.utils.errors import UserError
 
 __all__ = ["Config", "Field"]
@@ -45,4 +45,4 @@ class Config(BaseModel):
         try:
             return cls(**options)
         except ValidationError as error:
-            raise UserError(problems(error, cls)[0].text) from None
+            raise UserError(collect_problems(error, cls)[0].text) from None

@@ -21,10 +21,10 @@ from typing import Any
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-MODULE = "gosgd.objects"
-FOLDER = "objects"
+MODULE_NAME = "gosgd.objects"
+OBJECTS_DIR = "objects"
 PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
-_REFERENCE = re.compile(rf"{re.escape(MODULE)}:(\w+)")
+_REFERENCE_PATTERN = re.compile(rf"{re.escape(MODULE_NAME)}:(\w+)")
 
 search_path: list[Path] = []
 """Directories whose objects/ subfolder is searched. Later entries take precedence."""
@@ -32,7 +32,7 @@ search_path: list[Path] = []
 
 def add_to_search_path(directory: Path) -> None:
     """Give `directory`/objects the highest priority in the search path for stored objects."""
-    if (directory / FOLDER).is_dir():
+    if (directory / OBJECTS_DIR).is_dir():
         directory = directory.absolute()
         search_path[:] = [*(other for other in search_path if other != directory), directory]
 
@@ -47,8 +47,8 @@ def load(name: str) -> Any:
     files = {file.name.removeprefix(name): file for file in _find_files(name) if file.suffix != ".txt"}
     if not files:
         raise UserError(
-            f"cannot load {MODULE}:{name}: its file is not in {FOLDER}/ next to the configuration file; use the"
-            f" config.resolved.yaml in the original run directory, or copy {FOLDER}/ from that directory"
+            f"cannot load {MODULE_NAME}:{name}: its file is not in {OBJECTS_DIR}/ next to the configuration file; use"
+            f" the config.resolved.yaml in the original run directory, or copy {OBJECTS_DIR}/ from that directory"
         )
     if (file := files.get(".npy") or files.get(PICKLE_SUFFIX)) is None:
         raise UserError(
@@ -66,14 +66,14 @@ def load(name: str) -> Any:
 
 def copy_into(directory: Path, config: str) -> None:
     """Copy the stored objects that a configuration refers to into `directory`, making the run self-contained."""
-    for name in set(_REFERENCE.findall(config)):
+    for name in set(_REFERENCE_PATTERN.findall(config)):
         for file in _find_files(name):
-            if not (destination := directory / FOLDER / file.name).exists():
+            if not (destination := directory / OBJECTS_DIR / file.name).exists():
                 write_atomically(destination, functools.partial(shutil.copyfile, file))
 
 
 def _find_files(name: str) -> list[Path]:
     for directory in reversed(search_path):
-        if files := [file for file in directory.glob(f"{FOLDER}/*") if file.name.partition(".")[0] == name]:
+        if files := [file for file in directory.glob(f"{OBJECTS_DIR}/*") if file.name.partition(".")[0] == name]:
             return files
     return []

@@ -19,7 +19,7 @@ _STDLIB_DIRS = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", 
 _SITE_PACKAGE_DIRS = {"site-packages", "dist-packages"}
 _DATALOADER_TRACEBACK = "\nOriginal Traceback (most recent call last):\n"
 """Marks the start of the traceback that torch embeds in an error re-raised from a DataLoader worker."""
-_FRAME = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
+_TRACEBACK_FRAME_PATTERN = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
 
 
 class CodeOrigin(Enum):
@@ -45,23 +45,23 @@ def code_origin(filename: str) -> CodeOrigin:
 
 def is_user_error(error: BaseException) -> bool:
     """Whether an error is the user's mistake: a `UserError`, or a `ValueError` that the user's code raised."""
-    return isinstance(error, UserError) or (isinstance(error, ValueError) and in_users_code(error))
+    return isinstance(error, UserError) or (isinstance(error, ValueError) and raised_in_user_code(error))
 
 
-def in_users_code(error: BaseException) -> bool:
+def raised_in_user_code(error: BaseException) -> bool:
     """Whether the user's code raised an error, directly or through a library."""
-    return bool(_location(error))
+    return bool(_location_suffix(error))
 
 
-def message(error: BaseException, whole: bool = True) -> str:
+def format_user_error(error: BaseException, whole: bool = True) -> str:
     """Return the error message (only its first line unless `whole`), followed by its location in user code."""
     text = str(error).strip()
     if _DATALOADER_TRACEBACK in text:  # the last line of that traceback is "package.module.Type: message"
         text = text.rpartition("\n")[2].partition(f"{type(error).__name__}: ")[2]
-    return f"{text if whole else text.partition(chr(10))[0]}{_location(error)}"
+    return f"{text if whole else text.partition(chr(10))[0]}{_location_suffix(error)}"
 
 
-def _location(error: BaseException) -> str:
+def _location_suffix(error: BaseException) -> str:
     """Return `" (file, line N)"` for the user code that raised an error, directly or through a library.
 
     The result is empty for errors raised by gosgd, and for syntax errors, whose message already has the location.
@@ -70,7 +70,7 @@ def _location(error: BaseException) -> str:
         return ""
     frames = [(frame.filename, str(frame.lineno)) for frame in traceback.extract_tb(error.__traceback__)]
     if _DATALOADER_TRACEBACK in str(error):
-        frames += _FRAME.findall(str(error))
+        frames += _TRACEBACK_FRAME_PATTERN.findall(str(error))
     for filename, line in reversed(frames):
         if code_origin(filename) is CodeOrigin.GOSGD:
             return ""

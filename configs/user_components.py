@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gosgd.configs import stored_objects
-from gosgd.configs.user_code_location import in_users_code, message
+from gosgd.configs.user_code_location import format_user_error, raised_in_user_code
 from gosgd.utils.errors import UserError
 
 
@@ -22,7 +22,7 @@ def import_object(path: str) -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise UserError(f"got {path!r}, expected 'package.module:name'")
-    if module_name == stored_objects.MODULE:
+    if module_name == stored_objects.MODULE_NAME:
         return stored_objects.load(attribute)
     if "/" in module_name or module_name.endswith(".py"):
         module = module_name.removesuffix(".py").strip("./").replace("/", ".")
@@ -37,14 +37,14 @@ def import_object(path: str) -> Any:
         ) from error
     except Exception as error:  # the user's module may raise anything
         raise UserError(
-            f"cannot import {module_name!r} for {path!r}: {type(error).__name__}: {message(error)}"
+            f"cannot import {module_name!r} for {path!r}: {type(error).__name__}: {format_user_error(error)}"
         ) from error
     except SystemExit as end:
-        if not in_users_code(end):  # the exit came from a signal handler, not from the imported module
+        if not raised_in_user_code(end):  # the exit came from a signal handler, not from the imported module
             raise
         raise UserError(
-            f"cannot import {module_name!r} for {path!r}: SystemExit: {message(end)}; put parse_args() and everything"
-            " else that only a script does under `if __name__ == '__main__':`"
+            f"cannot import {module_name!r} for {path!r}: SystemExit: {format_user_error(end)}; put parse_args() and"
+            " everything else that only a script does under `if __name__ == '__main__':`"
         ) from end
     try:
         for part in attribute.split("."):
@@ -53,7 +53,7 @@ def import_object(path: str) -> Any:
         file = getattr(sys.modules.get(module_name), "__file__", None)  # shows if the wrong module was imported
         raise UserError(f"module {module_name!r} has no {attribute!r}" + f" ({file})" * bool(file)) from error
     except Exception as error:  # attributes of a module may be imported lazily
-        raise UserError(f"cannot get {path!r}: {type(error).__name__}: {message(error)}") from error
+        raise UserError(f"cannot get {path!r}: {type(error).__name__}: {format_user_error(error)}") from error
     return imported_object
 
 

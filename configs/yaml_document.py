@@ -22,7 +22,7 @@ MAX_VALUES = 100_000
 MAX_BYTES = 4 << 20
 """Maximum document size, large enough for `MAX_VALUES` numbers written one per line."""
 
-HINTS = {
+SYNTAX_HINTS = {
     "'\\t'": "; replace tabs by spaces",
     "alias": "; put text that begins with * in quotes",
     "'<stream end>'": "; close the bracket, and put an override with spaces in quotes",
@@ -31,8 +31,8 @@ HINTS = {
         "; check the indentation, write a space after the ':' of a key, and put text that contains ': ' in quotes"
     ),
 }
-TAG = "tag:yaml.org,2002:"
-CORE_SCALARS = [
+TAG_PREFIX = "tag:yaml.org,2002:"
+SCALAR_RESOLVERS = [
     ("null", re.compile(r"(?:~|null|Null|NULL|)\Z"), ["~", "n", "N", ""]),
     ("bool", re.compile(r"(?:true|True|TRUE|false|False|FALSE)\Z"), list("tTfF")),
     ("int", re.compile(r"[-+]?(?:0|[1-9][0-9]*)\Z"), list("-+0123456789")),
@@ -54,19 +54,19 @@ class Document:
 
     data: Any = None
     places: dict[KeyPath, str] = field(default_factory=dict)  # source location of each key
-    _positions: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
+    _sort_indices: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
     _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
 
     def set_location(self, path: KeyPath, place: str) -> None:
         """Record a key's source location. New keys sort after all existing keys."""
         if path not in self.places:
-            self._positions[path] = next(self._counter)
+            self._sort_indices[path] = next(self._counter)
         self.places[path] = place
 
     def place(self, path: KeyPath) -> tuple[int, str]:
         """Return the sort index and source location of a key, falling back to its nearest known parent."""
         known_path = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
-        return self._positions[known_path], self.places[known_path]
+        return self._sort_indices[known_path], self.places[known_path]
 
 
 def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
@@ -94,7 +94,7 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
         if context and error.context_mark and error.context_mark.line + 1 != line:
             context += f" from line {error.context_mark.line + 1}"
         problem = ", ".join(part for part in (context, error.problem) if part)
-        hint = next((hint for part, hint in HINTS.items() if part in problem), "")
+        hint = next((hint for part, hint in SYNTAX_HINTS.items() if part in problem), "")
         if mark and text[: mark.index + 1].endswith("${"):
             hint = "; within {...} or [...], put a value with ${...} in quotes"
         raise ConfigError(f"{place(line)}: got broken YAML: {problem}{hint}") from None
@@ -108,10 +108,10 @@ class _Loader(yaml.SafeLoader):
         self._format_location = place
         self._document = Document()
         self._depth = 0
-        self._parsed_values = 0
+        self._parsed_count = 0
         # The next two counters measure the document after alias expansion, so they count a value once per use.
-        self._values = 0
-        self._characters = 0
+        self._value_count = 0
+        self._character_count = 0
 
     def document(self, at: KeyPath) -> Document:
         """Parse the text, which must contain a single document."""
@@ -122,7 +122,7 @@ class _Loader(yaml.SafeLoader):
                 raise
             raise ConfigError(f"{self._format_location(1)}: got broken YAML: {error}") from None
         self._document.set_location(at, self._format_location(1 if node is None else node.start_mark.line + 1))
-        self._document.data = None if node is None else self._value(node, at, ())
+        self._document.data = None if node is None else self._build_value(node, at, ())
         return self._document
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
@@ -130,8 +130,8 @@ class _Loader(yaml.SafeLoader):
         if getattr(event, "tag", None) is not None:
             raise self._error(event, (), f"got the YAML tag {event.tag!r}, expected a value without a tag")
         if index is not None:  # count only values; mapping keys and the root have no index
-            self._parsed_values += 1
-        if self._parsed_values > MAX_VALUES:
+            self._parsed_count += 1
+        if self._parsed_count > MAX_VALUES:
             raise self._error(event, (), f"got more than {MAX_VALUES} values, expected fewer")
         self._depth += 1
         if self._depth > MAX_DEPTH:
@@ -144,34 +144,34 @@ class _Loader(yaml.SafeLoader):
         line = node.start_mark.line + 1 if node.start_mark else 1
         return ConfigError(": ".join([self._format_location(line), *([dotted(path)] if path else []), text]))
 
-    def _value(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> Any:
-        self._count(node, path, parents)
+    def _build_value(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> Any:
+        self._check_limits(node, path, parents)
         ancestors = (*parents, node)
         if isinstance(node, yaml.MappingNode):
-            return self._mapping(node, path, ancestors)
+            return self._build_mapping(node, path, ancestors)
         if isinstance(node, yaml.SequenceNode):
             entries = []
             for index, entry in enumerate(node.value):
                 self._document.set_location((*path, index), self._format_location(entry.start_mark.line + 1))
-                entries.append(self._value(entry, (*path, index), ancestors))
+                entries.append(self._build_value(entry, (*path, index), ancestors))
             return entries
-        return self._scalar(node, path)
+        return self._build_scalar(node, path)
 
-    def _count(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> None:
+    def _check_limits(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> None:
         """Limit size and depth, because a few lines with aliases can expand to billions of values."""
-        self._values += 1
+        self._value_count += 1
         if node in parents:
             raise self._error(node, path, "got an alias inside its own anchor, expected a non-recursive structure")
         if len(parents) > MAX_DEPTH:
             raise self._error(node, path, f"got more than {MAX_DEPTH} levels of nesting, expected fewer")
-        if self._values > MAX_VALUES:
+        if self._value_count > MAX_VALUES:
             raise self._error(node, path, f"got more than {MAX_VALUES} values, expected fewer")
 
-    def _mapping(self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]) -> dict[str, Any]:
+    def _build_mapping(self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]) -> dict[str, Any]:
         data: dict[str, Any] = {}
         key_lines: dict[str, int] = {}
-        for key_node, value_node, is_explicit in self._pairs(node, path, ancestors):
-            key = self._scalar(key_node, path) if isinstance(key_node, yaml.ScalarNode) else None
+        for key_node, value_node, is_explicit in self._key_value_pairs(node, path, ancestors):
+            key = self._build_scalar(key_node, path) if isinstance(key_node, yaml.ScalarNode) else None
             if not isinstance(key, str):
                 key_description = describe(key) if isinstance(key_node, yaml.ScalarNode) else "a list or mapping"
                 raise self._error(key_node, path, f"got {key_description} as a key, expected text")
@@ -182,32 +182,32 @@ class _Loader(yaml.SafeLoader):
             if key not in data:
                 key_lines[key] = key_node.start_mark.line + 1
                 self._document.set_location((*path, key), self._format_location(key_lines[key]))
-                data[key] = self._value(value_node, (*path, key), ancestors)
+                data[key] = self._build_value(value_node, (*path, key), ancestors)
             elif is_explicit:
                 text = f"got a duplicate key, also given on line {key_lines[key]}, expected it once"
                 raise self._error(key_node, (*path, key), text)
             else:  # a key merged with `<<` that is already overridden
-                self._count(key_node, path, ancestors)
+                self._check_limits(key_node, path, ancestors)
         return data
 
-    def _pairs(
+    def _key_value_pairs(
         self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]
     ) -> Iterator[tuple[yaml.Node, yaml.Node, bool]]:
         """Yield (key, value, is_explicit): first the mapping's explicit pairs, then the pairs merged with `<<`."""
-        yield from ((key, value, True) for key, value in node.value if key.tag != f"{TAG}merge")
+        yield from ((key, value, True) for key, value in node.value if key.tag != f"{TAG_PREFIX}merge")
         for key, value in node.value:
-            if key.tag == f"{TAG}merge":
+            if key.tag == f"{TAG_PREFIX}merge":
                 for parent in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                     if not isinstance(parent, yaml.MappingNode):
                         text = "got '<<' before something else, expected an alias of a mapping"
                         raise self._error(key, path, text)
-                    self._count(parent, path, ancestors)
-                    merged_pairs = self._pairs(parent, path, (*ancestors, parent))
+                    self._check_limits(parent, path, ancestors)
+                    merged_pairs = self._key_value_pairs(parent, path, (*ancestors, parent))
                     yield from ((name, content, False) for name, content, _ in merged_pairs)
 
-    def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
-        self._characters += len(node.value)
-        if self._characters > MAX_BYTES:
+    def _build_scalar(self, node: yaml.Node, path: KeyPath) -> Any:
+        self._character_count += len(node.value)
+        if self._character_count > MAX_BYTES:
             raise self._error(node, path, f"got aliases that expand to more than {MAX_BYTES >> 20} MiB, expected less")
         try:
             value = self.construct_object(node)
@@ -220,6 +220,6 @@ class _Loader(yaml.SafeLoader):
 
 
 _Loader.yaml_implicit_resolvers = {}
-for _name, _pattern, _first in CORE_SCALARS:
-    _Loader.add_implicit_resolver(TAG + _name, _pattern, _first)
-_Loader.add_constructor(f"{TAG}merge", lambda loader, node: node.value)
+for _name, _pattern, _first in SCALAR_RESOLVERS:
+    _Loader.add_implicit_resolver(TAG_PREFIX + _name, _pattern, _first)
+_Loader.add_constructor(f"{TAG_PREFIX}merge", lambda loader, node: node.value)

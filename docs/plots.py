@@ -18,7 +18,7 @@ from torch import nn
 from torch.nn import functional
 
 from gosgd import regularizers
-from gosgd.gossip.analysis.expected_error import expected
+from gosgd.gossip.analysis.expected_error import expected_error_curve
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare
 from gosgd.gossip.communication_matrices import first_exchange
 from gosgd.gossip.methods import METHODS
@@ -72,7 +72,7 @@ def method(name: str) -> None:
         label = ", ".join([name, *(f"{key}: {value}" for key, value in given.items())])
         above = {"clip_on": False, "zorder": 3}  # an error of 0 is on the axis
         right.plot(result.steps, result.mean / DIMENSION, color=color, linewidth=1.3, label=label, **above)
-    bound = expected(none, WORKERS, DIMENSION, ROUNDS)
+    bound = expected_error_curve(none, WORKERS, DIMENSION, ROUNDS)
     if bound is not None and name != "none":
         right.plot(np.arange(1, ROUNDS + 1), bound / DIMENSION, color="#7f7f7f", linestyle=":", label="none")
     if min(line.get_ydata().min() for line in right.lines) > 0:

@@ -125,7 +125,9 @@ def attach(
     """
     outer_optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
     # Accelerate's optimizer wrapper does not support step hooks, so register them on the wrapped optimizer.
-    optimizers = [getattr(optim, "optimizer", optim) if _is_wrapper(optim) else optim for optim in outer_optimizers]
+    optimizers = [
+        getattr(optim, "optimizer", optim) if _is_optim_wrapper(optim) else optim for optim in outer_optimizers
+    ]
     for optim in optimizers:
         if not isinstance(optim, Optimizer):
             raise UserError(f"got {type(optim).__name__} as optimizer, expected a torch.optim.Optimizer")
@@ -169,7 +171,7 @@ def _has_master_copies(models: Sequence[nn.Module], optimizers: Sequence[Optimiz
     return same_numel and min(item.element_size() for item in masters) > min(item.element_size() for item in weights)
 
 
-def _is_wrapper(optimizer: Any) -> bool:
+def _is_optim_wrapper(optimizer: Any) -> bool:
     return isinstance(optimizer, Optimizer) and not hasattr(optimizer, "_optimizer_step_post_hooks")
 
 

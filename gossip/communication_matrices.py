@@ -28,7 +28,7 @@ Row = Hashable
 """Identifies one weight vector: a row index of the stacked weights or, in a trace replay, a worker or message name."""
 CENTER = 0
 """Index of the row of the stacked weights that holds the central (parameter server's) weights."""
-_TOLERANCE = 1e-6
+_UNIT_SUM_TOLERANCE = 1e-6
 
 
 class StackedState(Protocol):
@@ -144,7 +144,7 @@ class Elastic(MixingOp):
 
 
 @dataclass(frozen=True)
-class Flush(MixingOp):
+class PushAccumulator(MixingOp):
     """A Downpour push: adds the update accumulator to the central weights, then zeroes it (Dean et al. 2012)."""
 
     center: Row
@@ -157,7 +157,7 @@ class Flush(MixingOp):
 
 
 @dataclass(frozen=True)
-class ShareUpdate(MixingOp):
+class DiLoCoUpdate(MixingOp):
     """An async DiLoCo update: takes the sender's local progress, and adds `share` of it to `center` and `rows`."""
 
     sender: Row
@@ -197,7 +197,12 @@ class Mix(MixingOp):
         This requires that the off-diagonal entries of each column are equal and positive.
         """
         workers = len(self.rows) - 1
-        if workers <= 2 or list(self.rows) != list(range(workers + 1)) or self.uses_center or isinstance(self, Push):
+        if (
+            workers <= 2
+            or list(self.rows) != list(range(workers + 1))
+            or self.uses_center
+            or isinstance(self, PushSumMix)
+        ):
             return None
         off_diagonals = self.matrix[1:, 1:].T[~np.eye(workers, dtype=bool)].reshape(workers, -1)
         coeffs: Matrix = off_diagonals[:, 0]
@@ -256,8 +261,8 @@ class Mix(MixingOp):
             state[target][...] = value
 
 
-class Push(Mix):
-    """A column-stochastic push-sum matrix. `push_sum.Masses` converts it to a row-stochastic mixing matrix."""
+class PushSumMix(Mix):
+    """A column-stochastic push-sum matrix. `PushSumWeights` converts it to a row-stochastic mixing matrix."""
 
 
 @dataclass(frozen=True)
@@ -334,7 +339,7 @@ class SyncMixing(MixingRule):
         """Detect the schedule's period, inspecting at most the given number of mixing operations."""
         if self.period is not None:
             return periods.exchanges_in_period(self.at, self._due_steps(), self.period)
-        return periods.search(self.at, self._due_steps(), most_moves)
+        return periods.detect_period(self.at, self._due_steps(), most_moves)
 
     def _due_steps(self) -> Iterator[int]:
         step = -1
@@ -428,7 +433,7 @@ def is_sequence_of_matrices(schedule: Schedule) -> bool:
 
 
 def all_close_to_one(sums: NDArray[Any]) -> bool:
-    return bool(np.abs(sums - 1).max() <= _TOLERANCE)
+    return bool(np.abs(sums - 1).max() <= _UNIT_SUM_TOLERANCE)
 
 
 def first_exchange(schedule: Schedule, workers: int) -> tuple[str, Matrix]:
@@ -446,12 +451,12 @@ def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
         weighted_deltas = (rate * (matrix([op], workers) - identity) for rate, op in rule.moves())
         step_matrix = sum(weighted_deltas, start=identity)
         if not isinstance(rule, SyncMixing):  # approximate asynchrony by `workers` steps, each by a random worker
-            step_matrix = np.linalg.matrix_power(symmetrized(step_matrix), workers)
+            step_matrix = np.linalg.matrix_power(average_over_permutations(step_matrix), workers)
         product = step_matrix @ product
     return product
 
 
-def symmetrized(matrix: Matrix) -> Matrix:
+def average_over_permutations(matrix: Matrix) -> Matrix:
     """Average a mixing matrix [M + 1, M + 1] over all permutations of the workers."""
     workers = len(matrix) - 1
     diagonal_sum, total = matrix[1:, 1:].trace(), matrix[1:, 1:].sum()

@@ -13,12 +13,12 @@ from gosgd.utils.errors import UserError
 MAX_MIXING_OPS = 10_000
 _MAX_STEPS_PER_OP = 10
 """Steps inspected per allowed mixing operation. More steps are affordable because those without mixing are cheap."""
-_MAX_CHANGES = 2000
+_MAX_MATRIX_CHANGES = 2000
 """Period detection gives up after the matrix has changed this often, because random matrices are slow to generate."""
-_MAX_ENTRIES = 30_000_000
+_MAX_MATRIX_ENTRIES = 30_000_000
 """Limit on the total number of matrix entries inspected, which bounds time and memory with many workers."""
 _MIN_MIXING_OPS = 64
-_MIN_REPETITIONS = 3
+_MIN_PERIOD_REPETITIONS = 3
 
 
 class ScheduleEndedError(UserError):
@@ -64,10 +64,10 @@ def exchanges_in_period(
     """Return the exchanges in the first period. `steps` lists the candidate steps in ascending order."""
     op_by_step = {step: op_at(step) for step in itertools.takewhile(lambda step: step < period, steps)}
     ops = {step: op for step, op in op_by_step.items() if op is not None and not op.is_identity}
-    return ExchangeSequence(list(ops.values()), _intervals(ops, period + min(ops, default=0)), period, True, None)
+    return ExchangeSequence(list(ops.values()), _step_gaps(ops, period + min(ops, default=0)), period, True, None)
 
 
-def search(
+def detect_period(
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], most_moves: int
 ) -> ExchangeSequence[MixingOpT]:
     """Evaluate the schedule at the first `steps` (ascending), and return the exchanges of its shortest period."""
@@ -87,13 +87,13 @@ def search(
             num_changes += op.key != last_key
             last_key = op.key
             num_entries += op.entries
-            is_too_large = num_entries > _MAX_ENTRIES and num_ops >= _MIN_MIXING_OPS
-            if is_too_large or num_ops >= most_moves or num_changes >= _MAX_CHANGES:
+            is_too_large = num_entries > _MAX_MATRIX_ENTRIES and num_ops >= _MIN_MIXING_OPS
+            if is_too_large or num_ops >= most_moves or num_changes >= _MAX_MATRIX_CHANGES:
                 break
-    op_list, intervals = list(op_by_step.values()), _intervals(op_by_step, num_steps)
+    op_list, intervals = list(op_by_step.values()), _step_gaps(op_by_step, num_steps)
     # Leave out the last exchange, because the interval after it was cut short when the search ended.
     period_ops = _shortest_period([(op.key, interval) for op, interval in zip(op_list[:-1], intervals, strict=False)])
-    if 0 < _MIN_REPETITIONS * period_ops <= len(op_list):
+    if 0 < _MIN_PERIOD_REPETITIONS * period_ops <= len(op_list):
         tail_matches = op_list[-1] is op_list[-1 - period_ops] and intervals[-1] <= intervals[-1 - period_ops]
         if tail_matches:
             return ExchangeSequence(
@@ -102,7 +102,7 @@ def search(
     return ExchangeSequence(op_list, intervals, num_steps, False, num_steps)
 
 
-def _intervals(steps: Iterable[int], end: int) -> list[int]:
+def _step_gaps(steps: Iterable[int], end: int) -> list[int]:
     return [later - earlier for earlier, later in itertools.pairwise([*steps, end])]
 
 

@@ -52,7 +52,7 @@ class Parser(argparse.ArgumentParser):
         self.error(f"got {' '.join(words)}, which is unknown{hint}")
 
 
-def add_config(parser: argparse.ArgumentParser, required: bool = True) -> None:
+def add_config_arguments(parser: argparse.ArgumentParser, required: bool = True) -> None:
     nargs = None if required else "?"
     parser.add_argument("config", nargs=nargs, metavar="CONFIG", help="a YAML file or the name of a recipe")
     parser.add_argument(
@@ -72,7 +72,7 @@ def add_option_with_default(
     parser.add_argument(name, default=default, metavar=metavar, help=f"{text} (default: %(default)s)", **options)
 
 
-def add_resume(parser: argparse.ArgumentParser) -> None:
+def add_resume_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--resume",
         default=NOT_RESUMED,
@@ -98,7 +98,7 @@ def add_script_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument(
         "--wait-for-restart",
         dest="wait_for_restart_s",
-        type=duration_or_inf,
+        type=parse_duration_or_inf,
         metavar="TIME",
         help="with balanced_sync, how long to wait for a failed rank to restart: 0, a duration or inf (default: wait"
         " until the restarting rank has made no progress for 2 minutes)",
@@ -113,7 +113,7 @@ def add_script_options(parser: argparse._ActionsContainer) -> None:
     )
 
 
-def add_tokenizer(parser: argparse.ArgumentParser) -> None:
+def add_tokenizer_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--tokenizer",
         metavar="MODULE:NAME",
@@ -129,11 +129,11 @@ def add_trust_remote_code(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def duration_or_inf(text: str) -> float:
-    return math.inf if text == "inf" else duration(text)
+def parse_duration_or_inf(text: str) -> float:
+    return math.inf if text == "inf" else parse_duration(text)
 
 
-def duration(text: str) -> float:
+def parse_duration(text: str) -> float:
     """Parse a duration such as `90`, `90s`, `1.5m` or `2h` into seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)
     if match is None:

@@ -87,15 +87,15 @@ def _has_working_directory() -> bool:
         return False
 
 
-def report(error: Exception) -> int:
+def report_error(error: Exception) -> int:
     """Print an error and return the exit code.
 
     Invalid input and failed runs print one or two lines. Any other exception is a bug and prints a full traceback.
     """
-    from gosgd.configs.user_code_location import is_user_error, message
+    from gosgd.configs.user_code_location import format_user_error, is_user_error
 
     if is_user_error(error):
-        print_message(message(error))
+        print_message(format_user_error(error))
         return INVALID_INPUT
     if isinstance(error, RunFailedError):
         print_message(str(error))
@@ -124,7 +124,7 @@ def print_message(text: str) -> None:
         )
 
 
-def last_message(log: str) -> str:
+def last_logged_message(log: str) -> str:
     """Return the last message that `print_message` wrote to a log, without its prefix, or an empty string."""
     _, matched_prefix, log_tail = f"\n{log}".rpartition("\ngosgd: ")
     return "\n".join(log_tail.splitlines()[:2]) if matched_prefix else ""

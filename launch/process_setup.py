@@ -35,7 +35,7 @@ DETACHED_ENV = "GOSGD_DETACHED"
 GRACE_PERIOD_ENV = "GOSGD_GRACE_S"
 """Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
+LAUNCHER_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
 
 PR_SET_PDEATHSIG = 1  # prctl option: set the signal that a process receives when its parent dies
 _SAVED_ENV_PREFIX = "GOSGD_OWN_"
@@ -125,14 +125,14 @@ def add_working_directory_to_path() -> None:
     ]
 
 
-def python_path() -> dict[str, str]:
+def python_path_env() -> dict[str, str]:
     """Return environment variables that give a child interpreter this `sys.path`; see `restore_python_path`."""
     path_env = {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     return path_env | {f"{_SAVED_ENV_PREFIX}{name}": os.environ.get(name, "") for name in path_env}
 
 
 def restore_python_path() -> None:
-    """Restore the environment variables replaced by `python_path`, so that subprocesses inherit the user's values."""
+    """Restore the variables replaced by `python_path_env`, so that subprocesses inherit the user's values."""
     for name in ("PYTHONSAFEPATH", "PYTHONPATH"):
         if (user_value := os.environ.pop(f"{_SAVED_ENV_PREFIX}{name}", None)) is not None:
             os.environ[name] = user_value  # Python ignores an empty value
@@ -220,13 +220,13 @@ def clean_up_after_launcher(run_directory: Path) -> None:
     for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-    from gosgd.gossip.runtime.job import JOB
+    from gosgd.gossip.runtime.job import SHM_DIR_ENV
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
     # Remove the PID file first: once the job is released, a waiting launcher may start workers that reuse the path.
     directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
-    shm_dir = ShmDirectory(Path(os.environ[JOB]), 0, 0)
+    shm_dir = ShmDirectory(Path(os.environ[SHM_DIR_ENV]), 0, 0)
     shm_dir.release()
     directory.remove_job_file(shm_dir)
 

@@ -38,7 +38,7 @@ from gosgd.regularizers.recorder import Observation, Recorder
 from gosgd.utils.errors import UserError
 
 RegularizedTensor = Literal["activation", "layer"]
-_TRACED_SAMPLES = 2
+_TRACE_BATCH_SIZE = 2
 _FINITE_CHECK_INTERVAL = 50
 """On accelerators, check that the loss is finite only once per this many calls, because the check synchronizes."""
 
@@ -73,17 +73,17 @@ class CustomRegularizer(Custom):
 
 REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer", custom=CustomRegularizer)
 """Regularizers by their names in the configuration."""
-_defaults: ContextVar[tuple[Any, RegularizedTensor] | None] = ContextVar("defaults", default=None)
+_default_init_args: ContextVar[tuple[Any, RegularizedTensor] | None] = ContextVar("defaults", default=None)
 
 
 @contextlib.contextmanager
 def default_arguments(example_inputs: Any, at: RegularizedTensor) -> Iterator[None]:
     """Supply `example_inputs` and `at` to `Regularizer.__init__`, even if a subclass does not forward them."""
-    token = _defaults.set((example_inputs, at))
+    token = _default_init_args.set((example_inputs, at))
     try:
         yield
     finally:
-        _defaults.reset(token)
+        _default_init_args.reset(token)
 
 
 class Regularizer(nn.Module):
@@ -115,7 +115,7 @@ class Regularizer(nn.Module):
 
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__()
-        if (defaults := _defaults.get()) is not None:
+        if (defaults := _default_init_args.get()) is not None:
             example_inputs = defaults[0] if example_inputs is None else example_inputs
             if defaults[1] != "activation":  # otherwise the default of `Options` applies
                 options.setdefault("at", defaults[1])
@@ -131,7 +131,7 @@ class Regularizer(nn.Module):
         if self._follows and example_inputs is not None:
             # Tracing can fail if the model needs a GPU or a task-specific call. The first batch is then traced instead.
             with contextlib.suppress(Exception):
-                self._flow = trace(model, *to_args_kwargs(example_inputs), _TRACED_SAMPLES)
+                self._flow = trace(model, *to_args_kwargs(example_inputs), _TRACE_BATCH_SIZE)
         try:
             self._choose_layers()
         except UserError:

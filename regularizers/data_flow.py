@@ -43,7 +43,7 @@ _ACTIVATIONS = _torch_functions_named(
     *("glu", "mish", "hardswish", "hardtanh", "hardsigmoid", "softplus", "softsign", "sigmoid", "logsigmoid", "tanh"),
     "sin",
 )
-_CLAMPS = _torch_functions_named("clamp", "clamp_min", "clip")
+_CLAMP_FUNCTIONS = _torch_functions_named("clamp", "clamp_min", "clip")
 _FEATURE_MIXING_OPS = re.compile(
     r"(bi)?linear|conv.*|.*mm|r?matmul|einsum|tensordot|.*attention.*|.*softmax|(lstm|gru|rnn).*"
 )
@@ -51,12 +51,12 @@ _ELEMENTWISE_OPS = re.compile(r"[ri]?(add|sub|mul|div|truediv|pow)|neg|square|to
 _NORMALIZATION_OPS = re.compile(r".*norm|r?sqrt")
 
 
-class _Tracing(threading.local):
+class _TracingState(threading.local):
     is_active = False
     """True during the extra forward pass of `trace`, which regularizers must ignore."""
 
 
-tracing = _Tracing()
+tracing = _TracingState()
 
 Event = tuple[Literal["output", "input", "function"], str]
 """(kind, module name): the module returns (output), is called (input), or calls an activation function."""
@@ -101,7 +101,7 @@ class _TensorInfo:
 
 def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
     """Return the input tensor if `function` is an activation function (including a clamp at 0), else None."""
-    if function in _CLAMPS:
+    if function in _CLAMP_FUNCTIONS:
         clamp_min = args[1] if len(args) > 1 else kwargs.get("min")
         if not isinstance(clamp_min, (int, float)) or clamp_min != 0:
             return None
@@ -115,7 +115,7 @@ def _op_name(function: Callable[..., Any]) -> str:
     return getattr(function, "__name__", "").strip("_")
 
 
-def _tensors(values: Any) -> list[Tensor]:
+def _tensor_leaves(values: Any) -> list[Tensor]:
     return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
 
 
@@ -177,7 +177,7 @@ class _Tracer(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        operands = [tensor for tensor in _tensors((args, kwargs)) if tensor.dim()]
+        operands = [tensor for tensor in _tensor_leaves((args, kwargs)) if tensor.dim()]
         versions = {id(tensor): tensor._version for tensor in operands if tensor in self._values}
         if (preactivation := activation_input(func, args, kwargs)) is not None:
             self._record_activation(preactivation)
@@ -185,7 +185,7 @@ class _Tracer(TorchFunctionMode):
         if versions:
             op_name = _op_name(func)
             stops_tracking = preactivation is not None or bool(_FEATURE_MIXING_OPS.fullmatch(op_name))
-            for tensor in _tensors(args[0] if op_name == "setitem" else result):
+            for tensor in _tensor_leaves(args[0] if op_name == "setitem" else result):
                 if versions.get(id(tensor)) != tensor._version:  # skip operands that were returned unchanged
                     self._values[tensor] = self._propagate(tensor, op_name, operands, stops_tracking)
         return result

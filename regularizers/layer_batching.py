@@ -77,7 +77,7 @@ def _cached_vector(
     values: tuple[float, ...], repeats: tuple[int, ...], dtype: torch.dtype, device: torch.device
 ) -> Tensor:
     cpu_tensor = torch.tensor(values, dtype=dtype, device="cpu").repeat_interleave(torch.tensor(repeats, device="cpu"))
-    return _upload(cpu_tensor, device)
+    return _to_device(cpu_tensor, device)
 
 
 @functools.lru_cache(maxsize=32)
@@ -86,10 +86,10 @@ def column_to_neuron_index(
 ) -> Tensor:
     """Map each column to its neuron index, for layers [batch, neurons, positions] concatenated column-wise."""
     columns_per_neuron = _cached_vector(position_counts, neuron_counts, torch.int32, torch.device("cpu"))
-    return _upload(torch.repeat_interleave(columns_per_neuron), device)
+    return _to_device(torch.repeat_interleave(columns_per_neuron), device)
 
 
-def _upload(cpu_tensor: Tensor, device: torch.device) -> Tensor:
+def _to_device(cpu_tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda":  # a copy from pageable memory would wait for the GPU
         return cpu_tensor.pin_memory().to(device, non_blocking=True)
     return cpu_tensor.to(device)

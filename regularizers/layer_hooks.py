@@ -125,7 +125,7 @@ class LayerHooks:
             return
         point = hook_points[call_index] if hook_points else None
         if not hook_points or (point is not None and point.event == ("output", name)):
-            self._deliver(name, inputs, output, point)
+            self._capture_tensor(name, inputs, output, point)
         elif point is not None:
             self._waiting = [*self._waiting, (name, inputs, point, point.skipped)]
 
@@ -137,9 +137,9 @@ class LayerHooks:
             elif events_to_skip:
                 self._waiting.append((name, inputs, point, events_to_skip - 1))
             else:
-                self._deliver(name, inputs, result, point)
+                self._capture_tensor(name, inputs, result, point)
 
-    def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, point: HookPoint | None) -> None:
+    def _capture_tensor(self, name: str, inputs: tuple[Any, ...], result: Any, point: HookPoint | None) -> None:
         tensor = extract_tensor(result)
         if tensor is None:
             raise UserError(

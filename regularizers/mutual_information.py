@@ -106,7 +106,7 @@ class MutualInformation(Regularizer):
         self._input: Tensor | None = None
         self._pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}  # (input or label, features) to train the critics on
         self.estimates: dict[str, Tensor] = {}  # latest mutual information estimate per layer
-        self._handles.append(model.register_forward_pre_hook(self._input_hook(model)))
+        self._handles.append(model.register_forward_pre_hook(self._make_input_hook(model)))
 
     @property
     def smallest_batch(self) -> int:
@@ -121,7 +121,7 @@ class MutualInformation(Regularizer):
         last_name = next(reversed(layers))
         return {last_name: layers[last_name]}
 
-    def _input_hook(self, model: nn.Module) -> Any:
+    def _make_input_hook(self, model: nn.Module) -> Any:
         def hook(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
             if module is model and module.training:
                 self._input = inputs[0].detach()
@@ -155,14 +155,14 @@ class MutualInformation(Regularizer):
             x, self._input = flatten_for_critic(self._input, MAX_INPUT_RESOLUTION), None
         layer_losses: dict[str, Tensor] = {}
         for name, calls in seen.items():
-            bounds = [self._bound(name, x.to(t.dtype), t) for t in calls]
+            bounds = [self._information_bound(name, x.to(t.dtype), t) for t in calls]
             self._pairs[name] = [(x.to(t.dtype), t.detach()) for t in calls]
             bound = torch.stack(bounds).mean()
             self.estimates[name] = bound.detach()
             layer_losses[name] = sign * bound
         return layer_losses
 
-    def _bound(self, name: str, x: Tensor, t: Tensor) -> Tensor:
+    def _information_bound(self, name: str, x: Tensor, t: Tensor) -> Tensor:
         critic = self._trainers[name].critic
         # Clone the parameters, because the critic is updated in place before the model's backward pass.
         frozen_params = {key: parameter.detach().clone() for key, parameter in critic.named_parameters()}

@@ -156,7 +156,7 @@ class Reve(Regularizer):
         self._order_hooks: list[RemovableHandle] = []  # used to verify that the classifier is called last
         if self.options.layers is None:
             self._order_hooks = [
-                layer.register_forward_hook(self._order_hook(name, layer))
+                layer.register_forward_hook(self._make_call_order_hook(name, layer))
                 for name, layer in linear_layers(model).items()
             ]
             self._handles += self._order_hooks
@@ -212,7 +212,7 @@ class Reve(Regularizer):
             )
         return {name: layers[name]}
 
-    def _order_hook(self, name: str, layer: nn.Module) -> Any:
+    def _make_call_order_hook(self, name: str, layer: nn.Module) -> Any:
         def hook(module: nn.Module, inputs: Any, output: Any) -> None:
             if module is layer:
                 self._last_called = name
@@ -228,7 +228,7 @@ class Reve(Regularizer):
             return _PerTokenLogits(features, output.detach(), self._token_mask)
         return features.flatten(1, -2) if features.dim() > 2 else features
 
-    def _representation(self, observation: Tensor | _PerTokenLogits) -> Tensor:
+    def _classifier_input(self, observation: Tensor | _PerTokenLogits) -> Tensor:
         """Return the classifier's input, restricted to the token whose logits the model returned, if there is one.
 
         GPT-2 and Llama sequence classifiers compute logits for all tokens, but return only the last token's logits.
@@ -269,7 +269,7 @@ class Reve(Regularizer):
         for handle in self._order_hooks:  # the order of the layers is known after one pass
             handle.remove()
         self._order_hooks = []
-        call_losses = [self._loss(self._representation(call), targets.flatten()) for call in seen[self._name]]
+        call_losses = [self._loss(self._classifier_input(call), targets.flatten()) for call in seen[self._name]]
         return {self._name: torch.stack(call_losses).mean()}
 
     def _loss(self, h: Tensor, targets: Tensor) -> Tensor:

@@ -245,14 +245,14 @@ class Shade(Regularizer):
     def _create_averages(self) -> None:
         """Register a buffer of moving averages for each layer, unless one with the right shape exists."""
         for name, layer in self.layers.items():
-            shape, buffer = self._neurons(name), self._buffers.get(attribute_name(name))
+            shape, buffer = self._statistics_shape(name), self._buffers.get(attribute_name(name))
             if buffer is None or buffer.shape[1:] != shape:
                 device, dtype = device_and_dtype(layer, self._recorder.model)
                 # Initial means of the inactive and the active mode, followed by their probabilities.
                 defaults = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
                 self.register_buffer(attribute_name(name), defaults.reshape(4, *[1] * len(shape)).repeat(1, *shape))
 
-    def _neurons(self, layer: str) -> tuple[int, ...]:
+    def _statistics_shape(self, layer: str) -> tuple[int, ...]:
         if not (points := self._places_of(layer)):
             return (output_width(self.layers[layer]) or 0,)
         first_point = points[0]
@@ -280,7 +280,9 @@ class Shade(Regularizer):
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _ModeSums | _Activations:
         """Process a large layer immediately. Defer small layers to `losses`, which batches them into fewer kernels."""
         averages = self.get_buffer(attribute_name(layer))
-        call = _Activations(self._samples(layer, output, averages), averages[:2].flatten(1), self._token_mask)
+        call = _Activations(
+            self._reshape_to_samples(layer, output, averages), averages[:2].flatten(1), self._token_mask
+        )
         if is_worth_bucketing(output):  # clone, because an in-place activation could overwrite the output
             return call._replace(y=call.y.clone(memory_format=torch.contiguous_format))
         num_terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
@@ -288,7 +290,7 @@ class Shade(Regularizer):
         scale = self.scale(layer, output, num_terms) / num_terms if output.device.type == "cpu" else 1.0
         return _process_call(call, self.options.form, scale)
 
-    def _samples(self, layer: str, output: Tensor, state: Tensor) -> Tensor:
+    def _reshape_to_samples(self, layer: str, output: Tensor, state: Tensor) -> Tensor:
         """Reshape a layer's output to [samples, neurons] or [samples, channels, positions]."""
         shape = state.shape[1:]
         if self.options.statistics == "position":

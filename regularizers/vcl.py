@@ -162,10 +162,10 @@ class VarianceConstancy(Regularizer):
 
     def end_passes(self) -> None:
         """Clamp beta here too, so that workers that ran no micro-batch stay consistent with the other workers."""
-        self._apply_floor()
+        self._clamp_beta()
 
     @torch.no_grad()
-    def _apply_floor(self) -> None:
+    def _clamp_beta(self) -> None:
         torch._foreach_clamp_min_(list(self.parameters()), MIN_BETA)
 
     def beta(self, layer: str, output: Tensor) -> Tensor:
@@ -196,7 +196,7 @@ class VarianceConstancy(Regularizer):
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Return each layer's loss, averaged over its units and calls."""
-        self._apply_floor()
+        self._clamp_beta()
         loss_sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
         for bucket in make_buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
             for call, result in zip(bucket, _process_bucket(bucket), strict=True):

@@ -27,7 +27,7 @@ from gosgd.trainers.torch_settings.precision import PrecisionName
 from gosgd.trainers.torch_settings.profiling import ProfileOptions
 from gosgd.utils.errors import InvalidKeyError, UserError, describe
 
-_DEFAULT_CAPACITY, _MAX_CAPACITY = 64, 1024
+_DEFAULT_MAX_WORKERS, _MAX_WORKERS_LIMIT = 64, 1024
 
 
 class Train(Config):
@@ -154,7 +154,7 @@ class RunOptions(Config):
     workers: int = Field(default=1, ge=1)
     device: Literal["auto", "cpu", "cuda"] = "auto"
     workers_per_device: Literal["auto"] | Annotated[int, Field(ge=1)] = "auto"
-    max_workers: int = Field(default=_DEFAULT_CAPACITY, ge=1, le=_MAX_CAPACITY)
+    max_workers: int = Field(default=_DEFAULT_MAX_WORKERS, ge=1, le=_MAX_WORKERS_LIMIT)
     restarts: int = Field(default=3, ge=0)
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
@@ -169,13 +169,13 @@ class RunOptions(Config):
     @property
     def capacity(self) -> int:
         """Maximum number of workers: `max_workers`, which is raised to `workers` if it has its default value."""
-        if self.max_workers != _DEFAULT_CAPACITY:
+        if self.max_workers != _DEFAULT_MAX_WORKERS:
             return self.max_workers
-        return max(self.workers, _DEFAULT_CAPACITY)
+        return max(self.workers, _DEFAULT_MAX_WORKERS)
 
     def check_workers(self) -> None:
-        if not 1 <= self.workers <= _MAX_CAPACITY:
-            raise UserError(f"got {self.workers} workers, expected 1 to {_MAX_CAPACITY}")
+        if not 1 <= self.workers <= _MAX_WORKERS_LIMIT:
+            raise UserError(f"got {self.workers} workers, expected 1 to {_MAX_WORKERS_LIMIT}")
         if self.workers > self.capacity:
             raise UserError(
                 f"got {self.workers} workers, expected at most run.max_workers = {self.max_workers}; raise"

@@ -13,7 +13,7 @@ from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.shards import ShardContents, count_shard_samples, shard_indices
 from gosgd.trainers.data.target_pooling import pooled_scale, target_moments
-from gosgd.trainers.evaluation.held_out_sets import Fingerprint, HeldOutSets, fingerprint
+from gosgd.trainers.evaluation.held_out_sets import DatasetFingerprint, HeldOutSets, fingerprint
 from gosgd.trainers.run_data import store_pooled_target_scale
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import write_shards
@@ -32,10 +32,10 @@ class JobShards:
         self._partition = split_options(run.data).partition
         is_first_process = job.shard is None or job.shard.index == 0
         self._writes_shard_file = job.rank == min(job.local_ranks) and is_first_process
-        self._fingerprints: list[Fingerprint | None] = []
+        self._fingerprints: list[DatasetFingerprint | None] = []
         self._logs_warnings = job.rank == 0 and is_first_process
 
-    def agree_on_epoch(self, batches: Batches) -> None:
+    def sync_epoch_length(self, batches: Batches) -> None:
         """Set `batches.job_epoch` to the workers' mean epoch length, if they may have loaded different data.
 
         Otherwise the workers would take different numbers of steps, and synchronous methods would deadlock.
@@ -120,7 +120,7 @@ class JobShards:
                 f"the workers' shards have different numbers of classes ({min(class_counts)} to {max(class_counts)});"
                 " set data.classes"
             )
-        self._fingerprints = [Fingerprint(*info["test"]) if info else None for info in shard_infos]
+        self._fingerprints = [DatasetFingerprint(*info["test"]) if info else None for info in shard_infos]
         return [ShardContents(**info["contents"]) if info else ShardContents(None, None) for info in shard_infos]
 
     def _warn(self, text: str) -> None:

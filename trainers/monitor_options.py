@@ -11,11 +11,11 @@ from typing_extensions import Self
 from gosgd.configs.schema_base import Config
 from gosgd.utils.errors import ConfigError, UserError, suggestion
 
-Mode = Literal["min", "max"]
+MetricMode = Literal["min", "max"]
 _MINIMIZED_METRICS = ("loss", "mae", "rmse", "perplexity", "bits_per_byte", "bits_per_token")
 
 
-def default_metric_mode(metric: str) -> Mode | None:
+def default_metric_mode(metric: str) -> MetricMode | None:
     """Return whether a built-in metric is minimized or maximized, or None for a custom metric."""
     if metric.endswith("accuracy"):
         return "max"
@@ -33,7 +33,7 @@ class MonitorOptions(Config):
     """
 
     metric: str = "loss"
-    mode: Mode | None = None
+    mode: MetricMode | None = None
     patience: int | None = Field(default=None, ge=1)
 
     @model_validator(mode="after")
@@ -44,7 +44,7 @@ class MonitorOptions(Config):
         return self
 
     @property
-    def direction(self) -> Mode:
+    def direction(self) -> MetricMode:
         """The effective mode, "min" or "max", inferred from the metric if `mode` is not set."""
         mode = self.mode or default_metric_mode(self.metric)
         assert mode is not None

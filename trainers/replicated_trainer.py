@@ -17,28 +17,28 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, create_replica_group
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, create_replica_group
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import tasks
-from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 from gosgd.trainers.run_data import load_pooled_target_scale, load_worker_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
-from gosgd.trainers.torch_settings.profiling import Profile
+from gosgd.trainers.torch_settings.profiling import StepProfiler
 
 _LOAD_STATE, _STEP, _REDUCE_METRICS, _GATHER_STATES, _END = range(5)
 """Commands that the leader process broadcasts to its DDP followers."""
 
 
-def replicate(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
+def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Create the worker's DDP process group, and build the exchange for `modules` in the leader process."""
     get_method_traits(run).join_group_of_shards(job, device)
-    group = create_replica_group(run.train.replicate, GROUP_TIMEOUT)
+    group = create_replica_group(run.train.replicate, INTRA_WORKER_TIMEOUT)
     exchange_class = METHODS.get(run.exchange.method)
     return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 
@@ -58,7 +58,7 @@ class ReplicatedTrainer(LocalTrainer):
         batches: Batches,
         device: torch.device,
         regularizers: Sequence[Regularizer],
-        profile: Profile | None,
+        profile: StepProfiler | None,
         task: Task,
     ) -> None:
         ddp_model = replication.wrap(model, run.train.find_unused_parameters)
@@ -88,20 +88,22 @@ class ReplicatedTrainer(LocalTrainer):
         if large_tensor_keys:
             trainer_state["optimizer"] = trainer_state["optimizer"] | {"state": states}
         buffer = io.BytesIO()
-        torch.save((trainer_state, local_state(self.bare, self._replication.flat), large_tensor_keys), buffer)
+        torch.save(
+            (trainer_state, unexchanged_state(self.bare_model, self._replication.flat), large_tensor_keys), buffer
+        )
         self._replication.share((_LOAD_STATE, buffer.getvalue()))
         self._replication.share_tensors(tensors)
 
-    def _load(self, state_bytes: bytes) -> None:
+    def _load_leader_state(self, state_bytes: bytes) -> None:
         trainer_state, model_state, large_tensor_keys = torch.load(
             io.BytesIO(state_bytes), map_location="cpu", weights_only=True
         )
         for (index, name), tensor in zip(large_tensor_keys, self._replication.share_tensors(), strict=True):
             trainer_state["optimizer"]["state"][index][name] = tensor
         self._restore_regularizers(trainer_state["regularizers"])
-        with regularizer_setup.preserve_exchanged_tensors(self.run, self.bare, self.regularizers):
+        with regularizer_setup.preserve_exchanged_tensors(self.run, self.bare_model, self.regularizers):
             self.load_state_dict(trainer_state)
-        load_local_state(self.bare, model_state)
+        load_unexchanged_state(self.bare_model, model_state)
 
     def step(self, step: int) -> None:
         self._replication.share((_STEP, step))
@@ -120,13 +122,13 @@ class ReplicatedTrainer(LocalTrainer):
         """Tell this worker's other DDP processes to exit."""
         self._replication.share((_END, None))
 
-    def follow(self) -> None:
+    def run_follower_loop(self) -> None:
         """Execute the leader process's commands until it calls `end`."""
         while True:
             message: tuple[int, Any] = self._replication.share()
             command, argument = message
             if command == _LOAD_STATE:
-                self._load(argument)
+                self._load_leader_state(argument)
             elif command == _STEP:
                 self._ddp_step(argument)
             elif command == _REDUCE_METRICS:
@@ -141,9 +143,9 @@ def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
     """Entry point of a follower, which is any DDP process of a worker except the first."""
     device = choose_device(run, job)
     data = load_worker_data(run, directory, job, device)
-    model = initial_model(run, data, device)
+    model = build_initial_model(run, data, device)
     regularizers = regularizer_setup.build(run, model, data)
-    replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
+    replication = build_replication(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
     leader_message: tuple[tuple[int, int], float | None] = replication.share()
     sampler_id, epoch_batches = leader_message
     batches = worker_batches(run, data, WorkerId(*sampler_id), job.workers, replication.shard.index)
@@ -151,5 +153,5 @@ def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
         batches.job_epoch = epoch_batches
     load_pooled_target_scale(data, directory)
     task = tasks.build(run.task, data)
-    ReplicatedTrainer(replication, run, model, batches, device, regularizers, None, task).follow()
+    ReplicatedTrainer(replication, run, model, batches, device, regularizers, None, task).run_follower_loop()
     batches.close()

@@ -63,8 +63,8 @@ def load_run_data(
         isinstance(config, TableConfig) and isinstance(run.task, Custom) and not has_explicit_target_type
     )
 
-    def build_data(as_numbers: bool) -> Data:
-        data_config = config.model_copy(update={"target_type": "numbers"}) if as_numbers else config
+    def build_data(is_continuous: bool) -> Data:
+        data_config = config.model_copy(update={"target_type": "numbers"}) if is_continuous else config
         return datasets.build(
             data_config, device=device, workers=run.run.workers, encoding=encoding, regression=is_regression
         )
@@ -74,7 +74,7 @@ def load_run_data(
     except FractionalTargetError:
         if not may_be_continuous:
             raise
-        data = build_data(as_numbers=True)
+        data = build_data(is_continuous=True)
     target_scale = data.preprocessing.target_scale
     if encoding is None and target_scale is not None and isinstance(split_options(config).partition, OwnConfig):
         _set_target_scale(data, target_scale.model_copy(update={"of_one_shard": True}))

@@ -75,7 +75,7 @@ def create_clock(run: RunConfig, job: Job, device: torch.device, batch_size: int
     return AsynchronousClock(run.simulate, job, run.seed, micro_batches, processes)
 
 
-class SimulationRecords:
+class SimulatedTimeRecorder:
     """Starts a worker's simulated clock and logs simulated times to the run's files. A no-op in wall-clock runs."""
 
     def __init__(self, exchange: Exchange, directory: RunDirectory) -> None:
@@ -130,7 +130,7 @@ class SimulationRecords:
         if self._clock is None:
             return
         exchange, view = self._exchange, self._exchange.view
-        cause_by_rank = dict.fromkeys(self._clock.absences, "was unresponsive")
+        cause_by_rank = dict.fromkeys(self._clock.first_missed_steps, "was unresponsive")
         for worker_id in view.all_members():
             status = view.status(worker_id)
             if worker_id.generation > 0:
@@ -140,7 +140,7 @@ class SimulationRecords:
             elif not status.gone and view.dead(worker_id):
                 cause_by_rank[worker_id.rank] = "failed"
         deviations = [
-            Deviation(step=self._clock.absences.get(rank, exchange.job_step), reason=f"worker {rank} {cause}")
+            Deviation(step=self._clock.first_missed_steps.get(rank, exchange.job_step), reason=f"worker {rank} {cause}")
             for rank, cause in sorted(cause_by_rank.items())
         ]
         if step := self._resumed_step():

@@ -24,7 +24,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
-from gosgd.trainers.checkpoints.tensor_file import Writers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
@@ -32,13 +32,13 @@ from gosgd.trainers.job_shards import JobShards
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.device_and_threads import choose_device, describe_devices
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.replicated_trainer import ReplicatedTrainer, replicate
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
+from gosgd.trainers.replicated_trainer import ReplicatedTrainer, build_replication
 from gosgd.trainers.run_data import load_worker_data
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.simulation import SimulationRecords, create_clock
-from gosgd.trainers.torch_settings.profiling import Profile
+from gosgd.trainers.simulation import SimulatedTimeRecorder, create_clock
+from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.worker_checkpoints import WorkerCheckpoints
 from gosgd.utils.stop_signals import handle_stop_signals
 
@@ -51,10 +51,12 @@ _LEAVE_TIMEOUT_STEPS = 4
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
     """Build the initial model. For a sharded worker, also return the job with its process group."""
     if run.train.shard == 1:
-        return initial_model(run, data, device), job
-    from gosgd.trainers.local_step.model_sharding import sharded_model  # lazy, because importing FSDP2 takes a second
+        return build_initial_model(run, data, device), job
+    from gosgd.trainers.local_step.model_sharding import (
+        build_sharded_model,  # lazy, because importing FSDP2 takes a second
+    )
 
-    return sharded_model(run, data, job, device, get_method_traits(run))
+    return build_sharded_model(run, data, job, device, get_method_traits(run))
 
 
 def _build_exchange(
@@ -64,7 +66,7 @@ def _build_exchange(
     if run.train.replicate == 1:
         method_options = options(run.exchange, "method")
         return gossip.build(run.exchange.method, modules, job=job, seed=run.seed, **method_options), None
-    replication = replicate(run, modules, job, device)
+    replication = build_replication(run, modules, job, device)
     assert replication.exchange is not None, "only the first process is a `Worker`"
     return replication.exchange, replication
 
@@ -90,12 +92,12 @@ class Worker:
     def __init__(self, run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> None:
         self.run = run
         self.directory = directory
-        self.unsaved = False
+        self.final_checkpoint_failed = False
         self._interrupted = False
         self._diverged = False
         self._first_step = 0
-        self._logged_step = 0
-        self._logged_bytes = 0
+        self._last_logged_step = 0
+        self._last_logged_sent_bytes = 0
         self._global_step = 0
         self._previous_global_step = 0
         self._position = 0  # step that drives the learning rate schedule and ends training
@@ -122,8 +124,8 @@ class Worker:
         data_shards.record()
         data_shards.pool_target_scale()
         batches = worker_batches(run, self.data, sampler_id, job.workers, shard.index)
-        data_shards.agree_on_epoch(batches)
-        profile = Profile(
+        data_shards.sync_epoch_length(batches)
+        profile = StepProfiler(
             None if shard.index else run.train.profile, directory.path / "profile" / f"worker-{rank}.pt.trace.json"
         )
         task = tasks.build(run.task, self.data)
@@ -142,18 +144,18 @@ class Worker:
             replication.share((tuple(sampler_id), None if run.train.epochs is None else batches.job_epoch))
             self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
-        self._simulation = SimulationRecords(self.exchange, directory)
+        self._simulation = SimulatedTimeRecorder(self.exchange, directory)
         self._worker_hooks = self.exchange.coordination
         self._stopping = self._worker_hooks.stopping(lambda: self._interrupted, run.run.grace_s)
-        writers = Writers(shard, job.store(f"files-{shard.start}", own_replica=True) if shard.count > 1 else None)
+        writers = ShardWriters(shard, job.store(f"files-{shard.start}", own_replica=True) if shard.count > 1 else None)
         self._checkpoints = WorkerCheckpoints(run, directory, self.exchange, self.local, writers)
         self._evaluation = ConsensusEvaluation(
             run, directory, self.exchange, self.local, self.data, data_shards.held_out_sets(), self._stopping, writers
         )
         self._monitor = self._evaluation.monitor
         metrics_path = directory.worker_folder(rank) / "metrics.jsonl"
-        self._metrics = loggers.open_metrics(metrics_path, run, directory, f"worker-{rank}", shard.index == 0)
-        self._resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
+        self._metrics_writer = loggers.open_metrics(metrics_path, run, directory, f"worker-{rank}", shard.index == 0)
+        self._should_resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
 
     def _prepare_exchange(self) -> None:
         directory = self.directory
@@ -186,14 +188,14 @@ class Worker:
             Whether the training is complete.
         """
         try:
-            return self._work()
+            return self._train_and_leave()
         except DivergedError:
             self._close_files(self.run.run.grace_s / 4)
             raise
         finally:
             self._checkpoints.files.finish()
 
-    def _work(self) -> bool:
+    def _train_and_leave(self) -> bool:
         handle_stop_signals(self.interrupt)
         self._start()
         job_start_time = self.job.started_at()  # the job's start time is unaffected by worker restarts
@@ -223,37 +225,37 @@ class Worker:
 
     def _close_files(self, timeout_s: float) -> None:
         self.local.batches.close()
-        self._metrics.close(timeout_s)
+        self._metrics_writer.close(timeout_s)
         self._evaluation.close(timeout_s)
 
-    def _has_good_weights(self) -> bool:
+    def _can_save_weights(self) -> bool:
         """Return whether the weights are safe to checkpoint, after trying to recover them if they have diverged."""
         return not self._shard.any(not self.exchange.check_weights())
 
     def _start(self) -> None:
         """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
         exchange = self.exchange
-        restored_step = self._checkpoints.restore(self._resume)
-        self._evaluation.keep_initial_weights(restored_step)
+        restored_step = self._checkpoints.restore(self._should_resume)
+        self._evaluation.snapshot_initial_weights(restored_step)
         exchange.start(restored_step, lambda: self._interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
         self._simulation.start(self._checkpoints.simulated_times)
-        self._logged_step = self._first_step
-        self._worker_hooks.started(resumed=self._resume and self._first_step > 0)
+        self._last_logged_step = self._first_step
+        self._worker_hooks.started(resumed=self._should_resume and self._first_step > 0)
         if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
             device_info = describe_devices(self.run, self.job, exchange.memory_in_use)
             num_samples = self.local.samples_per_step
-            self.directory.add_to_environment(**device_info, samples_per_step=num_samples, steps=self.local.steps)
+            self.directory.update_env_file(**device_info, samples_per_step=num_samples, steps=self.local.steps)
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
         self._global_step = self._read_global_step()
         # Rejoining a running job does not count as resuming: the other workers have handled earlier evaluations.
-        is_resumed = self._first_step > 0 and (self._resume or not self._worker_hooks.rejoins)
+        is_resumed = self._first_step > 0 and (self._should_resume or not self._worker_hooks.rejoins)
         if is_resumed:
             self._evaluation.resume(self._global_step)
         # Look for a skipped evaluation now: once `_monitor.start` synchronizes the workers, a peer may log it.
-        lacks_evaluation = is_resumed and self._evaluation.is_missing(self._global_step)
+        lacks_evaluation = is_resumed and self._evaluation.was_skipped_at(self._global_step)
         if self._monitor is not None:
             self._monitor.start(self._global_step)
         self.local.batches.join(self._global_step * self.run.train.grad_accum_steps)
@@ -266,7 +268,7 @@ class Worker:
 
     def _stop_if_evaluation_aborted(self) -> None:
         """Stop if a shutdown aborted any worker's evaluation, so that all checkpoint here and redo it on resume."""
-        if self._evaluation.is_aborted_in_lockstep():
+        if self._evaluation.is_aborted_on_any_worker():
             self._interrupted = True
 
     def _train(self) -> bool:
@@ -298,9 +300,9 @@ class Worker:
             self._write_metrics(steps)
         checkpoint_files.finish()
         (needs_checkpoint,) = self._shard.agree(steps not in (self._first_step, checkpoint_files.saved))
-        if needs_checkpoint and not step_failed and self._has_good_weights():
+        if needs_checkpoint and not step_failed and self._can_save_weights():
             self._checkpoints.save(self._previous_global_step, wait=True)
-            self.unsaved = checkpoint_files.saved != steps
+            self.final_checkpoint_failed = checkpoint_files.saved != steps
 
     def _read_global_step(self) -> int:
         """Return the global step, which schedules evaluations and checkpoints.
@@ -334,7 +336,7 @@ class Worker:
         if should_evaluate and self._worker_hooks.steps_together:  # a rejoining worker may jump past an eval step
             should_evaluate = self._global_step % run_options.eval_every == 0
         self._evaluate_and_log(should_evaluate)
-        if is_due(run_options.checkpoint_every) and self._has_good_weights():
+        if is_due(run_options.checkpoint_every) and self._can_save_weights():
             self._worker_hooks.checkpoint_is_due(self._global_step)
             self._checkpoints.save(self._previous_global_step)
 
@@ -359,10 +361,10 @@ class Worker:
         now = time.monotonic()
         metrics: dict[str, Any] = self.local.figures()
         # With `balanced_sync`, a very slow worker may be assigned no samples but still takes steps.
-        has_new_steps = metrics["samples"] or (step != self._logged_step and self._worker_hooks.divides_batches)
+        has_new_steps = metrics["samples"] or (step != self._last_logged_step and self._worker_hooks.divides_batches)
         if not has_new_steps and not local_metrics:
             return
-        self._logged_step = step
+        self._last_logged_step = step
         num_samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
         metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
@@ -372,8 +374,8 @@ class Worker:
         if (sent_bytes := stats.get("sent_bytes")) is not None:
             # Also log the bytes sent since the last record, because the cumulative counter resets on a restart.
             sent_bytes = stats["sent_bytes"] = round(self._shard.sum(sent_bytes)[0])
-            metrics["new_sent_bytes"] = sent_bytes - self._logged_bytes
-            self._logged_bytes = sent_bytes
+            metrics["new_sent_bytes"] = sent_bytes - self._last_logged_sent_bytes
+            self._last_logged_sent_bytes = sent_bytes
         stats.pop("consensus_estimate", None)  # not logged: it can overstate the workers' disagreement 1000-fold
         if "message_distance" in stats:  # sum over shards, because each process measures only its own shard
             distance = stats["message_distance"]
@@ -389,7 +391,7 @@ class Worker:
             )
         if self._checkpoints.files.failures:
             metrics["checkpoints_failed"] = self._checkpoints.files.failures
-        self._metrics.write(step, metrics | local_metrics | self._simulation.worker_time_metrics())
+        self._metrics_writer.write(step, metrics | local_metrics | self._simulation.worker_time_metrics())
         self._last_log_time = now
 
     def _leave(self, job_start_time: float) -> None:

@@ -11,10 +11,10 @@ from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
-from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import Checkpoints, estimate_global_step, find_common_step
-from gosgd.trainers.checkpoints.tensor_file import Writers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
@@ -40,7 +40,7 @@ class WorkerCheckpoints:
     """Saves and restores one worker's weights, optimizer, regularizers, data position and RNG state."""
 
     def __init__(
-        self, run: RunConfig, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: Writers
+        self, run: RunConfig, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: ShardWriters
     ) -> None:
         self._run = run
         self._directory = directory
@@ -56,7 +56,7 @@ class WorkerCheckpoints:
         )
         self.simulated_times: list[float] = []
         # Personalized layers (`exchange.local`) are never averaged, so they are restored separately.
-        self.personal = PersonalLayers(local.bare, exchange, directory) if exchange.flat.local_ids() else None
+        self.personal = PersonalLayers(local.bare_model, exchange, directory) if exchange.flat.local_ids() else None
         self._job_number = max(0, directory.job_number())
 
     def save(self, start_global_step: int, wait: bool = False) -> None:
@@ -86,7 +86,7 @@ class WorkerCheckpoints:
         )
         state: dict[str, Any] = {
             "vector": full_vector,
-            "model": local_state(trainer.bare, exchange.flat),
+            "model": unexchanged_state(trainer.bare_model, exchange.flat),
             "local": trainer.state_dict(),
             "exchange": self._map_vectors(exchange.flat.whole, exchange.state_dict(), exchange.flat.dimension),
         }
@@ -115,7 +115,9 @@ class WorkerCheckpoints:
             if resume:
                 self._check_no_checkpoints_exist()
             if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
-                self.personal.restore(self.files.newest_own())  # the other layers are fetched from a peer or the server
+                self.personal.restore(
+                    self.files.load_newest_own()
+                )  # the other layers are fetched from a peer or the server
             return 0
         metadata, state = checkpoint
         if metadata.fingerprint != exchange.flat.fingerprint:
@@ -132,9 +134,11 @@ class WorkerCheckpoints:
         if "job_step" in state["exchange"]:
             state["exchange"]["job_step"] = round(step_scale * state["exchange"]["job_step"])
         steps = round(step_scale * metadata.step)
-        self._load(checkpoint)
+        self._load_checkpoint(checkpoint)
         if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
-            self.personal.restore(self.files.newest_own())  # the checkpoint may hold another worker's personal layers
+            self.personal.restore(
+                self.files.load_newest_own()
+            )  # the checkpoint may hold another worker's personal layers
         self.simulated_times = state.get("simulated_times", [])
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
@@ -160,7 +164,7 @@ class WorkerCheckpoints:
         epoch_steps = self._trainer.epoch_steps
         return epoch_steps / saved_epoch_steps if saved_epoch_steps and epoch_steps else 1.0
 
-    def _load(self, checkpoint: Checkpoint) -> None:
+    def _load_checkpoint(self, checkpoint: Checkpoint) -> None:
         metadata, state = checkpoint
         exchange = self._exchange
         trainer = self._trainer
@@ -175,9 +179,9 @@ class WorkerCheckpoints:
                 exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
             return
         if "model" in state:
-            load_local_state(trainer.bare, state["model"])
+            load_unexchanged_state(trainer.bare_model, state["model"])
         else:  # old checkpoint format
-            trainer.bare.load_state_dict(trainer_state["counters"], strict=False)
+            trainer.bare_model.load_state_dict(trainer_state["counters"], strict=False)
         saved_by_this_worker = metadata.worker == exchange.me.rank
         trainer.load_state_dict(
             trainer_state, optimizer=metadata.optimizer == self._optimizer_name, own=saved_by_this_worker
@@ -197,7 +201,7 @@ class WorkerCheckpoints:
         if checkpoint is None:
             return None
         metadata, state = checkpoint
-        newer_checkpoint = self.files.with_newer_weights(
+        newer_checkpoint = self.files.load_newer_checkpoint(
             metadata, _MAX_WEIGHT_LAG_STEPS if self._exchange.resumes_own_weights else 0
         )
         if newer_checkpoint is None:
@@ -225,7 +229,7 @@ class WorkerCheckpoints:
     def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
         """Return the newest step that all workers have saved, and for each rank the worker whose file it reads."""
         common_step = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
-        return None if common_step is None else (common_step.step, common_step.sources)
+        return None if common_step is None else (common_step.step, common_step.source_ranks)
 
     def read(self, step: int, worker: int) -> Checkpoint | None:
         """Read one checkpoint, or return None if it is damaged."""

@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.common import command_line, consensus_figure, report
 from benchmarks.common.consensus_figure import RATES, WORKERS
 from gosgd.gossip.analysis import expected_error
-from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryName, Result, compare, simulate
+from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryMode, Result, compare, simulate
 from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
@@ -26,7 +26,7 @@ from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.launch.consensus.cases import PairwiseConfig
 
 CLOCKS: tuple[Clock, ...] = ("round", "tick")
-DELIVERIES: tuple[DeliveryName, ...] = ("instant", "queued")
+DELIVERIES: tuple[DeliveryMode, ...] = ("instant", "queued")
 MESSAGES = 0.2
 """Vectors per worker and step at which all methods are compared."""
 _RELAXATION = 20  # times 1 / rho until the error is stationary; twice as many more rounds are averaged
@@ -53,7 +53,7 @@ def levels(repeats: int, dimension: int, scale: float) -> list[dict[str, Any]]:
                 adaptive = _level(choosing, rounds, max(10, repeats // 8), dimension, clock, delivery)
                 if delivery == "instant":
                     meeting = _level(PerSynConfig(rho=rho), rounds, repeats, dimension, clock, delivery)
-                exact = expected_error.stationary(PerSynConfig(rho=rho), WORKERS, clock)
+                exact = expected_error.steady_state_error(PerSynConfig(rho=rho), WORKERS, clock)
                 assert exact is not None
                 found.append(
                     {
@@ -71,7 +71,7 @@ def levels(repeats: int, dimension: int, scale: float) -> list[dict[str, Any]]:
 
 
 def _level(
-    config: MethodConfig, rounds: int, repeats: int, dimension: int, clock: Clock, delivery: DeliveryName
+    config: MethodConfig, rounds: int, repeats: int, dimension: int, clock: Clock, delivery: DeliveryMode
 ) -> list[float]:
     """[mean, standard error] per dimension, over the last two thirds of 3 * `rounds` rounds."""
     per_round = WORKERS if clock == "tick" else 1
@@ -158,7 +158,7 @@ def per_message(repeats: int, dimension: int, rounds: int) -> list[dict[str, Any
         for one, (_, config), result in zip(found, methods, results, strict=True):
             level, sem = result.level()
             assert sem is not None
-            exact = expected_error.expected(config, WORKERS, dimension, steps, clock)
+            exact = expected_error.expected_error_curve(config, WORKERS, dimension, steps, clock)
             one |= {
                 "messages": messages(config.exchanges(WORKERS), WORKERS),
                 f"messages_counted_{clock}": result.messages,

@@ -25,7 +25,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.int8_format import GROUP
+from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
 from gosgd.trainers import models
 from gosgd.trainers.models.gpt import GptConfig
 
@@ -137,7 +137,7 @@ def measure(task: Task, rates: list[float], seeds: int, steps: int, batch: int) 
     the root mean square of the distances between two neighbouring int8 values.
     """
     initial = FlatParameters(copy.deepcopy(task.model)).vector
-    groups = initial[: len(initial) // GROUP * GROUP].view(-1, GROUP)
+    groups = initial[: len(initial) // QUANT_GROUP_SIZE * QUANT_GROUP_SIZE].view(-1, QUANT_GROUP_SIZE)
     step = float((groups.abs().amax(1) / 126).square().mean().sqrt())
     runs = []
     for rate in rates:

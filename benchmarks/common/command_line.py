@@ -68,7 +68,7 @@ def mistakes(command: argparse.ArgumentParser) -> Iterator[None]:
 def told(error: UserError) -> str:
     """Return the error's message, with the command line option in place of a configuration key."""
     if isinstance(error, MissingFilesError):
-        return f"{error.sought}\nget the files from {error.home} and name their folder with --data-root"
+        return f"{error.search_details}\nget the files from {error.home} and name their folder with --data-root"
     return str(error)
 
 

@@ -125,7 +125,7 @@ class _LinkedMemory(SharedMemory):
         announcement = Announcement.decode(word)
         if announcement.outstanding:
             details = MailboxReader(self.words, self._mailboxes).details(receiver, block, announcement.sequence)
-            size = self.slot(self.me, details.location).nbytes
+            size = self.slot(self.me, details.slot_descriptor).nbytes
             self._links.send(self.me.rank, receiver, size, arrived)
 
     def _arrived(self, sender: WorkerId, index: int) -> int:

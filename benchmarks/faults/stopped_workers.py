@@ -23,7 +23,7 @@ from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.job import Job
@@ -176,7 +176,7 @@ def measure(workers: int, stopped: int, seconds: list[float], peer_seconds: floa
         ledger = audit(views[1], workers)
         found["audit_at_rest"] = {"balanced": ledger.balanced, "in_flight": ledger.in_flight, "lost": ledger.lost}
         masses = pool.call("close")
-        found["mass_after_leaving"] = {"shares": masses, "whole": sum(masses) == TOTAL}
+        found["mass_after_leaving"] = {"shares": masses, "whole": sum(masses) == TOTAL_MASS}
         if peer_seconds:
             limit[0] = 1 << 60
             working = background.submit(pool.call, "work", "averaging", timeout_s=_LONGEST_S)

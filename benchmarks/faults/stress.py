@@ -19,9 +19,9 @@ from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.faults.stress_workers import DIMENSION, GO, LEAVE, LEAVE_S, StressJob, came_back, decoded, flags_of
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, WorkerId
+from gosgd.gossip.communication.membership.control_block import RECLAIM_OR_PARITY_BIT, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.queue.message import MessageId
 
@@ -61,9 +61,11 @@ def _confirmed(view: JobMembers, member: WorkerId, message_id: MessageId) -> boo
     words = view.open(member)
     if message_id.sender == member:
         word = words[control_block.announcement_index(message_id.receiver.rank)]
-        return bool(word & FLAG) or control_block.unpack_sequence(word) > message_id.sequence
-    acknowledgement = words[control_block.acknowledgement_index(view.capacity, message_id.sender.rank)] & ~FLAG
-    return acknowledgement >= control_block.pack(message_id.sequence, message_id.sender.generation)
+        return bool(word & RECLAIM_OR_PARITY_BIT) or control_block.unpack_sequence(word) > message_id.sequence
+    acknowledgement = (
+        words[control_block.acknowledgement_index(view.capacity, message_id.sender.rank)] & ~RECLAIM_OR_PARITY_BIT
+    )
+    return acknowledgement >= control_block.pack_sequence(message_id.sequence, message_id.sender.generation)
 
 
 def disturb(job: StressJob, logs: Path, messages: int, generator: random.Random) -> dict[str, Any]:
@@ -132,9 +134,9 @@ def measure(messages: int, workers: int, seed: int) -> dict[str, Any]:
             found["at the end"] = {
                 "balanced": ledger.balanced,
                 "in flight": ledger.in_flight,
-                "held": sum(ledger.held.values()) / TOTAL,
-                "lost": ledger.lost / TOTAL,
-                "minted": ledger.minted / TOTAL,
+                "held": sum(ledger.held.values()) / TOTAL_MASS,
+                "lost": ledger.lost / TOTAL_MASS,
+                "minted": ledger.minted / TOTAL_MASS,
             }
         finally:
             job.close()

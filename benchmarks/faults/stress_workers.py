@@ -26,7 +26,7 @@ from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import initial_masses, split
+from gosgd.gossip.communication.queue.mass import initial_masses, split_mass
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -95,7 +95,7 @@ class StressWorker:
         while flags[0] < LEAVE:
             self._step += 1
             if self._words[control_block.STATE] == State.ACTIVE and (peers := queue.available(self._step)):
-                queue.push(self._generator.choice(peers), split(queue.mass)[1], self._step)
+                queue.push(self._generator.choice(peers), split_mass(queue.mass)[1], self._step)
             receiving.poll(queue, self._step)
             joining = self._words[control_block.STATE] == State.JOINING
             if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):

@@ -16,13 +16,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.common import command_line, report
 from benchmarks.speed.trainer import images
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.regularizers import layer_batching, shade
 from gosgd.trainers.data.base import ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
 
 _WITHOUT_KERNEL = ("_record_function", "empty", "_unsafe_view", "promote_types")
 
@@ -55,11 +55,11 @@ def resnet50(classes: int) -> torch.nn.Module:
 def count(regularizer: str, overrides: Sequence[str] = (), side: int = 32, device: str = "cuda:0") -> dict[str, int]:
     """Count the second step of the recipe `cifar10` on random images; `regularizer` may be `none`."""
     chosen = [] if regularizer == "none" else [f"regularizers=[{{name: {regularizer}}}]"]
-    run = read("cifar10", [*overrides, *chosen]).config
+    run = read_run_config("cifar10", [*overrides, *chosen]).config
     assert isinstance(run.data, ImageConfig)
     source = images(side, samples=4 * run.data.batch_size)
     data = MapStyleData(RawData(source, source, 10), run.data).to(device)
-    model = initial_model(run, data, data.device)
+    model = build_initial_model(run, data, data.device)
     batches = data.batches(rank=0, world_size=1, seed=0)
     trainer = LocalTrainer(run, model, model, batches, data.device, regularizer_setup.build(run, model, data))
     for step in range(2):

@@ -22,7 +22,7 @@ from benchmarks.headline import rewritten, train
 from benchmarks.headline.trial import KILL_S, Outcome, Trial
 from benchmarks.scripts import jobs, launchers
 from gosgd.gossip.communication.membership import shm_directory
-from gosgd.gossip.communication.store.signed_records import SECRET
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV
 from gosgd.gossip.methods.balanced_sync.split import divide
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 
@@ -46,7 +46,10 @@ class _Job:
         sample_s = [slowness * trial.step_s / train.BATCH for slowness in trial.conditions.slowness]
         self._environment = jobs.environment(jobs.Launcher([]), jobs.Pace(trial.steps, "Embedding", sample_s), folder)
         self._environment["PYTHONPATH"] += os.pathsep + str(Path(__file__).parents[2])
-        self._environment |= {SECRET: secrets.token_hex(32), "GLOO_SOCKET_IFNAME": "eth0" if self._network else "lo"}
+        self._environment |= {
+            SECRET_ENV: secrets.token_hex(32),
+            "GLOO_SOCKET_IFNAME": "eth0" if self._network else "lo",
+        }
         self._environment[START_METHOD_ENV] = "spawn"  # as on a GPU, where a restart cannot be a fork
         if trial.engine == "torchrun" and trial.conditions.kills:
             # Otherwise its restarted workers read the addresses of their predecessors, and fail.
@@ -99,7 +102,7 @@ class _Job:
 
     def _start(self, index: int, words: Sequence[str] = ()) -> subprocess.Popen[bytes]:
         memory = self._stack.enter_context(tempfile.TemporaryDirectory(dir=shm_directory.root()))
-        variables = self._environment | {shm_directory.SHM_DIR: memory}
+        variables = self._environment | {shm_directory.SHM_DIR_ENV: memory}
         if self._trial.engine in _TORCHFT:
             command = [*self._script(), f"--address={self._addresses[index]}", *words]
             variables |= {"RANK": str(index), "WORLD_SIZE": str(self._trial.workers)}

@@ -23,7 +23,7 @@ from typing_extensions import Self
 from benchmarks.other_libraries.job_files import DATA, MODEL, StepLog, Steps, Task
 from benchmarks.other_libraries.worker import EXIT, RESULT, STARTED
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import JOB
+from gosgd.gossip.runtime.job import SHM_DIR_ENV
 
 ROOT = Path(__file__).parents[2]
 _POLL_S = 0.002
@@ -137,7 +137,7 @@ def _started(fork_server: ForkServer, task: Task, folder: Path) -> Iterator[Call
             workers = str(task.workers)
             environment = {"RANK": name, "LOCAL_RANK": name, "WORLD_SIZE": workers, "LOCAL_WORLD_SIZE": workers}
             if directory is not None:
-                environment[JOB] = str(directory.path)
+                environment[SHM_DIR_ENV] = str(directory.path)
             processes[name] = fork_server.fork(folder, name, environment)
         return dict(processes)
 

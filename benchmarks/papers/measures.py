@@ -20,7 +20,7 @@ from gosgd.trainers import models
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import initial_model
+from gosgd.trainers.local_step.train_step import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 Summary = dict[str, Any]
@@ -76,7 +76,7 @@ def reve_losses(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
     from gosgd.launch.tools.layer_analysis import first_batches
 
     finished = load_completed_run(RunDirectory(folder))
-    initial = initial_model(finished.run, finished.data, torch.device("cpu"))
+    initial = build_initial_model(finished.run, finished.data, torch.device("cpu"))
     losses = {}
     for name, model in (("initial", initial), ("final", finished.model)):
         reve = Reve(model.train(), weight=1.0)

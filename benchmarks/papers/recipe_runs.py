@@ -283,7 +283,7 @@ def _combination(task: Task, measure: str, place: Workplace) -> Combination:
 def _train(
     tasks: list[Task], entries: list[SweepEntry], measure: str, place: Workplace, fork_server: ForkServer
 ) -> None:
-    machine = Machine.here()
+    machine = Machine.detect()
     try:
         runs = check_runs(entries, len(machine.gpus))
     except UserError as error:
@@ -293,7 +293,7 @@ def _train(
         raise MissingDataError(told(cause)) from None
     # The curves of several workers are also drawn over the time, which another run would disturb.
     is_timed = measure in _TIMED or any(task.workers > 1 for task in tasks)
-    with SweepFolder(place.folder).prepared(entries):
+    with SweepFolder(place.folder).lock_and_prepare(entries):
         for task, entry in zip(tasks, entries, strict=True):
             if not entry.run.state().is_final:
                 earlier = (place.known(task) or {}).get("machines", []) if entry.run.has_begun else []

@@ -22,7 +22,7 @@ from typing import Any
 from benchmarks.common import command_line, peak_memory, report
 from gosgd.trainers.data.text.corpus.cache import CACHE_DIR_ENV_VAR
 from gosgd.trainers.data.text.text_dataset import TextConfig, text
-from gosgd.trainers.hub.tokenizer import BYTES
+from gosgd.trainers.hub.tokenizer import BYTE_TOKENIZER_NAME
 
 _SMALL_BYTES = 20_000
 _DOCUMENT_CHARACTERS = (200, 4000)
@@ -120,7 +120,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--rounds", type=command_line.COUNT, default=3)
     given, found = command_line.begin(parser, arguments, bytes_mb="1", tokenizer_mb="1", chat_mb="1", rounds=1)
     settings = {
-        "bytes": (BYTES, given.bytes_mb),
+        "bytes": (BYTE_TOKENIZER_NAME, given.bytes_mb),
         "text": (given.tokenizer, given.tokenizer_mb),
         "chats": (given.chat_tokenizer, given.chat_mb),
     }

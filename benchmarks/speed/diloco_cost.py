@@ -96,7 +96,7 @@ def count_operations(network: str, options: dict[str, Any], workers: int, tokens
     flat = FlatParameters(NETWORKS[network].build())
     with mock.patch.object(sign_compression, "_CPU_CHUNK_NUMEL", sign_compression._GPU_CHUNK_NUMEL):
         base = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
-    base._compression.selects_groups = False
+    base._compression.skips_unrotated_groups = False
     flat.vector.normal_()
     header = Header(1 / workers, options["bits"], final=False)
     rule = gosgd.AsyncDiLoCo.Options.of(**options).rule(options["period"], workers)

@@ -19,7 +19,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks, with_block
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_block_count, with_block
 from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
@@ -35,7 +35,7 @@ class Messages:
     """
 
     def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False) -> None:
-        blocks = default_blocks(flat.dimension)
+        blocks = default_block_count(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
         spec = VectorSpec(flat.dimension, wire_dtype=WIRE_DTYPES[wire_dtype], blocks=blocks, buffers=buffers)
         self.nbytes = spec.message_bytes()

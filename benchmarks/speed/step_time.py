@@ -27,9 +27,9 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.speed.trainer import images
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import initial_model
+from gosgd.trainers.local_step.train_step import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -90,7 +90,7 @@ def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: i
     job = Job(rank, run.run.workers, rank, place, supervised=True)
     worker = Worker(run, RunDirectory(folder / "run"), job, resume=False)
     worker._start()
-    plain = PlainLoop(initial_model(run, worker.data, torch.device("cpu")), job.workers)
+    plain = PlainLoop(build_initial_model(run, worker.data, torch.device("cpu")), job.workers)
     plain.step()  # the averager begins with an average, whereas PerSyn ends a period with one
     loops = {"gosgd": worker._step, "plain": plain.step}
     seconds: dict[str, list[list[float]]] = {name: [] for name in loops}
@@ -113,7 +113,7 @@ def measure(workers: int, pairs: int, steps: int) -> dict[str, list[list[float]]
         overrides = [f"data.root={folder}", "run.device=cpu", "run.eval_every=0", "run.checkpoint_every=0"]
         if workers > 1:
             overrides.append(f"exchange={{method: persyn, tau: {_PERIOD}}}")
-        loaded = read("cifar10", overrides, workers)
+        loaded = read_run_config("cifar10", overrides, workers)
         directory = RunDirectory(folder / "run")
         directory.prepare(loaded, workers)
         arguments = loaded.config, folder, place, pairs, steps

@@ -15,7 +15,7 @@ from gosgd.trainers.data.text.text_dataset import TextConfig, text
 from gosgd.trainers.data.text.token_sequences import NextTokenData
 from gosgd.trainers.models.gpt import GptConfig, gpt
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
-from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
+from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRateScheduler
 
 _BYTES = 256
 BALLAST = 15
@@ -73,7 +73,7 @@ class Replica:
         config = options(lr=trial.lr, beta2=0.95, weight_decay=0.1, decay="weights")
         self.optimizer = optimizers.build(config, self._trained, self.model)
         schedule = learning_rate_schedule.build(CosineConfig(warmup=trial.task.warmup, floor=0.1))
-        self._learning_rate = LearningRate(self.optimizer, schedule, trial.steps)
+        self._learning_rate = LearningRateScheduler(self.optimizer, schedule, trial.steps)
         if trial.real and trial.conditions.link:
             self.model.add_module("ballast", nn.ParameterList([torch.zeros(BALLAST * count_parameters(trial.task))]))
 

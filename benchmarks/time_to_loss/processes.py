@@ -27,8 +27,8 @@ from benchmarks.time_to_loss.stopwatch import Stopwatch
 from benchmarks.time_to_loss.trial import EVENT_STEPS, OWN_ENGINES, REAL_SLOWDOWN, RESTART_STEPS, Outcome, Trial
 from gosgd.gossip.communication.membership import shm_directory
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.store.signed_records import SECRET
-from gosgd.gossip.runtime.job import JOB, Job
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV
+from gosgd.gossip.runtime.job import SHM_DIR_ENV, Job
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 
 _FAST_MBITS_PER_S = 1000.0
@@ -92,7 +92,7 @@ def _train(trial: Trial, folder: Path) -> None:
     """Create the hosts of the scenario, and run the workers on them until one has written the outcome."""
     with ExitStack() as stack:
         port = free_port()
-        os.environ |= {"MASTER_PORT": str(port), "WORLD_SIZE": str(trial.workers), SECRET: secrets.token_hex(32)}
+        os.environ |= {"MASTER_PORT": str(port), "WORLD_SIZE": str(trial.workers), SECRET_ENV: secrets.token_hex(32)}
         if trial.conditions.link:
             network = stack.enter_context(network_namespaces.network(trial.workers))
             os.environ |= {"MASTER_ADDR": network.addresses[0], "GLOO_SOCKET_IFNAME": "eth0"}
@@ -105,7 +105,7 @@ def _train(trial: Trial, folder: Path) -> None:
         else:
             directory = ShmDirectory.create(trial.workers, trial.workers)
             stack.callback(directory.remove)
-            os.environ |= {"MASTER_ADDR": LOOPBACK, "GLOO_SOCKET_IFNAME": "lo", JOB: str(directory.path)}
+            os.environ |= {"MASTER_ADDR": LOOPBACK, "GLOO_SOCKET_IFNAME": "lo", SHM_DIR_ENV: str(directory.path)}
             hosts = []
             stopwatch = Stopwatch(trial.workers)
 
@@ -161,7 +161,7 @@ def _work(
     """Train as one worker. `hosts` has the network namespace and the shared memory of each rank, if they differ."""
     os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(0 if hosts else rank)}
     if hosts:
-        namespace, os.environ[shm_directory.SHM_DIR] = hosts[rank]
+        namespace, os.environ[shm_directory.SHM_DIR_ENV] = hosts[rank]
         network_namespaces.move_to(namespace)
     if trial.engine == "balanced_sync":
         outcome = divided_batches.train(trial, Job.from_environment(), stopwatch, restarts)

@@ -19,39 +19,39 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis import matrix_error
-from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryName, Method, simulate
+from gosgd.gossip.analysis.simulator import Clock, ConsensusSimConfig, DeliveryMode, Method, simulate
 from gosgd.gossip.communication_matrices import (
     Average,
-    Flush,
     MixingOp,
     MixingRule,
     PeerMixing,
+    PushAccumulator,
     Schedule,
     ServerMixing,
     SyncMixing,
+    average_over_permutations,
     combine_rules,
     expected_matrix,
     is_sequence_of_matrices,
     matrix,
     spectral_gap,
-    symmetrized,
     worker_rows,
 )
 
-_MAX_PERIOD = 100_000
-_MAX_WORKERS = 2000
+_MAX_PERIOD_STEPS = 100_000
+_MAX_COVARIANCE_WORKERS = 2000
 _MAX_PAIRWISE_WORKERS = 64
 """Maximum number of workers for which the exact computation enumerates every (sender, receiver) pair."""
-_MAX_SQUARINGS = 40
+_MAX_MATRIX_SQUARINGS = 40
 _CONVERGENCE_RTOL = 1e-9
-_SIMULATED_DIMENSION = 16
+_SIMULATED_NUMEL = 16
 _SIMULATED_REPEATS = 32
-_SIMULATED_WORKERS = 256
+_TOTAL_SIMULATED_WORKERS = 256
 """Target for workers * repeats. Larger jobs get fewer repeats, because averaging over workers also reduces noise."""
-_MAX_EVENTS = 12_000_000
+_MAX_SIMULATED_EVENTS = 12_000_000
 
 
-Alternatives = Sequence[tuple[float, MixingOp]]
+OpDistribution = Sequence[tuple[float, MixingOp]]
 """Mutually exclusive mixing operations with their probabilities, which may sum to less than 1."""
 
 
@@ -67,7 +67,7 @@ class SteadyStateError(NamedTuple):
     sem: float | None
 
 
-def expected(
+def expected_error_curve(
     method: Method, workers: int, dimension: int, steps: int, clock: Clock = "round", variance: float = 1.0
 ) -> NDArray[np.float64] | None:
     """Return the expected consensus error after each step, or None if it cannot be computed exactly.
@@ -81,7 +81,7 @@ def expected(
     elif _has_exact_recursion(schedule, workers, clock):
         errors = CovarianceRecursion(schedule, workers, clock).expected(steps)
     elif is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS:
-        errors = matrix_error.expected(
+        errors = matrix_error.expected_error_curve(
             combine_rules(schedule, workers), workers, steps, workers if clock == "tick" else 1
         )
     else:
@@ -89,8 +89,8 @@ def expected(
     return dimension * variance * errors
 
 
-def stationary(
-    method: Method, workers: int, clock: Clock = "round", delivery: DeliveryName = "instant"
+def steady_state_error(
+    method: Method, workers: int, clock: Clock = "round", delivery: DeliveryMode = "instant"
 ) -> SteadyStateError | None:
     """Return the steady-state consensus error, or None if it has no exact value and is too slow to simulate."""
     schedule = method.exchanges(workers)
@@ -98,53 +98,53 @@ def stationary(
         return SteadyStateError(0.0, None)
     if is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS and clock == "round":
         combined_rule = combine_rules(schedule, workers)
-        steady_error = matrix_error.stationary(combined_rule.exchanges, workers, combined_rule.delay)
+        steady_error = matrix_error.steady_state_error(combined_rule.exchanges, workers, combined_rule.delay)
         return None if steady_error is None else SteadyStateError(*steady_error)
     rates = [sum(rate for rate, _ in rule.moves()) for rule in schedule]
     if not any(rates):
         return SteadyStateError(math.inf, None)
     if (averaging_rules := _averaging_rules(schedule)) is not None:
-        if min(rates) * _MAX_PERIOD < 1:
+        if min(rates) * _MAX_PERIOD_STEPS < 1:
             return None
-        steps = min(_MAX_PERIOD, _period(schedule)) * (workers if clock == "tick" else 1)
+        steps = min(_MAX_PERIOD_STEPS, _period_steps(schedule)) * (workers if clock == "tick" else 1)
         start = max(rule.delay for rule in averaging_rules) * (workers if clock == "tick" else 1)
         steps_since_average = _steps_since_average(averaging_rules, workers, start + steps, clock)[start:]
         return SteadyStateError(float((workers - 1) * steps_since_average.mean()), None)
-    if _has_exact_recursion(schedule, workers, clock) and _period(schedule) <= _MAX_PERIOD:
+    if _has_exact_recursion(schedule, workers, clock) and _period_steps(schedule) <= _MAX_PERIOD_STEPS:
         return SteadyStateError(CovarianceRecursion(schedule, workers, clock).stationary(), None)
     return _simulate_steady_state(method, workers, clock, delivery, min(rates))
 
 
 def _simulate_steady_state(
-    method: Method, workers: int, clock: Clock, delivery: DeliveryName, rate: float
+    method: Method, workers: int, clock: Clock, delivery: DeliveryMode, rate: float
 ) -> SteadyStateError | None:
     """Estimate the steady-state error by simulating a small model and averaging over the second half of the steps."""
-    rounds = math.ceil(max(200, 40 / rate, _settling_rounds(method, workers, rate)))
+    rounds = math.ceil(max(200, 40 / rate, _burn_in_rounds(method, workers, rate)))
     steps = rounds * workers if clock == "tick" else rounds
     num_events = steps * _SIMULATED_REPEATS * (1 if clock == "tick" else workers)
     num_events *= max(1, math.ceil(rate))  # a rate above 1 sends several messages per step
     if getattr(method, "peers", None) == "adaptive":  # adaptive peer selection scans all workers per message
         num_events *= max(1, workers // 32)
-    if num_events > _MAX_EVENTS:
+    if num_events > _MAX_SIMULATED_EVENTS:
         return None
-    repeats = min(_SIMULATED_REPEATS, max(4, _SIMULATED_WORKERS // workers))  # at least 4 for the standard error
-    settings = ConsensusSimConfig(workers, _SIMULATED_DIMENSION, steps, clock, delivery, repeats=repeats)
+    repeats = min(_SIMULATED_REPEATS, max(4, _TOTAL_SIMULATED_WORKERS // workers))  # at least 4 for the standard error
+    settings = ConsensusSimConfig(workers, _SIMULATED_NUMEL, steps, clock, delivery, repeats=repeats)
     stride = max(1, steps // 2000) | 1
     value, sem = simulate(method, settings, range(steps // 2, steps + 1, stride)).level()
-    return SteadyStateError(value / _SIMULATED_DIMENSION, None if sem is None else sem / _SIMULATED_DIMENSION)
+    return SteadyStateError(value / _SIMULATED_NUMEL, None if sem is None else sem / _SIMULATED_NUMEL)
 
 
-def _settling_rounds(method: Method, workers: int, rate: float) -> float:
+def _burn_in_rounds(method: Method, workers: int, rate: float) -> float:
     """Estimate the number of rounds until the consensus error is stationary. Returns 0 for random peer selection."""
     if getattr(method, "peers", None) == "ring":  # gossip on a ring needs O(workers^2) exchanges to converge
         return workers**2 / rate
     schedule = method.exchanges(workers)
-    if workers <= _MAX_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
+    if workers <= _MAX_COVARIANCE_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
         return 6 / max(1e-9, spectral_gap(expected_matrix(schedule, workers)))
     return 0.0
 
 
-def _period(schedule: Schedule) -> int:
+def _period_steps(schedule: Schedule) -> int:
     return math.lcm(*(Fraction(rule.rate).denominator for rule in schedule if not isinstance(rule, PeerMixing)))
 
 
@@ -175,9 +175,9 @@ def _has_exact_recursion(schedule: Schedule, workers: int, clock: Clock) -> bool
             return clock == "round" or rule.rate == 1
         if isinstance(rule, PeerMixing):
             return rule.exact and (clock == "tick" or workers <= _MAX_PAIRWISE_WORKERS)
-        return not callable(rule.move) and np.allclose(k := matrix([rule.move], workers), symmetrized(k))
+        return not callable(rule.move) and np.allclose(k := matrix([rule.move], workers), average_over_permutations(k))
 
-    return 1 < workers <= _MAX_WORKERS and all(is_exact(rule) for rule in schedule)
+    return 1 < workers <= _MAX_COVARIANCE_WORKERS and all(is_exact(rule) for rule in schedule)
 
 
 class CovarianceRecursion:
@@ -187,10 +187,10 @@ class CovarianceRecursion:
     """
 
     def __init__(self, schedule: Schedule, workers: int, clock: Clock) -> None:
-        self._schedule, self._workers, self._ticks = schedule, workers, clock == "tick"
-        self._accumulates = any(isinstance(op, Flush) for rule in schedule for _, op in rule.moves())
-        self._groups = _symmetry_masks(workers, self._accumulates)
-        self._maps: dict[tuple[bool, ...], NDArray[np.float64]] = {}
+        self._schedule, self._workers, self._uses_tick_clock = schedule, workers, clock == "tick"
+        self._has_accumulators = any(isinstance(op, PushAccumulator) for rule in schedule for _, op in rule.moves())
+        self._groups = _symmetry_masks(workers, self._has_accumulators)
+        self._step_map_cache: dict[tuple[bool, ...], NDArray[np.float64]] = {}
         self._consensus = np.array([*np.zeros(len(self._groups)), 1.0])  # initial state: equal weights, zero covariance
 
     def expected(self, steps: int) -> NDArray[np.float64]:
@@ -198,70 +198,73 @@ class CovarianceRecursion:
         state, errors = self._consensus, np.empty(steps)
         for step in range(steps):
             state = self._step_map(step) @ state
-            errors[step] = self._error(state)
+            errors[step] = self._consensus_error(state)
         return errors
 
     def stationary(self) -> float:
         """Return the steady-state error averaged over one period, or infinity if it grows without bound."""
-        steps = _period(self._schedule) * (self._workers if self._ticks else 1)
+        steps = _period_steps(self._schedule) * (self._workers if self._uses_tick_clock else 1)
         period_map, sum_of_maps = np.eye(len(self._consensus)), np.zeros(2 * [len(self._consensus)])
         for step in range(steps):
             period_map = self._step_map(step) @ period_map
             sum_of_maps += period_map
         steady_error = math.inf
-        for _ in range(_MAX_SQUARINGS):
+        for _ in range(_MAX_MATRIX_SQUARINGS):
             period_map = period_map @ period_map
-            previous_error, steady_error = steady_error, self._error(sum_of_maps @ period_map @ self._consensus) / steps
+            previous_error, steady_error = (
+                steady_error,
+                self._consensus_error(sum_of_maps @ period_map @ self._consensus) / steps,
+            )
             if abs(steady_error - previous_error) <= _CONVERGENCE_RTOL * steady_error:
                 return steady_error
         return math.inf
 
-    def _error(self, state: NDArray[np.float64]) -> float:
+    def _consensus_error(self, state: NDArray[np.float64]) -> float:
         return float((self._workers - 1) * (state[1] - state[2]))
 
     def _step_map(self, step: int) -> NDArray[np.float64]:
         """Return the matrix that advances the vector (distinct covariance entries, 1) by one step."""
-        due_flags = tuple(self._due(rule, step) for rule in self._schedule)
-        if due_flags not in self._maps:
+        due_flags = tuple(self._is_rule_due(rule, step) for rule in self._schedule)
+        if due_flags not in self._step_map_cache:
             rules = [rule for rule, is_due in zip(self._schedule, due_flags, strict=True) if is_due]
             affine_map = np.eye(len(self._consensus))
             affine_map[:-1, -1] = self._step_covariance(np.zeros(self._groups[0].shape), rules)
             for column, mask in enumerate(self._groups):
                 affine_map[:-1, column] = self._step_covariance(mask.astype(np.float64), rules) - affine_map[:-1, -1]
-            self._maps[due_flags] = affine_map
-        return self._maps[due_flags]
+            self._step_map_cache[due_flags] = affine_map
+        return self._step_map_cache[due_flags]
 
-    def _due(self, rule: MixingRule, step: int) -> bool:
+    def _is_rule_due(self, rule: MixingRule, step: int) -> bool:
         if isinstance(rule, PeerMixing):
             return True
-        if not self._ticks or isinstance(rule, ServerMixing):
+        if not self._uses_tick_clock or isinstance(rule, ServerMixing):
             return rule.due(step)
         rounds, remainder = divmod(step + 1, self._workers)
         return remainder == 0 and rule.due(rounds - 1)
 
     def _step_covariance(self, covariance: NDArray[np.float64], rules: Schedule) -> NDArray[np.float64]:
         """Advance the covariance by one step, and return its distinct entries averaged over worker permutations."""
-        active_rows = [1] if self._ticks else worker_rows(self._workers)
+        active_rows = [1] if self._uses_tick_clock else worker_rows(self._workers)
         for before_update in (True, False):
             for alternatives in [
                 choices
                 for rule in rules
                 if rule.before == before_update
-                for choices in self._op_alternatives(rule, active_rows)
+                for choices in self._op_distributions(rule, active_rows)
             ]:
                 covariance = _expected_covariance(covariance, alternatives)
             if before_update:
                 for worker in active_rows:
-                    rows = [worker, worker + self._workers] if self._accumulates else [worker]
+                    rows = [worker, worker + self._workers] if self._has_accumulators else [worker]
                     covariance[np.ix_(rows, rows)] += 1.0
         return np.array([covariance[mask].mean() for mask in self._groups])
 
-    def _op_alternatives(self, rule: MixingRule, active_rows: Sequence[int]) -> list[Alternatives]:
+    def _op_distributions(self, rule: MixingRule, active_rows: Sequence[int]) -> list[OpDistribution]:
         if isinstance(rule, SyncMixing):
             return [[(1.0, rule.move)]]
         if isinstance(rule, ServerMixing):
             return [[(1.0, rule.move(worker))] for worker in active_rows]
-        if self._ticks:  # by symmetry, worker 1 can represent any active worker
+        if self._uses_tick_clock:  # by symmetry, worker 1 can represent any active worker
             return [rule.moves()]
         probability = float(rule.rate) / (self._workers - 1)
         return [
@@ -284,7 +287,7 @@ def _symmetry_masks(workers: int, has_accumulators: bool) -> list[NDArray[np.boo
     return [mask for mask in masks if mask.any()]
 
 
-def _expected_covariance(covariance: NDArray[np.float64], alternatives: Alternatives) -> NDArray[np.float64]:
+def _expected_covariance(covariance: NDArray[np.float64], alternatives: OpDistribution) -> NDArray[np.float64]:
     """Return the expected covariance after one randomly chosen mixing operation. May overwrite `covariance`."""
     if alternatives[0][0] == 1.0:
         return _mix_covariance(covariance, alternatives[0][1])

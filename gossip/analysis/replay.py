@@ -19,16 +19,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Flush, Merge, Mix, MixingOp, Row
+from gosgd.gossip.communication_matrices import Average, Copy, Elastic, Merge, Mix, MixingOp, PushAccumulator, Row
 from gosgd.gossip.runtime.trace import check_versions
 from gosgd.utils import format_versions
 from gosgd.utils.errors import UserError
 
 Array = NDArray[Any]
-State = dict[Row, Array]
+WeightsByRow = dict[Row, Array]
 CENTER = "center"
-Event = dict[str, Any]
-LocalStep = Callable[[str, int, float], None]
+TraceEvent = dict[str, Any]
+LocalStepCallback = Callable[[str, int, float], None]
 """Callback that takes one optimizer step, given the worker name, zero-based scheduler step and learning-rate factor."""
 
 
@@ -43,23 +43,23 @@ class Trace:
     """
 
     name: str
-    about: Event  # the header event, with metadata of the job
-    events: list[Event]
+    about: TraceEvent  # the header event, with metadata of the job
+    events: list[TraceEvent]
     next: int = 0
     shards_updated: int = 0
 
     @property
-    def event(self) -> Event | None:
+    def event(self) -> TraceEvent | None:
         return self.events[self.next] if self.next < len(self.events) else None
 
 
-def read(folder: Path) -> list[Trace]:
+def read_traces(folder: Path) -> list[Trace]:
     """Read the traces of all workers. Raises `UserError` if they are missing, corrupt or in a newer format."""
     check_versions(folder)
     traces = []
     for path in folder.glob("*.jsonl"):
         try:
-            traces.append(_read(path))
+            traces.append(_read_trace(path))
         except UserError:
             raise
         except (ValueError, LookupError, TypeError, AttributeError, FileNotFoundError) as error:
@@ -72,7 +72,7 @@ def read(folder: Path) -> list[Trace]:
     return sorted(traces, key=lambda trace: list(trace.about["member"]))
 
 
-def _read(path: Path) -> Trace:
+def _read_trace(path: Path) -> Trace:
     events = list(_read_events(path))
     if not events or events[0].get("do") != "begin":
         raise UserError(f"{path}: got a file without a start record, expected the trace of a worker")
@@ -95,7 +95,7 @@ def _read(path: Path) -> Trace:
     return Trace(f"{header['member'][0]}.{header['member'][1]}", header, events[1:])
 
 
-def _upgrade_version_1(events: list[Event], numel: int) -> None:
+def _upgrade_version_1(events: list[TraceEvent], numel: int) -> None:
     """Fill in the fields that trace format version 1 lacks. Fields that are already present are kept."""
     for event in events:
         if event["do"] == "update":
@@ -104,7 +104,7 @@ def _upgrade_version_1(events: list[Event], numel: int) -> None:
             event.setdefault("part", [0, numel])  # in version 1 every message contained all weights
 
 
-def _read_events(path: Path) -> Iterator[Event]:
+def _read_events(path: Path) -> Iterator[TraceEvent]:
     for line in path.read_bytes().splitlines(keepends=True):
         if not line.endswith(b"\n"):
             return  # the worker was killed while it wrote this line
@@ -112,7 +112,7 @@ def _read_events(path: Path) -> Iterator[Event]:
 
 
 @dataclass(frozen=True)
-class Deviation:
+class ReplayDeviation:
     """Difference between the replayed and the recorded final weights of a worker."""
 
     member: str  # name of the worker
@@ -132,16 +132,18 @@ class Replay:
         deviations: replay error of each worker that finished.
     """
 
-    def __init__(self, traces: list[Trace], state: State | None = None, local: LocalStep | None = None) -> None:
+    def __init__(
+        self, traces: list[Trace], state: WeightsByRow | None = None, local: LocalStepCallback | None = None
+    ) -> None:
         self._traces = {trace.name: trace for trace in traces}
-        self._local = local
-        self.state: State = {} if state is None else state
+        self._run_local_step = local
+        self.state: WeightsByRow = {} if state is None else state
         self._dtype = next((vector.dtype for vector in self.state.values()), np.dtype(np.float64))
         self.moves: Counter[str] = Counter()
-        self.deviations: list[Deviation] = []
+        self.deviations: list[ReplayDeviation] = []
         self._collective_count = 0
         self._server_update_counts: Counter[int] = Counter()  # number of updates applied to each parameter-server shard
-        self._accumulates = any(event["do"] == "flush" for trace in traces for event in trace.events)
+        self._has_accumulators = any(event["do"] == "flush" for trace in traces for event in trace.events)
         self._mixes_before_update = any("order" in event for trace in traces for event in trace.events)
         self._pre_step_weights: dict[str, Array] = {}
         # Count the merges of each message: if its receiver dies before acknowledging it, the sender merges it again.
@@ -153,7 +155,7 @@ class Replay:
         while pending_traces := [trace for trace in self._traces.values() if trace.event is not None]:
             updates_before = self._server_update_counts.total()
             made_progress = (
-                sum([self._advance(trace) for trace in pending_traces])
+                sum([self._replay_until_blocked(trace) for trace in pending_traces])
                 or self._server_update_counts.total() > updates_before
             )
             if not made_progress and not self._replay_collective(pending_traces):
@@ -168,12 +170,14 @@ class Replay:
             next_seq = self._server_update_counts[index] + 1
             if all(seq != next_seq for seq, _ in shards) and any(seq > next_seq for seq, _ in shards):
                 cause = "its worker was killed before it recorded the update"
-                hint = "expected a run in which no worker was killed during a update"
+                hint = "expected a run in which no worker was killed during an update"
                 return f"got no record of update {next_seq} of the central variable: {cause}; {hint}"
-        wait_summary = "; ".join(f"worker {trace.name} waits to {_describe(trace.event)}" for trace in pending_traces)
+        wait_summary = "; ".join(
+            f"worker {trace.name} waits to {_describe_event(trace.event)}" for trace in pending_traces
+        )
         return f"got inconsistent traces: {wait_summary}; expected those of one complete job"
 
-    def _advance(self, trace: Trace) -> int:
+    def _replay_until_blocked(self, trace: Trace) -> int:
         """Replay a worker's events until it has to wait for another worker, and return how many were replayed."""
         num_replayed = 0
         while (event := trace.event) is not None and self._replay_event(trace, event):
@@ -182,7 +186,7 @@ class Replay:
             num_replayed += 1
         return num_replayed
 
-    def _replay_event(self, trace: Trace, event: Event) -> bool:
+    def _replay_event(self, trace: Trace, event: TraceEvent) -> bool:
         """Replay an event unless it depends on another worker; returns whether it was replayed."""
         row, event_type = trace.name, event["do"]
         if "turn" in event:
@@ -192,12 +196,12 @@ class Replay:
         if event_type == "place":
             self._load_weights(row, event["vector"])
         elif event_type == "center":
-            self._set(CENTER, event["vector"])
+            self._set_row(CENTER, event["vector"])
         elif event_type == "update":
-            self._update(row, event)
+            self._replay_local_update(row, event)
         elif event_type == "push":
             if self._pending_merges[event["message"]]:
-                self._set(event["message"], self.state[row][slice(*event["part"])])
+                self._set_row(event["message"], self.state[row][slice(*event["part"])])
         elif event_type == "merge":
             if event["message"] not in self.state:
                 return False
@@ -209,7 +213,7 @@ class Replay:
             peer_traces = [self._traces[name] for name in event["terms"] if name != row]
             if any(peer_trace.event is not None for peer_trace in peer_traces):
                 return False
-            self._set(row, sum(coefficient * self.state[name] for name, coefficient in event["terms"].items()))
+            self._set_row(row, sum(coefficient * self.state[name] for name, coefficient in event["terms"].items()))
         elif event_type == "end":
             self._end(row, event["vector"])
         else:
@@ -220,35 +224,37 @@ class Replay:
         return True
 
     def _load_weights(self, row: str, vector: Array) -> None:
-        self._set(row, vector)
-        if self._accumulates:
-            self._set(_accumulator(row), np.zeros_like(vector))
+        self._set_row(row, vector)
+        if self._has_accumulators:
+            self._set_row(_accumulator_key(row), np.zeros_like(vector))
         if CENTER not in self.state:
-            self._set(CENTER, vector)
+            self._set_row(CENTER, vector)
 
-    def _set(self, row: str, vector: Array) -> None:
+    def _set_row(self, row: str, vector: Array) -> None:
         if row in self.state:
             self.state[row][...] = vector
         else:
             self.state[row] = np.array(vector, self._dtype)
 
-    def _update(self, row: str, event: Event) -> None:
+    def _replay_local_update(self, row: str, event: TraceEvent) -> None:
         old_weights, update = self.state[row].copy(), event.get("vector")
         if self._mixes_before_update:
             self._pre_step_weights[row] = old_weights
         if isinstance(update, np.ndarray):
             self.state[row] += update
-        elif self._local is not None:
-            self._local(row, event["job_step"], event.get("lr_factor", 1.0))  # recorded since trace format version 3
+        elif self._run_local_step is not None:
+            self._run_local_step(
+                row, event["job_step"], event.get("lr_factor", 1.0)
+            )  # recorded since trace format version 3
             update = self.state[row] - old_weights
         else:
             raise UserError(
                 "the trace has only events, without local updates; record the run with exchange.trace: updates"
             )
-        if self._accumulates:
-            self.state[_accumulator(row)] += update
+        if self._has_accumulators:
+            self.state[_accumulator_key(row)] += update
 
-    def _replay_server_event(self, trace: Trace, event: Event) -> bool:
+    def _replay_server_event(self, trace: Trace, event: TraceEvent) -> bool:
         """Apply a parameter-server update to each shard that expects it next. Return whether all shards have it."""
         shards = _server_shards(event)
         for index, (sequence_number, shard_slice) in enumerate(shards):
@@ -277,7 +283,7 @@ class Replay:
             trace.next += 1
         return True
 
-    def _move(self, rows: Sequence[str], event: Event, op: MixingOp, weight_slice: slice | None = None) -> None:
+    def _move(self, rows: Sequence[str], event: TraceEvent, op: MixingOp, weight_slice: slice | None = None) -> None:
         """Mix a slice of the weights. If mixing preceded the optimizer step, undo that step, mix, and redo it."""
         weight_slice = slice(None) if weight_slice is None else weight_slice
         state = {row: vector[weight_slice] for row, vector in self.state.items()}
@@ -293,10 +299,12 @@ class Replay:
     def _end(self, row: str, vector: Array) -> None:
         final_weights = vector.astype(np.float64)
         max_error = float(np.abs(self.state[row] - final_weights).max())
-        self.deviations.append(Deviation(row, max_error, max_error / max(float(np.abs(final_weights).max()), 1e-300)))
+        self.deviations.append(
+            ReplayDeviation(row, max_error, max_error / max(float(np.abs(final_weights).max()), 1e-300))
+        )
 
 
-def _server_shards(event: Event) -> list[tuple[int, slice]]:
+def _server_shards(event: TraceEvent) -> list[tuple[int, slice]]:
     """Return the event's sequence number and weight slice for each parameter-server shard.
 
     Only version 1 traces have several shards (`exchange.server: sharded`), each with its own update order.
@@ -306,7 +314,7 @@ def _server_shards(event: Event) -> list[tuple[int, slice]]:
     return [(seq, slice(*bounds)) for seq, bounds in zip(event["at"], pairwise(event["cuts"]), strict=True)]
 
 
-def _server_ops(row: str, event: Event, weight_slice: slice) -> list[tuple[slice, MixingOp]]:
+def _server_ops(row: str, event: TraceEvent, weight_slice: slice) -> list[tuple[slice, MixingOp]]:
     """Return (slice, operation) pairs for a server event. A Downpour push adds updates, but averages module buffers."""
     if event["do"] == "elastic":
         return [(weight_slice, Elastic([row], CENTER, event["alpha"]))]
@@ -318,10 +326,13 @@ def _server_ops(row: str, event: Event, weight_slice: slice) -> list[tuple[slice
         slice(weight_slice.start, first_buffer_index),
         slice(first_buffer_index, weight_slice.stop),
     )
-    return [(param_slice, Flush(CENTER, _accumulator(row))), (buffer_slice, Merge(CENTER, row, event["share"]))]
+    return [
+        (param_slice, PushAccumulator(CENTER, _accumulator_key(row))),
+        (buffer_slice, Merge(CENTER, row, event["share"])),
+    ]
 
 
-def _collective_op(rows: list[str], event: Event) -> MixingOp:
+def _collective_op(rows: list[str], event: TraceEvent) -> MixingOp:
     if event["do"] == "average":
         return Average(rows)
     if event["do"] == "elastic":
@@ -334,10 +345,10 @@ def _collective_op(rows: list[str], event: Event) -> MixingOp:
     )
 
 
-def _accumulator(row: str) -> str:
+def _accumulator_key(row: str) -> str:
     return f"accumulator of {row}"
 
 
-def _describe(event: Event | None) -> str:
+def _describe_event(event: TraceEvent | None) -> str:
     assert event is not None
     return f"{event['do']} {event.get('message', '')}".rstrip()

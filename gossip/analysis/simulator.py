@@ -21,14 +21,21 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import ThreadpoolController
 
-from gosgd.gossip.communication_matrices import Flush, MixingOp, MixingRule, Schedule, ServerMixing, SyncMixing
-from gosgd.gossip.schedules.push_sum import Masses
+from gosgd.gossip.communication_matrices import (
+    MixingOp,
+    MixingRule,
+    PushAccumulator,
+    Schedule,
+    ServerMixing,
+    SyncMixing,
+)
+from gosgd.gossip.schedules.push_sum import PushSumWeights
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
 Clock = Literal["round", "tick"]
-DeliveryName = Literal["instant", "queued"]
-Pair = tuple[int, int]
+DeliveryMode = Literal["instant", "queued"]
+RepeatAndWorker = tuple[int, int]
 """A (repeat index, worker index) pair, both zero-based."""
 _CHUNK_NUMEL = 1 << 18
 """Number of elements processed at a time when measuring errors or drawing noise, chosen to fit the CPU cache."""
@@ -44,7 +51,7 @@ class ConsensusSimConfig:
     dimension: int  # number of model parameters, D
     steps: int  # a step updates all workers with the `round` clock, and one worker with the `tick` clock
     clock: Clock = "round"
-    delivery: DeliveryName = "instant"
+    delivery: DeliveryMode = "instant"
     variance: float = 1.0  # per-coordinate variance of the random updates
     repeats: int = 1  # number of independent runs, R, simulated as a batch
     seed: int = 0
@@ -55,7 +62,7 @@ class ConsensusSimConfig:
         for name in ("workers", "dimension", "steps", "repeats", "slow"):
             if getattr(self, name) < 1:
                 raise UserError(f"got {name}={getattr(self, name)}, expected at least 1")
-        for name, choices in (("clock", get_args(Clock)), ("delivery", get_args(DeliveryName))):
+        for name, choices in (("clock", get_args(Clock)), ("delivery", get_args(DeliveryMode))):
             if getattr(self, name) not in choices:
                 raise UserError(f"got {name}={getattr(self, name)!r}, expected {' or '.join(choices)}")
         if not (self.variance >= 0 and math.isfinite(self.variance)):
@@ -82,39 +89,43 @@ class ActiveWorkers:
         active: NDArray[Any] | None,
         first: int = 0,
     ) -> None:
-        self._step, self._counts, self._generator, self._first = step, counts, generator, first
-        self._active = None if active is None else active.tolist()
+        self._step, self._step_counts, self._generator, self._first_active = step, counts, generator, first
+        self._worker_by_repeat = None if active is None else active.tolist()
         self.rows: Any = (slice(None), slice(first, None)) if active is None else (np.arange(len(active)), active)
         rounds_done, remainder = (step + 1, 0) if active is None else divmod(step + 1, counts.shape[1])
         self.round = None if remainder else rounds_done - 1
 
-    def due(self, test: Callable[[int], bool]) -> list[Pair]:
+    def due(self, test: Callable[[int], bool]) -> list[RepeatAndWorker]:
         """Return the active workers whose step count satisfies the predicate, in random order."""
-        if self._active is None:
-            mask = np.full(self._counts.shape, test(self._step))
-            mask[:, 0] = test(int(self._counts[0, 0]))  # worker 0 may be a straggler with a lower step count
+        if self._worker_by_repeat is None:
+            mask = np.full(self._step_counts.shape, test(self._step))
+            mask[:, 0] = test(int(self._step_counts[0, 0]))  # worker 0 may be a straggler with a lower step count
             return self.pairs(mask[self.rows])
-        return [pair for pair in enumerate(self._active) if test(int(self._counts[pair]))]
+        return [pair for pair in enumerate(self._worker_by_repeat) if test(int(self._step_counts[pair]))]
 
-    def selected(self, probability: float) -> list[Pair]:
+    def sample_workers(self, probability: float) -> list[RepeatAndWorker]:
         """Sample each active worker with the given probability, and return the sample in random order."""
-        dtype = np.float32 if self._active is None else np.float64
-        draws = self._generator.random(self._counts[self.rows].shape, dtype=dtype)
+        dtype = np.float32 if self._worker_by_repeat is None else np.float64
+        draws = self._generator.random(self._step_counts[self.rows].shape, dtype=dtype)
         return self.pairs(np.less(draws, probability))
 
-    def pairs(self, chosen: NDArray[Any]) -> list[Pair]:
+    def pairs(self, chosen: NDArray[Any]) -> list[RepeatAndWorker]:
         """Convert a boolean mask over the active workers to (repeat, worker) pairs in random order."""
-        if self._active is not None:
-            return [pair for pair, is_chosen in zip(enumerate(self._active), chosen.tolist(), strict=True) if is_chosen]
+        if self._worker_by_repeat is not None:
+            return [
+                pair
+                for pair, is_chosen in zip(enumerate(self._worker_by_repeat), chosen.tolist(), strict=True)
+                if is_chosen
+            ]
         indices = np.argwhere(chosen)
-        indices[:, 1] += self._first
+        indices[:, 1] += self._first_active
         return self._generator.permutation(indices).tolist() if len(indices) else []
 
-    def active_among(self, repeat: int, workers: Collection[int]) -> list[int]:
+    def filter_active(self, repeat: int, workers: Collection[int]) -> list[int]:
         """Return the subset of `workers` that is active in the given repeat."""
-        if self._active is None:
-            return [worker for worker in workers if worker >= self._first]
-        return [self._active[repeat]] if self._active[repeat] in workers else []
+        if self._worker_by_repeat is None:
+            return [worker for worker in workers if worker >= self._first_active]
+        return [self._worker_by_repeat[repeat]] if self._worker_by_repeat[repeat] in workers else []
 
 
 class Simulation:
@@ -132,21 +143,21 @@ class Simulation:
         self.settings = settings
         self.sent, self.events, self.seconds = 0.0, 0, 0.0
         inspectable_rules = [rule for rule in schedule if isinstance(rule, ServerMixing) or not callable(rule.move)]
-        has_accumulators = any(isinstance(op, Flush) for rule in inspectable_rules for _, op in rule.moves())
+        has_accumulators = any(isinstance(op, PushAccumulator) for rule in inspectable_rules for _, op in rule.moves())
         num_rows = 1 + settings.workers * (1 + has_accumulators)
         self.state = np.zeros((settings.repeats, num_rows, settings.dimension), settings.dtype)
         self.weights = self.state[:, 1 : settings.workers + 1]
         self._accumulators = self.state[:, settings.workers + 1 :] if has_accumulators else None
         self._schedule = schedule
-        self._push_sum = Masses(settings.workers)
-        self._in_flight: tuple[int, MixingOp, NDArray[Any]] | None = None  # (due round, operation, weight snapshot)
-        self._counts = np.zeros((settings.repeats, settings.workers), np.int64)
+        self._push_sum = PushSumWeights(settings.workers)
+        self._delayed_mix: tuple[int, MixingOp, NDArray[Any]] | None = None  # (due round, operation, weight snapshot)
+        self._step_counts = np.zeros((settings.repeats, settings.workers), np.int64)
         self._generator = np.random.default_rng([settings.seed, 1])
         self.peers = random.Random(repr((settings.seed, "peers")))
 
     @property
     def nbytes(self) -> int:
-        return self.state.nbytes + self._counts.nbytes
+        return self.state.nbytes + self._step_counts.nbytes
 
     def step(self, step: int, updates: NDArray[Any], active: NDArray[Any] | None = None) -> None:
         """Apply one local update to the active workers, and run the exchanges before and after it.
@@ -157,7 +168,7 @@ class Simulation:
         """
         start_time = time.thread_time()
         first_active = int(active is None and step % self.settings.slow > 0)
-        active_workers = ActiveWorkers(step, self._counts, self._generator, active, first_active)
+        active_workers = ActiveWorkers(step, self._step_counts, self._generator, active, first_active)
         updates = updates[:, first_active:] if active is None else updates
         if not self._push_sum.are_equal:
             updates = updates / self._push_sum.values[active_workers.rows[1], None].astype(updates.dtype)
@@ -166,7 +177,7 @@ class Simulation:
         if self._accumulators is not None:
             self._accumulators[active_workers.rows] += updates
         self.after_update(active_workers)
-        self._counts[active_workers.rows] += 1
+        self._step_counts[active_workers.rows] += 1
         self.events += updates.size // self.settings.dimension
         self.seconds += time.thread_time() - start_time
 
@@ -186,11 +197,11 @@ class Simulation:
         workers = self.settings.workers
         if isinstance(rule, SyncMixing):
             op = rule.at(active_workers.round or 0) if rule.always or active_workers.round is not None else None
-            if self._in_flight is not None and (active_workers.round == self._in_flight[0] or op is not None):
-                self._apply_delayed(*self._in_flight[1:])
+            if self._delayed_mix is not None and (active_workers.round == self._delayed_mix[0] or op is not None):
+                self._apply_delayed(*self._delayed_mix[1:])
             if op is not None:
                 if rule.delay:
-                    self._in_flight = (active_workers.round or 0) + rule.delay, op, self.state.copy()
+                    self._delayed_mix = (active_workers.round or 0) + rule.delay, op, self.state.copy()
                 else:
                     self._push_sum.advance(op).apply(self.state.swapaxes(0, 1))
                 # The `tick` clock averages gradients after each worker's step, so divide the traffic among the workers.
@@ -198,22 +209,22 @@ class Simulation:
                 self.sent += len(self.state) * op.vectors / traffic_divisor
         elif isinstance(rule, ServerMixing):
             for repeat, worker in active_workers.due(rule.due):
-                self._apply(rule.move(worker + 1), repeat)
+                self._apply_op(rule.move(worker + 1), repeat)
         elif workers > 1:
-            for repeat, worker in active_workers.selected(float(rule.rate)):
+            for repeat, worker in active_workers.sample_workers(float(rule.rate)):
                 peer = int(self.peers.random() * (workers - 1))
-                self._apply(rule.move(worker + 1, peer + (peer >= worker) + 1), repeat)
+                self._apply_op(rule.move(worker + 1, peer + (peer >= worker) + 1), repeat)
 
     def _apply_delayed(self, op: MixingOp, snapshot: NDArray[Any]) -> None:
         """Mix an earlier snapshot and add the local progress made since; see gosgd.gossip.schedules.delayed_mixing."""
-        self._in_flight = None
+        self._delayed_mix = None
         old_masses = self._push_sum.values
         self.state -= snapshot
         self._push_sum.advance(op).apply(snapshot.swapaxes(0, 1))
         self.weights *= (old_masses / self._push_sum.values)[:, None]
         self.state += snapshot
 
-    def _apply(self, op: MixingOp, repeat: int) -> None:
+    def _apply_op(self, op: MixingOp, repeat: int) -> None:
         op.apply(self.state[repeat])
         self.sent += op.vectors
 
@@ -225,10 +236,10 @@ class Simulation:
         """Return the consensus error sum_m ||w_m - mean||^2 of each repeat (thesis section 2.5.1)."""
         repeats_per_chunk = max(1, _CHUNK_NUMEL // self.weights[0].size)
         starts = range(0, len(self.weights), repeats_per_chunk)
-        return np.concatenate([_errors(self.weights[start : start + repeats_per_chunk]) for start in starts])
+        return np.concatenate([_consensus_errors(self.weights[start : start + repeats_per_chunk]) for start in starts])
 
 
-def _errors(weights: NDArray[Any]) -> NDArray[np.float64]:
+def _consensus_errors(weights: NDArray[Any]) -> NDArray[np.float64]:
     """Return the consensus error of each repeat, for weights of shape [repeats, workers, D]."""
     # Subtract worker 0's weights first, because the sum-of-squares formula below loses precision for a large mean.
     deltas = weights - weights[:, :1]

@@ -651,7 +651,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._runtime.finish_training(self.steps, self.exchanges_further_tensors)
             self._stay(timeout_s)
         else:
-            self.status.set_finish(StopReason.WITHDRAWN)
+            self.status.set_stop_reason(StopReason.WITHDRAWN)
         self.holds_consensus = self._leave(timeout_s)
         self._left = True
         self.flat.reshard()
@@ -683,7 +683,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.flat.vector.device.type != "cpu":
             with contextlib.suppress(RuntimeError):  # the device itself may have failed
                 torch.accelerator.synchronize(self.flat.vector.device)
-        self.status.set_finish(StopReason.WITHDRAWN)
+        self.status.set_stop_reason(StopReason.WITHDRAWN)
         self.status.become_gone()
         try:
             self.transport.appear()  # announce this worker, since peers may still be waiting for it to start

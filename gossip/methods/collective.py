@@ -19,7 +19,7 @@ from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.gossip.weights.tensor_pieces import pieces
+from gosgd.gossip.weights.tensor_pieces import iter_chunks
 from gosgd.utils.errors import UserError
 
 
@@ -31,7 +31,7 @@ class Collective(Exchange):
     """Exchanges in this process that share a default process group created by gosgd. The last to leave destroys it."""
     _joined_group = False
     _keeps_group = False
-    _collective_moves = 0
+    _collective_op_count = 0
     _mean: Consensus | None = None  # in a multi-host job, the consensus computed by the last `publish`
     group: dist.ProcessGroup | None = None
     """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
@@ -93,7 +93,7 @@ class Collective(Exchange):
             super().publish()
             return
         mean = self._all_reduce(self.flat.vector.clone()).div_(self.job.workers)
-        error = self._error_from(pieces(mean[: self.flat.parameter_size]))
+        error = self._consensus_error_from_mean(iter_chunks(mean[: self.flat.parameter_size]))
         if self.evaluates():
             self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
 
@@ -104,14 +104,14 @@ class Collective(Exchange):
         self.flat.check()
         weights = self.flat.vector[: self.flat.parameter_size]
         dtype = torch.promote_types(weights.dtype, torch.float32)
-        chunk_copies = (chunk.to(dtype, copy=True) for chunk in pieces(weights))
-        return self._error_from(self._all_reduce(chunk).div_(self.job.workers) for chunk in chunk_copies)
+        chunk_copies = (chunk.to(dtype, copy=True) for chunk in iter_chunks(weights))
+        return self._consensus_error_from_mean(self._all_reduce(chunk).div_(self.job.workers) for chunk in chunk_copies)
 
-    def _error_from(self, mean_chunks: Iterable[Tensor]) -> float:
+    def _consensus_error_from_mean(self, mean_chunks: Iterable[Tensor]) -> float:
         """Sum the workers' squared distances from the mean weights, which are passed in chunks."""
         weights = self.flat.vector[: self.flat.parameter_size]
         error = torch.zeros((), dtype=torch.float64, device=weights.device)
-        for chunk, mean in zip(pieces(weights), mean_chunks, strict=True):
+        for chunk, mean in zip(iter_chunks(weights), mean_chunks, strict=True):
             error += (chunk.double() - mean).square().sum()
         return float(self._all_reduce(error))
 
@@ -199,8 +199,8 @@ class Collective(Exchange):
         self._record_collective_move("average")
 
     def _record_collective_move(self, do: str, **fields: Any) -> None:
-        self._collective_moves += 1
-        self._record_move(do, turn=self._collective_moves, **fields)
+        self._collective_op_count += 1
+        self._record_move(do, turn=self._collective_op_count, **fields)
 
     def _leave(self, timeout_s: float) -> bool:
         self.average()
@@ -222,11 +222,11 @@ class Collective(Exchange):
         for group in self.side_groups.values():
             dist.destroy_process_group(group)
         self.side_groups = {}
-        if not self._keeps_group and self._is_last_user():
+        if not self._keeps_group and self._unregister_group_user():
             dist.destroy_process_group()
         return self.job.rank == 0
 
-    def _is_last_user(self) -> bool:
+    def _unregister_group_user(self) -> bool:
         """Unregister from the shared process group, and return whether the caller must now destroy the group."""
         if self not in self._group_users:
             return False
@@ -240,5 +240,5 @@ class Collective(Exchange):
 
     def _drop_group(self) -> None:
         """Abort an NCCL process group, because a clean shutdown needs all workers. Aborting gloo would block."""
-        if self._is_last_user() and dist.get_backend() == "nccl":
+        if self._unregister_group_user() and dist.get_backend() == "nccl":
             dist.distributed_c10d._abort_process_group()

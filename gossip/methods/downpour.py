@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 
 from pydantic import Field
 
-from gosgd.gossip.communication_matrices import CENTER, Copy, Flush, Schedule, ServerMixing
+from gosgd.gossip.communication_matrices import CENTER, Copy, PushAccumulator, Schedule, ServerMixing
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
 
@@ -44,7 +44,7 @@ class DownpourConfig(ServerBasedConfig):
                 offset=self.n_fetch - 1,
             ),
             ServerMixing(
-                "a push of worker 1", lambda worker: Flush(CENTER, workers + worker), Fraction(1, self.n_push)
+                "a push of worker 1", lambda worker: PushAccumulator(CENTER, workers + worker), Fraction(1, self.n_push)
             ),
         ]
 
@@ -71,21 +71,21 @@ class Downpour(ServerBased):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         # The accumulated update is the difference between the weights and this copy, so steps need no extra work.
-        self._origin = self.flat.vector.clone()
-        self._unpushed = False
-        self._pushes = self._fetches = 0
+        self._update_baseline = self.flat.vector.clone()
+        self._has_unpushed_updates = False
+        self._push_count = self._fetch_count = 0
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
-        self._origin.copy_(self.flat.vector)
+        self._update_baseline.copy_(self.flat.vector)
         # Restore unpushed updates only if the server's weights are unchanged; newer ones may already include them.
         if "updates" in self._loaded and self._loaded["version"] == self.client.version:
-            self._origin.sub_(self._loaded["updates"].to(self._origin.device))
-            self._unpushed = True
+            self._update_baseline.sub_(self._loaded["updates"].to(self._update_baseline.device))
+            self._has_unpushed_updates = True
 
     def step(self) -> None:
         self.count_step()
-        self._unpushed = True
+        self._has_unpushed_updates = True
         push_due = self.steps % self.options.n_push == 0
         fetch_due = self.steps % self.options.n_fetch == 0
         # Also check for divergence before a fetch, which would repair the weights but not the accumulated update.
@@ -98,15 +98,15 @@ class Downpour(ServerBased):
 
     def _push(self) -> None:
         weights, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
-        update = self._origin.neg_().add_(weights)
+        update = self._update_baseline.neg_().add_(weights)
         update[parameter_numel:].copy_(weights[parameter_numel:])
         version = self.client.flush(update, buffer_weight)
         if version is None:  # interrupted while the server was down: the updates are kept
-            self._origin.neg_().add_(weights)
+            self._update_baseline.neg_().add_(weights)
             return
-        self._origin.copy_(weights)
-        self._unpushed = False
-        self._pushes += 1
+        self._update_baseline.copy_(weights)
+        self._has_unpushed_updates = False
+        self._push_count += 1
         self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_weight)
 
     def _fetch(self) -> None:
@@ -114,23 +114,23 @@ class Downpour(ServerBased):
         if version is None:
             return
         weights = self.flat.vector
-        self._origin.sub_(weights)
+        self._update_baseline.sub_(weights)
         weights.copy_(self.client.buffer)
-        self._origin.add_(weights)
-        self._fetches += 1
+        self._update_baseline.add_(weights)
+        self._fetch_count += 1
         self._record_move("fetch", at=version)
 
     def _finish(self) -> None:
-        if self._unpushed:
+        if self._has_unpushed_updates:
             self._push()
 
     def stats(self) -> dict[str, float | None]:
-        sent_bytes = (self._pushes + self._fetches) * self.flat.vector.nbytes
-        return {"pushes": self._pushes, "fetches": self._fetches, "sent_bytes": sent_bytes} | super().stats()
+        sent_bytes = (self._push_count + self._fetch_count) * self.flat.vector.nbytes
+        return {"pushes": self._push_count, "fetches": self._fetch_count, "sent_bytes": sent_bytes} | super().stats()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the central weights and the updates that this worker has not pushed yet."""
         state = super().state_dict()
-        if not ("center" in state and self._joined and self._unpushed):
+        if not ("center" in state and self._joined and self._has_unpushed_updates):
             return state
-        return state | {"updates": self.flat.vector - self._origin}
+        return state | {"updates": self.flat.vector - self._update_baseline}

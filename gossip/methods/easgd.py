@@ -103,38 +103,38 @@ class EASGD(Exchange):
 
     Options = EASGDConfig
     options: EASGDConfig
-    _moves = 0
+    _elastic_update_count = 0
 
     def __new__(cls, *arguments: Any, **options: Any) -> EASGD:
-        return object.__new__(_MODES.get(options.get("mode", "sync"), EASGDSync) if cls is EASGD else cls)
+        return object.__new__(_CLASS_BY_MODE.get(options.get("mode", "sync"), EASGDSync) if cls is EASGD else cls)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.alpha = self.options.rate(self.job.workers)
         # With `before_gradient`, the elastic update reads a copy of the weights taken before the optimizer step.
         vector, before_gradient = self.flat.vector, self.options.order == "before_gradient"
-        self._force_weights, self._order = (
+        self._elastic_input, self._pre_step_trace_fields = (
             (torch.empty_like(vector), {"order": "before"}) if before_gradient else (vector, {})
         )
 
     @classmethod
     def variant(cls, options: Any) -> type[Exchange]:
-        return _MODES[options.mode]
+        return _CLASS_BY_MODE[options.mode]
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        self._copy_weights()
+        self._save_pre_step_weights()
 
     def step(self) -> None:
         self.count_step()
         if self.steps % self.options.tau == 0:
             self._elastic()
-            self._moves += 1
-        self._copy_weights()
+            self._elastic_update_count += 1
+        self._save_pre_step_weights()
 
-    def _copy_weights(self) -> None:
-        if self._order and (self.steps + 1) % self.options.tau == 0:
-            self._force_weights.copy_(self.flat.vector)
+    def _save_pre_step_weights(self) -> None:
+        if self._pre_step_trace_fields and (self.steps + 1) % self.options.tau == 0:
+            self._elastic_input.copy_(self.flat.vector)
 
     @abstractmethod
     def _elastic(self) -> None:
@@ -145,7 +145,10 @@ class EASGD(Exchange):
         return 2 * self.flat.vector.nbytes
 
     def stats(self) -> dict[str, float | None]:
-        return {"moves": self._moves, "sent_bytes": self._moves * self._bytes_of_move()} | super().stats()
+        return {
+            "moves": self._elastic_update_count,
+            "sent_bytes": self._elastic_update_count * self._bytes_of_move(),
+        } | super().stats()
 
 
 class EASGDSync(EASGD, Collective):
@@ -153,12 +156,12 @@ class EASGDSync(EASGD, Collective):
 
     kind = LockstepTraits(shards=True, averages_published=False)
 
-    _restored = False
+    _center_restored = False
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._center = torch.empty_like(self.flat.vector)
-        self._sum = torch.empty_like(self.flat.vector)
+        self._weight_sum = torch.empty_like(self.flat.vector)
         if self.job.rank == 0 and self.job.workers * self.alpha > 1:
             log.warning(
                 "easgd: alpha x the number of workers = %g is above 1: the central variable overshoots the mean of"
@@ -169,9 +172,9 @@ class EASGDSync(EASGD, Collective):
     def _weights_ready(self) -> None:
         """Initialize the central weights to the workers' mean, unless they were loaded from a checkpoint."""
         super()._weights_ready()
-        if self.steps == 0 or not self._restored:
-            self._sum_workers(self.flat.vector)
-            self._center.copy_(self._sum.div_(self.job.workers))
+        if self.steps == 0 or not self._center_restored:
+            self._sum_over_workers(self.flat.vector)
+            self._center.copy_(self._weight_sum.div_(self.job.workers))
         self._record_center(self._center)
 
     def central(self) -> Tensor:
@@ -180,21 +183,21 @@ class EASGDSync(EASGD, Collective):
     def _bytes_of_move(self) -> int:
         return all_reduce_bytes(self.flat.vector.nbytes, self.job.workers)
 
-    def _sum_workers(self, vector: Tensor) -> None:
-        self._sum.copy_(vector)
+    def _sum_over_workers(self, vector: Tensor) -> None:
+        self._weight_sum.copy_(vector)
         if self.job.workers > 1:
-            dist.all_reduce(self._sum, group=self.group)
-            self.job.clock.all_reduce(self._sum.nbytes)
+            dist.all_reduce(self._weight_sum, group=self.group)
+            self.job.clock.all_reduce(self._weight_sum.nbytes)
 
     def _elastic(self) -> None:
         weights, center = self.flat.vector, self._center
-        self._sum_workers(self._force_weights)
-        if self._order:
-            weights.sub_(self._force_weights.sub_(center), alpha=self.alpha)
+        self._sum_over_workers(self._elastic_input)
+        if self._pre_step_trace_fields:
+            weights.sub_(self._elastic_input.sub_(center), alpha=self.alpha)
         else:
             weights.lerp_(center, self.alpha)
-        center.add_(self._sum.sub_(center, alpha=self.job.workers), alpha=self.alpha)
-        self._record_collective_move("elastic", alpha=self.alpha, **self._order)
+        center.add_(self._weight_sum.sub_(center, alpha=self.job.workers), alpha=self.alpha)
+        self._record_collective_move("elastic", alpha=self.alpha, **self._pre_step_trace_fields)
 
     def _leave(self, timeout_s: float) -> bool:
         self.flat.vector.copy_(self._center)
@@ -209,7 +212,7 @@ class EASGDSync(EASGD, Collective):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._check_state(state, "center")
         self._center.copy_(state["center"])
-        self._restored = True
+        self._center_restored = True
 
 
 class EASGDAsync(EASGD, ServerBased):
@@ -219,17 +222,17 @@ class EASGDAsync(EASGD, ServerBased):
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh)
-        if self._order:  # after a divergence, the saved pre-step weights may be invalid too
-            self._force_weights.copy_(self.flat.vector)
+        if self._pre_step_trace_fields:  # after a divergence, the saved pre-step weights may be invalid too
+            self._elastic_input.copy_(self.flat.vector)
 
     def _elastic(self) -> None:
         if not self._may_send():
             return
-        version = self.client.elastic(self._force_weights, self.alpha)
+        version = self.client.elastic(self._elastic_input, self.alpha)
         if version is None:  # interrupted while the server was down, so no weights have changed
             return
         self.flat.vector.sub_(self.client.buffer.to(self.flat.vector.device), alpha=self.alpha)
-        self._record_move("elastic", alpha=self.alpha, at=version, **self._order)
+        self._record_move("elastic", alpha=self.alpha, at=version, **self._pre_step_trace_fields)
 
 
-_MODES: dict[str, type[EASGD]] = {"sync": EASGDSync, "async": EASGDAsync}
+_CLASS_BY_MODE: dict[str, type[EASGD]] = {"sync": EASGDSync, "async": EASGDAsync}

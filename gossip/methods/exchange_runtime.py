@@ -19,7 +19,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory, shared_memory
 from gosgd.gossip.runtime.tracer import Tracer
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.added_tensors import AddedTensorFinder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.weight_checks import CHECK_INTERVAL, WeightChecks
@@ -73,13 +73,13 @@ class ExchangeRuntime:
         self.publishing = Publishing(self.transport, self.view, flat)
         self.tracer = Tracer(self.transport.me, flat, job.workers)
         self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)  # handles divergence
-        self.added = AddedTensorSearch(job, AddedTensors(flat, modules))  # finds changing tensors outside `flat`
-        self._checks = WeightChecks(flat, self.transport.me.rank)
+        self.added = AddedTensorSearch(job, AddedTensorFinder(flat, modules))  # finds changing tensors outside `flat`
+        self._weight_checks = WeightChecks(flat, self.transport.me.rank)
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
         self.status.set_steps(steps, process_steps)
         if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
-            self._checks.check_all_exchanged()
+            self._weight_checks.check_all_exchanged()
         self.tracer.update(steps)
         self.guard.after_step(steps, process_steps)
         self.added.after_step(process_steps)
@@ -87,11 +87,11 @@ class ExchangeRuntime:
     def finish_training(self, steps: int, exchanges_added: bool) -> None:
         """Warn about weights that were never exchanged, and tell the peers that this worker has finished."""
         if steps == 0 and self._job.workers > 1:  # `steps` includes resumed steps, so a completed job does not warn
-            self._checks.warn_about_no_steps()
+            self._weight_checks.warn_about_no_steps()
         self.added.update(compare_values=True)
         if not exchanges_added:
-            self._checks.warn_if_incomplete()
-        self.status.set_finish(StopReason.ALL_STEPS_DONE)
+            self._weight_checks.warn_if_incomplete()
+        self.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
 
     def release(self, last: bool, close_transport: Callable[[], None]) -> None:
         """Release the shared memory. Without a launcher, the last worker also removes it."""

@@ -19,7 +19,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
-from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY
+from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED
 from gosgd.gossip.weights.sharded_replicas import average_gradients
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
@@ -49,7 +49,7 @@ class FullySync(Collective):
     options: FullySyncConfig
     # All workers must start from equal weights, because averaging gradients never removes a difference.
     kind = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
-    _wrapped = False
+    _is_ddp_wrapped = False
 
     def wrap(self, model: nn.Module) -> nn.Module:
         """Wrap the model in DDP. For a single worker or a sharded model, return it unchanged."""
@@ -63,15 +63,18 @@ class FullySync(Collective):
 
     def expect_averaged_gradients(self) -> None:
         """Join the process group, and record that the caller will wrap the model in DDP."""
-        self._wrapped = True
+        self._is_ddp_wrapped = True
         self.join_group()
 
     def _weights_ready(self) -> None:
         """Configure FSDP2 to average the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY}  # no warning: all workers change these identically
+        self._runtime.added.harmless_reasons = {
+            REASON_MODIFIED,
+            OPTIMIZER_COPY,
+        }  # no warning: all workers change these identically
         if self.job.shard is not None:
-            self._wrapped = True
+            self._is_ddp_wrapped = True
             for module in (self._model, *self._other_modules):
                 average_gradients(module, self.group, self.job.workers)
 
@@ -81,7 +84,7 @@ class FullySync(Collective):
         Raises:
             UserError: the model was never wrapped, so no gradient was averaged.
         """
-        if self.job.workers > 1 and not self._wrapped:
+        if self.job.workers > 1 and not self._is_ddp_wrapped:
             raise UserError(
                 "fully_sync averages no gradients unless the model is wrapped; call `model = exchange.wrap(model)`"
                 " before the training loop"

@@ -12,9 +12,9 @@ from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
-from gosgd.gossip.communication.transports.vector_layout import default_blocks
+from gosgd.gossip.communication.transports.vector_layout import default_block_count
 from gosgd.gossip.communication_matrices import Schedule
-from gosgd.gossip.schedules.delayed_mixing import extra_copies
+from gosgd.gossip.schedules.delayed_mixing import extra_model_copies
 from gosgd.utils.errors import UserError
 
 
@@ -117,7 +117,7 @@ class MethodConfig(Config):
 
     def blocks_of(self, dimension: int) -> int:
         """Return the number of blocks into which a flat vector of `dimension` elements is split for exchange."""
-        return default_blocks(dimension)
+        return default_block_count(dimension)
 
     def chosen_blocks(self) -> int:
         """Return the user's requested number of weight blocks, or 0 (the default) to derive it from the model size."""
@@ -137,7 +137,7 @@ class MethodConfig(Config):
 
     def copies(self, dimension: int) -> float:
         """Return a worker's memory overhead for the exchange, in multiples of the model size."""
-        return extra_copies(dimension) if self.exchange_delay() else 0.0
+        return extra_model_copies(dimension) if self.exchange_delay() else 0.0
 
     def copies_on_device(self, dimension: int) -> float:
         """Return the memory overhead that must be on the model's device, in multiples of the model size."""

@@ -9,7 +9,7 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication_matrices import Schedule
 from gosgd.gossip.methods.base import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.runtime.trace import row
+from gosgd.gossip.runtime.trace import worker_name
 from gosgd.utils.errors import UserError
 
 
@@ -59,5 +59,5 @@ class NoExchange(Exchange):
         snapshots = self.published()
         for block in range(self.transport.spec.blocks):
             self.flat.vector[self.transport.spec.part(block)] = consensus_of(self.published(block))
-        self._record_move("blend", terms={row(snapshot.member): 1 / len(snapshots) for snapshot in snapshots})
+        self._record_move("blend", terms={worker_name(snapshot.member): 1 / len(snapshots) for snapshot in snapshots})
         return True

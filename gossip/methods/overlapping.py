@@ -13,7 +13,7 @@ import torch.distributed as dist
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing, PendingTransfer
-from gosgd.gossip.schedules.neighbour_exchange import sends_from_host
+from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import UserError
 
@@ -65,7 +65,7 @@ class Overlapping(Collective):
         if (group := self.side_groups.get("overlap")) is not None and self._mixing is None:
             # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.
             dist.all_reduce(self.flat.vector.new_zeros(1), group=group)
-            self._mixing = DelayedMixing(self.flat, in_thread=sends_from_host(group, self.flat.vector.device))
+            self._mixing = DelayedMixing(self.flat, in_thread=communicates_via_cpu(group, self.flat.vector.device))
         self._restore_transfer()
 
     # ---- Training steps
@@ -73,7 +73,7 @@ class Overlapping(Collective):
     def _start_transfer(self, report: Callable[[], None], **fields: Any) -> None:
         """Finish the running background exchange and start the next. `report` accounts for its network traffic."""
         transfer = PendingTransfer(self.steps + self._overlap_steps, **fields)
-        self._advance(transfer)
+        self._advance_transfer(transfer)
         transfer.simulated_ends = self.job.clock.in_background(report)
 
     @property
@@ -82,9 +82,9 @@ class Overlapping(Collective):
 
     def _apply_transfer(self, only_if_due: bool = False) -> None:
         if self._in_flight is not None and (self.steps >= self._in_flight.due or not only_if_due):
-            self._advance(None)
+            self._advance_transfer(None)
 
-    def _advance(self, next_transfer: PendingTransfer | None) -> None:
+    def _advance_transfer(self, next_transfer: PendingTransfer | None) -> None:
         assert self._mixing is not None
         finished_transfer = self._in_flight
         self._mixing.advance(next_transfer)
@@ -108,7 +108,7 @@ class Overlapping(Collective):
         if self._mixing is None:
             return dict(self._saved_transfer or {})
         state = self._mixing.state_dict()
-        return state | {"overlap_owner": self._owner} if state else {}
+        return state | {"overlap_owner": self._state_owner_key} if state else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this worker's `state_dict`. After the start, all workers must call this."""
@@ -121,7 +121,7 @@ class Overlapping(Collective):
             self._restore_transfer()
 
     @property
-    def _owner(self) -> list[int]:
+    def _state_owner_key(self) -> list[int]:
         return [self.job.rank, self.job.workers, self.steps]
 
     def _restore_transfer(self) -> None:
@@ -131,7 +131,7 @@ class Overlapping(Collective):
             transfer_is_lost = bool(saved_state)
         else:
             may_have_transfer = self.steps > 0 if saved_state is None else bool(saved_state)
-            is_usable = saved_state is not None and saved_state.get("overlap_owner") == self._owner
+            is_usable = saved_state is not None and saved_state.get("overlap_owner") == self._state_owner_key
             num_needed, num_usable = self.sum([may_have_transfer, is_usable])
             self._mixing.load_state_dict(saved_state if saved_state and num_usable == self.job.workers else {})
             transfer_is_lost = num_needed > 0 and num_usable < self.job.workers
@@ -152,7 +152,7 @@ class Overlapping(Collective):
         mixing, group = self._mixing, self.side_groups.get("overlap")  # keep the buffers alive until the device is idle
         self._close_mixing()
         self._drop_group()  # aborts all process groups, unless the user's script created them
-        if mixing is not None and dist.is_initialized() and not sends_from_host(group, self.flat.vector.device):
+        if mixing is not None and dist.is_initialized() and not communicates_via_cpu(group, self.flat.vector.device):
             dist.distributed_c10d._abort_process_group(group)  # an NCCL kernel would wait for a failed peer
         super().abandon()
 

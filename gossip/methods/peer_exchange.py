@@ -108,7 +108,7 @@ class PeerExchange(Exchange):
                 raise first_weights.JobOverError(
                     f"worker {self.me.rank} started after all others had left: the job is already over"
                 )
-            elif now - weights_last_seen > _RESTART_TIMEOUT_S or self._is_first_to_begin():
+            elif now - weights_last_seen > _RESTART_TIMEOUT_S or self._is_designated_restarter():
                 if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
                     self._continue_from_published()
                     break
@@ -125,7 +125,7 @@ class PeerExchange(Exchange):
             time.sleep(poll_backoff_s(now - start_time))
         return False
 
-    def _is_first_to_begin(self) -> bool:
+    def _is_designated_restarter(self) -> bool:
         # Wait until all initial workers are discovered: an undiscovered one on another host may have priority.
         all_discovered = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
         return all_discovered and first_weights.must_restart_training(self.queue)
@@ -144,7 +144,7 @@ class PeerExchange(Exchange):
         lost = max(0, self.total_steps(earlier=True) - retained_steps)  # clamped: the total may omit other hosts
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
-        self.status.begin_again()
+        self.status.activate_with_local_weights()
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. Skip the final exchange if this worker has no weights, or is unstarted and `stay` is False."""

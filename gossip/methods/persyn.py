@@ -20,7 +20,7 @@ from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
 @lru_cache  # cached because it is called at every step
-def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
+def _periodic_average(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
     # Parse rho as an exact decimal, because 0.29 * 100 is less than 29 in floating point.
     rate = Fraction(str(rho)) if tau is None else Fraction(1, tau)
     return SyncMixing("a synchronisation", Average(worker_rows(workers)), rate, delay=delay)
@@ -48,7 +48,7 @@ class PerSynConfig(MethodConfig):
         return 0.1 if rho == "auto" else rho
 
     def exchanges(self, workers: int) -> Schedule:
-        return [_synchronisation(self.tau, self.rho, workers, self.exchange_delay())]
+        return [_periodic_average(self.tau, self.rho, workers, self.exchange_delay())]
 
     def exchange_delay(self) -> int:
         return 0 if not self.overlap_steps or self._is_custom_option("overlap_steps") else self.overlap_steps

@@ -82,7 +82,7 @@ class ReplicatedExchange(Replication):
             self.start()
         if not self._has_stepped:
             self._has_stepped = True
-            self._scaling.end_search()
+            self._lr_scaling.end_search()
             self._check_gradients()
         self.average_buffers()
         self.steps, self.job_step = self.on_first(step)

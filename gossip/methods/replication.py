@@ -30,8 +30,8 @@ from gosgd.gossip.runtime.health.recovery import DivergedError, reset_state
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
-from gosgd.gossip.weights.optimizer_hooks import before_step
-from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, Shard, are_consecutive, find_shard
+from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, are_consecutive, find_shard
 from gosgd.gossip.weights.weight_means import average_in_group
 from gosgd.utils.errors import UserError
 
@@ -100,12 +100,12 @@ class Replication:
         self._hooks: list[RemovableHandle] = []
         self._update_hooks: list[UpdateHook] = []
         self._lr_factor = 1.0
-        self._scaling = LearningRateScaling(lambda: self._lr_factor)
-        self._recoveries = 0
+        self._lr_scaling = LearningRateScaling(lambda: self._lr_factor)
+        self._recovery_count = 0
         self._optimizers: list[Optimizer] = []
         self.exchange: Exchange | None = None
         self.rank, self.workers, fingerprint = self._run_on_first_process(
-            lambda: self._build(method, job, seed, options), self._broadcast
+            lambda: self._build_exchange(method, job, seed, options), self._broadcast
         )
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
         if any(self.shard.sum(self.flat.fingerprint != fingerprint)):
@@ -123,11 +123,11 @@ class Replication:
         runner = self.exchange.rule_runner if isinstance(self.exchange, MatrixExchange | GoSGD) else None
         if runner is not None:
             runner.after_gradient = self._share_rule_gradient
-        self._rule_hooks_updates, self._rule_changes_gradient = self._broadcast(
+        self._rule_has_update_hook, self._rule_changes_gradient = self._broadcast(
             (False, False) if runner is None else (runner.hooks_updates, runner.overrides("gradient"))
         )
         if self.exchange is None:  # a custom loop that calls `step` directly may never register its optimizer
-            self._scaling.search(parameter for module in self._modules for parameter in module.parameters())
+            self._lr_scaling.search(parameter for module in self._modules for parameter in module.parameters())
 
     def _check_ranks(self) -> None:
         """Check that the ranks of a worker are consecutive, because its rank in the job is computed from them."""
@@ -142,7 +142,9 @@ class Replication:
                 f" {dist.get_world_size()}"
             )
 
-    def _build(self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]) -> tuple[int, ...]:
+    def _build_exchange(
+        self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]
+    ) -> tuple[int, ...]:
         """Build the `Exchange` through which this process represents the whole multi-process worker."""
         job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
         self.exchange = method(self._modules, job=job, seed=seed, **options)
@@ -165,13 +167,13 @@ class Replication:
             return
         self._optimizers.append(optimizer)
         if self.exchange is None:
-            self._scaling.end_search()
-            self._scaling.attach(optimizer)
-            if self._rule_hooks_updates:  # all processes must reach the broadcast, even after an fp16 overflow
+            self._lr_scaling.end_search()
+            self._lr_scaling.attach(optimizer)
+            if self._rule_has_update_hook:  # all processes must reach the broadcast, even after an fp16 overflow
                 self._update_hooks.append(UpdateHook(optimizer, self._share_rule_gradient))
         else:
             self.exchange.overlap(optimizer)
-        self._hooks.append(before_step(optimizer, lambda *_: self.share()))
+        self._hooks.append(register_eager_pre_hook(optimizer, lambda *_: self.share()))
 
     @torch.no_grad()
     def _share_rule_gradient(self) -> None:
@@ -213,10 +215,10 @@ class Replication:
             if exchange is None:
                 flat.write_back(slice(start, stop))
         flat.take_changes()  # discard changes recorded by the broadcast itself
-        if exchange is None and recoveries > self._recoveries:
+        if exchange is None and recoveries > self._recovery_count:
             for optimizer in self._optimizers:
                 reset_state(optimizer)
-        self._recoveries = recoveries
+        self._recovery_count = recoveries
         return cast(Result, value)
 
     def share_tensors(self, tensors: Sequence[Tensor] = ()) -> list[Tensor]:
@@ -264,7 +266,7 @@ class Replication:
 
     def detach(self) -> None:
         """Remove all hooks. The processes are independent of each other from now on."""
-        self._scaling.close()
+        self._lr_scaling.close()
         for hook in self._hooks:
             hook.remove()
         while self._update_hooks:
@@ -282,4 +284,4 @@ def _with_cpu_backend(group: dist.ProcessGroup) -> dist.ProcessGroup:
     if torch.device("cpu") in group._device_types:
         return group
     ranks = dist.get_process_group_ranks(group)
-    return cast(dist.ProcessGroup, dist.new_group(ranks, GROUP_TIMEOUT, "gloo", use_local_synchronization=True))
+    return cast(dist.ProcessGroup, dist.new_group(ranks, INTRA_WORKER_TIMEOUT, "gloo", use_local_synchronization=True))

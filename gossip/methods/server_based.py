@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress, RemoteAddress
 from gosgd.gossip.communication.parameter_server.server import Server
-from gosgd.gossip.communication.parameter_server.server_process import RESTARTS, ServerProcess
+from gosgd.gossip.communication.parameter_server.server_process import MAX_RESTARTS, ServerProcess
 from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -26,7 +26,7 @@ from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 from gosgd.utils.deprecation import warn_deprecated
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 class ServerBasedConfig(MethodConfig):
@@ -162,7 +162,7 @@ class ServerBased(Exchange):
             self._stop_server = stop
             return thread.is_alive
         if job.rank == 0:
-            max_restarts = RESTARTS if self.options.server_loss == "restart" else 0
+            max_restarts = MAX_RESTARTS if self.options.server_loss == "restart" else 0
             return ServerProcess(job.directory, job.server, self.folder, max_restarts, job.hosts).alive
         return lambda: not any(worker_id.rank == 0 and self.view.dead(worker_id) for worker_id in self.view.members())
 
@@ -237,7 +237,7 @@ class ServerBased(Exchange):
         while self.client.leave(only_last=True) is False and time.monotonic() < deadline:
             if self._interrupted():
                 deadline = min(deadline, time.monotonic() + timeout_s)
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def release(self, last: bool) -> None:
         """Disconnect from the parameter server and release the shared memory."""

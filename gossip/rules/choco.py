@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
 
-Start = Literal["zero", "weights"]
+InitialEstimate = Literal["zero", "weights"]
 
 
 class Choco(UpdateRule, ABC):
@@ -32,9 +32,9 @@ class Choco(UpdateRule, ABC):
     """
 
     needs_constant_matrix = True
-    start: Start = "zero"
+    start: InitialEstimate = "zero"
 
-    def __init__(self, gamma: float = 0.4, start: Start = "zero") -> None:
+    def __init__(self, gamma: float = 0.4, start: InitialEstimate = "zero") -> None:
         if not 0 < gamma <= 1:
             raise ValueError(f"got gamma={gamma}, expected above 0 and at most 1")
         if start not in ("zero", "weights"):
@@ -72,21 +72,21 @@ class ChocoSign(Choco):
 
     def encode(self, vector: Tensor) -> tuple[Tensor, ...]:
         bits = torch.nn.functional.pad(vector >= 0, (0, -self.size % 8)).view(torch.uint8).view(8, -1)
-        return (bits << self._shifts(bits)).sum(0, dtype=torch.uint8), vector.abs().mean()
+        return (bits << self._bit_shifts(bits)).sum(0, dtype=torch.uint8), vector.abs().mean()
 
     def decode(self, *message: Tensor) -> Tensor:
         packed_bits, scale = message
-        bits = ((packed_bits >> self._shifts(packed_bits)) & 1).flatten()[: self.size]
+        bits = ((packed_bits >> self._bit_shifts(packed_bits)) & 1).flatten()[: self.size]
         return bits.to(scale.dtype).mul_(2 * scale).sub_(scale)
 
-    def _shifts(self, reference: Tensor) -> Tensor:
+    def _bit_shifts(self, reference: Tensor) -> Tensor:
         return torch.arange(8, dtype=torch.uint8, device=reference.device)[:, None]
 
 
 class ChocoTopK(Choco):
     """CHOCO-SGD that sends the `fraction` of the entries with the largest magnitudes, and their indices."""
 
-    def __init__(self, gamma: float = 0.04, fraction: float = 0.01, start: Start = "zero") -> None:
+    def __init__(self, gamma: float = 0.04, fraction: float = 0.01, start: InitialEstimate = "zero") -> None:
         super().__init__(gamma, start)
         if not 0 < fraction <= 1:
             raise ValueError(f"got fraction={fraction}, expected above 0 and at most 1")

@@ -7,11 +7,11 @@ import logging
 from torch import Tensor
 
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensors
+from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensorFinder
 
 _log = logging.getLogger("gosgd")
-_SEARCH_INTERVAL = 20
-_COMPARE_INTERVAL = 100
+_SEARCH_INTERVAL_STEPS = 20
+_FROZEN_CHECK_INTERVAL_STEPS = 100
 """Steps between checks that frozen parameters are unchanged. They are also checked after steps 1, 2, 4, 8 and 16."""
 
 
@@ -19,16 +19,17 @@ class AddedTensorSearch:
     """Warns about trained tensors outside the flat vector. The subclass `AddedTensorGroups` exchanges them instead.
 
     Attributes:
-        harmless: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all workers.
+        harmless_reasons: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all
+            workers.
     """
 
     exchanges_added_tensors = False
 
-    def __init__(self, job: Job, tensors: AddedTensors) -> None:
+    def __init__(self, job: Job, tensors: AddedTensorFinder) -> None:
         self._job = job
-        self._reported: set[str] = set()
+        self._warned_reasons: set[str] = set()
         self.tensors = tensors
-        self.harmless: set[str] = set()
+        self.harmless_reasons: set[str] = set()
 
     def values_by_name(self) -> dict[str, Tensor]:
         """Return the extra tensors to checkpoint. Empty here, because only the subclass exchanges extra tensors."""
@@ -43,22 +44,22 @@ class AddedTensorSearch:
 
     def after_step(self, process_steps: int) -> None:
         is_early_step = process_steps in (1, 2, 4, 8, 16)
-        if is_early_step or process_steps % _SEARCH_INTERVAL == 0:
-            self.update(compare_values=is_early_step or process_steps % _COMPARE_INTERVAL == 0)
+        if is_early_step or process_steps % _SEARCH_INTERVAL_STEPS == 0:
+            self.update(compare_values=is_early_step or process_steps % _FROZEN_CHECK_INTERVAL_STEPS == 0)
 
     def update(self, compare_values: bool) -> None:
         """Search for changing tensors outside the flat vector, unless the job can never have a second worker."""
         if self._job.directory.capacity > 1:
-            self._handle({added.name: added for added in self.tensors.search(compare_values)})
+            self._handle_added_tensors({added.name: added for added in self.tensors.search(compare_values)})
 
-    def _handle(self, current: dict[str, AddedTensor]) -> None:
+    def _handle_added_tensors(self, current: dict[str, AddedTensor]) -> None:
         for added_tensor in current.values():
             if added_tensor.reason:
-                self._warn(added_tensor)
+                self._warn_not_exchanged(added_tensor)
 
-    def _warn(self, added_tensor: AddedTensor) -> None:
-        if added_tensor.reason not in self._reported and added_tensor.reason not in self.harmless:
-            self._reported.add(added_tensor.reason)
+    def _warn_not_exchanged(self, added_tensor: AddedTensor) -> None:
+        if added_tensor.reason not in self._warned_reasons and added_tensor.reason not in self.harmless_reasons:
+            self._warned_reasons.add(added_tensor.reason)
             _log.warning(
                 "worker %d: the tensor %r %s. It is not exchanged, so each worker keeps its own copy. Such a tensor is"
                 " exchanged only if the job uses the method gosgd on one host, with one process per worker and"

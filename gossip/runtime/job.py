@@ -26,24 +26,29 @@ from torch.distributed.rendezvous import rendezvous
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
-from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts, group_by_host, interface
-from gosgd.gossip.communication.store.signed_records import SECRET, job_key
+from gosgd.gossip.communication.store.rendezvous import (
+    RENDEZVOUS_TIMEOUT_S,
+    Hosts,
+    group_by_host,
+    interface_for_address,
+)
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV, job_key
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.gossip.runtime.devices.device_assignment import assign_device, find_accelerators
-from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, Shard
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard
 from gosgd.utils.errors import UserError
 
 Result = TypeVar("Result")
 
-JOB = "GOSGD_JOB"
+SHM_DIR_ENV = "GOSGD_JOB"
 """Environment variable in which the launcher passes the path of the shared-memory directory to its workers."""
 
-REPLICA = "GOSGD_REPLICA"
+REPLICA_DIR_ENV = "GOSGD_REPLICA"
 """Environment variable with the rendezvous directory for the processes of one worker in a multi-host job."""
 
 _log = logging.getLogger("gosgd")
 _SLOW_RENDEZVOUS_S = 10.0
-_LARGE_SIMULATION_THRESHOLD = 16
+_LARGE_SIMULATION_WORKERS = 16
 COLLECTIVE_TIMEOUT_S = 300.0
 
 _stores: list[Store] = []
@@ -53,7 +58,7 @@ _stores: list[Store] = []
 _job_factories: list[Callable[[], Job]] = []
 
 
-def provide_job(factory: Callable[[], Job]) -> None:
+def register_job_factory(factory: Callable[[], Job]) -> None:
     """Make `Job.from_environment` call `factory`. In `gosgd run`, the environment is set up for the user's script."""
     _job_factories.append(factory)
 
@@ -98,13 +103,13 @@ class Job:
         if _job_factories and shard is None:
             return _job_factories[-1]()
         rank, workers = _env_int("RANK", 0), _env_int("WORLD_SIZE", 1)
-        joined_later = JOB in os.environ and rank >= workers > 0  # this worker was added to a running job
+        joined_later = SHM_DIR_ENV in os.environ and rank >= workers > 0  # this worker was added to a running job
         if not (joined_later or 0 <= rank < workers):
             raise UserError(f"got RANK={rank} and WORLD_SIZE={workers}, expected 0 <= RANK < WORLD_SIZE")
         num_shards = shard.count if shard else 1
         local_rank, replicas = _env_int("LOCAL_RANK", rank) // num_shards, workers // num_shards
-        if JOB in os.environ:
-            directory = ShmDirectory.open(os.environ[JOB])
+        if SHM_DIR_ENV in os.environ:
+            directory = ShmDirectory.open(os.environ[SHM_DIR_ENV])
             launcher_hosts = supervised_hosts(directory, rank // num_shards, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.shard_directory(shard.index)
@@ -138,7 +143,7 @@ class Job:
     @property
     def is_large_simulation(self) -> bool:
         """Whether this is a simulation with so many workers that all-to-all communication would dominate CPU time."""
-        return self.clock.simulated and self.workers > _LARGE_SIMULATION_THRESHOLD
+        return self.clock.simulated and self.workers > _LARGE_SIMULATION_WORKERS
 
     def started_at(self) -> float:
         """Return the Unix time at which training started. The first worker to call this records the current time."""
@@ -164,7 +169,7 @@ class Job:
         """
         if self.hosts is None or self.supervised or own_replica:  # a local file survives the failure of other hosts
             # Use a separate file per store, because a process killed during a write blocks all readers of that file.
-            folder = Path(os.environ.get(REPLICA) or self.directory.top_level_directory().path)
+            folder = Path(os.environ.get(REPLICA_DIR_ENV) or self.directory.top_level_directory().path)
             path = folder / f"store-{name}"
             path.touch(mode=0o600)  # FileStore would create the file world-readable
             return FileStore(str(path))
@@ -186,7 +191,7 @@ class Job:
         if self.supervised or own_replica:
             for library in ("GLOO", "NCCL"):  # loopback is private and works even if the hostname does not resolve
                 os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
-        elif self.hosts is not None and (interface_name := interface(os.environ["MASTER_ADDR"])):
+        elif self.hosts is not None and (interface_name := interface_for_address(os.environ["MASTER_ADDR"])):
             # By default gloo binds to the hostname's address, which is often loopback and unreachable for other hosts.
             os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_name)
         if self.is_large_simulation:  # connect two workers only when they first communicate
@@ -202,7 +207,9 @@ class Job:
             device_id=device if has_exclusive_gpu else None,
             rank=rank,
             world_size=world_size,
-            timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=COLLECTIVE_TIMEOUT_S),
+            timeout=INTRA_WORKER_TIMEOUT
+            if own_replica or self.workers == 1
+            else timedelta(seconds=COLLECTIVE_TIMEOUT_S),
         )
 
     def _has_own_gpu(self, device: torch.device, store: Store, rank: int, size: int) -> bool:
@@ -241,13 +248,13 @@ def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirect
     signing_key = job_key()
     # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
     timeout_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
-    with _warn_if_slow(rank, workers):
+    with _warn_if_rendezvous_slow(rank, workers):
         try:
             store, _, _ = _call_store(rank, timeout_s, lambda: next(iter(rendezvous("env://", rank, workers))))
         except dist.DistError as error:
             reason = str(error).partition("\n")[0]
             raise UserError(
-                f"the rendezvous at {_address()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
+                f"the rendezvous at {_master_address()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
             ) from None
         _stores.append(store)
         num_shards = shard.count if shard else 1
@@ -261,8 +268,9 @@ def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirect
 def _call_store(rank: int, seconds: float, operation: Callable[[], Result]) -> Result:
     """Run a store operation with a timeout, because an unresponsive store or DNS resolver would block forever."""
     timeout_error = TimeoutError(
-        f"worker {rank}: the store at {_address()} has not answered within {seconds:.0f} s; check that this host can"
-        " resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running there"
+        f"worker {rank}: the store at {_master_address()} has not answered within {seconds:.0f} s; check that this"
+        " host can resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running"
+        " there"
     )
     return call_with_timeout(seconds, operation, timeout_error)
 
@@ -272,17 +280,18 @@ def _torchrun_hosts_store() -> bool:
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
-def _address() -> str:
+def _master_address() -> str:
     return f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
 
 
 @contextlib.contextmanager
-def _warn_if_slow(rank: int, workers: int) -> Iterator[None]:
+def _warn_if_rendezvous_slow(rank: int, workers: int) -> Iterator[None]:
     is_store_server = rank == 0 and not _torchrun_hosts_store()
     text = (
-        f"worker {rank}: waiting at {_address()} for the others of {workers} workers, expected all to be started with"
+        f"worker {rank}: waiting at {_master_address()} for the others of {workers} workers,"
+        " expected all to be started with"
     )
-    text += f" the same WORLD_SIZE, MASTER_ADDR, MASTER_PORT and {SECRET}"
+    text += f" the same WORLD_SIZE, MASTER_ADDR, MASTER_PORT and {SECRET_ENV}"
     if is_store_server:
         text += "; worker 0 cannot rejoin a running job alone: end the other workers and restart all"
     timer = threading.Timer(_SLOW_RENDEZVOUS_S, _log.warning, [text])

@@ -27,15 +27,15 @@ from gosgd.utils.format_versions import TRACE
 _log = logging.getLogger("gosgd")
 
 
-def row(member: WorkerId) -> str:
+def worker_name(member: WorkerId) -> str:
     """Return the name that identifies a worker process in traces."""
     return f"{member.rank}.{member.generation}"
 
 
-def message(message_id: MessageId) -> str:
+def message_name(message_id: MessageId) -> str:
     """Return the name that identifies a message in traces."""
     sender, receiver, sequence, block = message_id
-    return f"{row(sender)}>{receiver.rank}#{sequence}" + (f".{block}" if block else "")
+    return f"{worker_name(sender)}>{receiver.rank}#{sequence}" + (f".{block}" if block else "")
 
 
 def check_versions(folder: Path) -> None:
@@ -48,7 +48,7 @@ def check_versions(folder: Path) -> None:
             TRACE.check_object(path, header)
 
 
-class Recorder:
+class TraceRecorder:
     """Writes the events of one worker process.
 
     Args:
@@ -66,9 +66,9 @@ class Recorder:
         folder.mkdir(parents=True, exist_ok=True)
         check_versions(folder)
         name = f"{member.rank}-{member.generation}"
-        self._lines = (folder / f"{name}.jsonl").open("wb", buffering=0)
+        self._events_file = (folder / f"{name}.jsonl").open("wb", buffering=0)
         self._vectors = (folder / f"{name}.vectors").open("wb", buffering=0)
-        self._updates, self._job_step = updates, job_step
+        self._records_updates, self._job_step = updates, job_step
         self._write_failed = False
         self._previous_weights = torch.empty(0, device="cpu")
         header = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
@@ -87,7 +87,7 @@ class Recorder:
         """Record a local optimizer step (one-based) and its learning-rate multiplier."""
         job_step = self._job_step() if self._job_step else step - 1
         event = {"do": "update", "step": step, "job_step": job_step, "lr_factor": lr_factor}
-        self._write(event, vector - self._previous_weights if self._updates else None)
+        self._write(event, vector - self._previous_weights if self._records_updates else None)
         self._save_snapshot(vector)
 
     def move(self, event_type: str, vector: Tensor, **fields: Any) -> None:
@@ -104,12 +104,12 @@ class Recorder:
     def end(self, vector: Tensor) -> None:
         """Record the final weights, which a replay must reproduce, and close the files."""
         self._write({"do": "end"}, vector)
-        self._lines.close()
+        self._events_file.close()
         self._vectors.close()
 
     def _save_snapshot(self, vector: Tensor) -> None:
         """Keep a copy of the weights, so that the next local update can be recorded as a difference from it."""
-        if self._updates:
+        if self._records_updates:
             self._previous_weights = vector.clone()
 
     def _write(self, event: dict[str, Any], vector: Tensor | None = None) -> None:
@@ -120,11 +120,13 @@ class Recorder:
                 _write_all(self._vectors, vector.detach().cpu().numpy().data.cast("B"))
                 event = {**event, "vector": True}
             line = json.dumps({**event, "time": time.time()}, default=repr) + "\n"
-            _write_all(self._lines, memoryview(line.encode()))
+            _write_all(self._events_file, memoryview(line.encode()))
         except OSError as error:
             self._write_failed = True
             _log.warning(
-                "%s: a write has failed, so the trace ends here and cannot be replayed: %s", self._lines.name, error
+                "%s: a write has failed, so the trace ends here and cannot be replayed: %s",
+                self._events_file.name,
+                error,
             )
 
 

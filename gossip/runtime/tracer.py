@@ -10,13 +10,13 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.runtime.trace import Recorder
+from gosgd.gossip.runtime.trace import TraceRecorder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.errors import UserError
 
 
 class Tracer:
-    """Forwards weight changes to a `Recorder`. All methods are no-ops until `begin` is called.
+    """Forwards weight changes to a `TraceRecorder`. All methods are no-ops until `begin` is called.
 
     Attributes:
         lr_factor: returns the learning-rate multiplier that the exchange method applied to the last update.
@@ -26,7 +26,7 @@ class Tracer:
         self._worker_id = member
         self._flat = flat
         self._workers = workers
-        self._recorder: Recorder | None = None
+        self._recorder: TraceRecorder | None = None
         self.lr_factor: Callable[[], float] = lambda: 1.0
 
     @property
@@ -35,7 +35,7 @@ class Tracer:
         return self._recorder is not None
 
     def begin(self, folder: Path, updates: bool, job_step: Callable[[], int] | None) -> None:
-        """Create the files of the trace; see `Recorder` for the arguments.
+        """Create the files of the trace; see `TraceRecorder` for the arguments.
 
         Raises:
             UserError: NumPy does not support the dtype of the weights.
@@ -51,7 +51,7 @@ class Tracer:
             "dtype": str(dtype).removeprefix("torch."),
             "workers": self._workers,
         }
-        self._recorder = Recorder(folder, self._worker_id, updates, metadata, job_step)
+        self._recorder = TraceRecorder(folder, self._worker_id, updates, metadata, job_step)
 
     def place(self, step: int) -> None:
         """Record weights that were loaded rather than computed, such as the initial weights."""
@@ -69,7 +69,7 @@ class Tracer:
             self._recorder.update(self._flat.vector, step, self.lr_factor())
 
     def move(self, event_type: str, **fields: Any) -> None:
-        """Record a mixing operation; see `Recorder.move`."""
+        """Record a mixing operation; see `TraceRecorder.move`."""
         if self._recorder is not None:
             self._recorder.move(event_type, self._flat.vector, **fields)
 

@@ -15,7 +15,7 @@ from torch import Tensor
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.utils.errors import ConfigError
 
-_TOLERANCE = 1e-6
+_CHECKSUM_TOLERANCE = 1e-6
 """Checksum tolerance, because different hosts may round the matrix entries differently."""
 
 
@@ -27,7 +27,7 @@ class MatrixConsistencyCheck:
 
     def __init__(self, workers: int, group: dist.ProcessGroup) -> None:
         self.group = group
-        self._pending: deque[tuple[Any, Tensor, str]] = deque()
+        self._pending_checks: deque[tuple[Any, Tensor, str]] = deque()
         # Pseudo-random coefficients, whose dot product with a flattened matrix serves as the matrix's checksum.
         self._checksum_weights = np.sin(np.arange((workers + 1) ** 2, dtype=np.float64) ** 2)
         self._is_training = self._any_worker_training = True
@@ -47,14 +47,14 @@ class MatrixConsistencyCheck:
             [edge_crc, -edge_crc, entry_sum, -entry_sum, self._is_training], dtype=torch.float64, device="cpu"
         )
         work = dist.all_reduce(checksums, dist.ReduceOp.MAX, self.group, async_op=True)
-        self._pending.append((work, checksums, error_message))
-        while self._pending and self._pending[0][0].is_completed():
+        self._pending_checks.append((work, checksums, error_message))
+        while self._pending_checks and self._pending_checks[0][0].is_completed():
             self._check_oldest()
-        return lambda: _check(work, checksums, error_message)
+        return lambda: _verify_checksums(work, checksums, error_message)
 
     def wait(self) -> None:
         """Wait for all pending comparisons, and raise `ConfigError` on a mismatch."""
-        while self._pending:
+        while self._pending_checks:
             self._check_oldest()
 
     def leave(self, error_message: str) -> None:
@@ -65,13 +65,13 @@ class MatrixConsistencyCheck:
             self.wait()
 
     def _check_oldest(self) -> None:
-        work, max_checksums, error_message = self._pending.popleft()
-        _check(work, max_checksums, error_message)
+        work, max_checksums, error_message = self._pending_checks.popleft()
+        _verify_checksums(work, max_checksums, error_message)
         self._any_worker_training = bool(max_checksums[-1])
 
 
-def _check(work: Any, max_checksums: Tensor, error_message: str) -> None:
+def _verify_checksums(work: Any, max_checksums: Tensor, error_message: str) -> None:
     work.wait()
     edge_crc, negated_edge_crc, entry_sum, negated_entry_sum, _ = max_checksums.tolist()
-    if edge_crc + negated_edge_crc or entry_sum + negated_entry_sum > _TOLERANCE:
+    if edge_crc + negated_edge_crc or entry_sum + negated_entry_sum > _CHECKSUM_TOLERANCE:
         raise ConfigError(error_message)  # the launcher does not restart after a ConfigError, which would only recur

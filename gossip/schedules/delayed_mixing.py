@@ -21,18 +21,18 @@ from torch import Tensor
 from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
-_BUCKETS = 16
-_BUCKET_SIZES = 2**16, 2**26
+_TARGET_NUM_BUCKETS = 16
+_BUCKET_NUMEL_LIMITS = 2**16, 2**26
 """Minimum and maximum elements per bucket. Large models get large buckets to limit the number of kernel launches."""
 
 
 def bucket_size(dimension: int) -> int:
     """Return the number of elements that are mixed at a time."""
-    min_numel, max_numel = _BUCKET_SIZES
-    return min(dimension, max_numel, max(min_numel, -(-dimension // _BUCKETS)))
+    min_numel, max_numel = _BUCKET_NUMEL_LIMITS
+    return min(dimension, max_numel, max(min_numel, -(-dimension // _TARGET_NUM_BUCKETS)))
 
 
-def extra_copies(dimension: int) -> float:
+def extra_model_copies(dimension: int) -> float:
     """Return the extra memory as a multiple of the model size: one snapshot plus three bucket-sized scratch buffers."""
     return 1 + 3 * bucket_size(dimension) / dimension
 
@@ -90,11 +90,11 @@ class DelayedMixing:
 
     def __init__(self, flat: FlatParameters, in_thread: bool) -> None:
         self.in_flight: PendingTransfer | None = None
-        self._in_thread = in_thread
+        self._uses_thread = in_thread
         self._queue = BackgroundQueue(flat.vector.device, in_thread)
         # Allocate once: two streams use these tensors, and the caching allocator could reuse freed memory too early.
         bucket_numel = bucket_size(flat.dimension)
-        self._result = torch.zeros_like(flat.vector)
+        self._mix_result = torch.zeros_like(flat.vector)
         self._buffer_snapshot = torch.zeros_like(flat.vector[flat.parameter_size :])
         self._scratch = torch.empty_like(flat.vector[:bucket_numel])
         self._buckets = []
@@ -104,7 +104,7 @@ class DelayedMixing:
                 max(0, start - flat.parameter_size) : max(0, bucket_slice.stop - flat.parameter_size)
             ]
             weights = flat.vector[bucket_slice]
-            self._buckets.append(_Bucket(weights, self._result[bucket_slice], buffers, len(weights) - len(buffers)))
+            self._buckets.append(_Bucket(weights, self._mix_result[bucket_slice], buffers, len(weights) - len(buffers)))
 
     def advance(self, next_transfer: PendingTransfer | None) -> None:
         """Apply the in-flight transfer, if any, and start the next transfer.
@@ -114,7 +114,7 @@ class DelayedMixing:
         current_transfer, self.in_flight = self.in_flight, next_transfer
         if current_transfer is not None:
             current_transfer.check()
-        if next_transfer is not None and self._in_thread:  # compare matrices first: gloo aborts on mismatched sends
+        if next_transfer is not None and self._uses_thread:  # compare matrices first: gloo aborts on mismatched sends
             self._queue.submit(next_transfer.check)
         for bucket in self._buckets:
             if current_transfer is not None:
@@ -137,7 +137,7 @@ class DelayedMixing:
         self.wait()
         return {
             "overlap_transfer": {name: getattr(self.in_flight, name) for name in _CHECKPOINTED_FIELDS},
-            "overlap_result": self._result.to("cpu", copy=True),
+            "overlap_result": self._mix_result.to("cpu", copy=True),
             "overlap_buffers": self._buffer_snapshot.to("cpu", copy=True),
         }
 
@@ -147,7 +147,7 @@ class DelayedMixing:
         self.in_flight = None
         if state:
             self.in_flight = PendingTransfer(**state["overlap_transfer"])
-            self._result.copy_(state["overlap_result"])
+            self._mix_result.copy_(state["overlap_result"])
             self._buffer_snapshot.copy_(state["overlap_buffers"])
 
     def close(self) -> None:

@@ -74,12 +74,12 @@ def complete(workers: int) -> Matrix:
 
 def exponential(workers: int) -> Matrix:
     """Each worker averages with those that are 1, 2, 4, ... ranks ahead (Ying et al. 2021)."""
-    return _mean_at_distances([0, *_powers_of_two_below(workers)], workers)
+    return _circulant_average([0, *_powers_of_two_below(workers)], workers)
 
 
 def one_peer_exponential(workers: int) -> list[Matrix]:
     """Cycle through the distances of the exponential graph, so that each worker receives from one peer per round."""
-    return [_mean_at_distances([0, distance], workers) for distance in _powers_of_two_below(workers) or [0]]
+    return [_circulant_average([0, distance], workers) for distance in _powers_of_two_below(workers) or [0]]
 
 
 def base_graph(workers: int) -> list[Matrix]:
@@ -92,7 +92,7 @@ def base_graph(workers: int) -> list[Matrix]:
     intra_group = [np.kron(np.eye(num_groups), matrix) for matrix in _simple_base_graph(group_size)]
     inter_group = [
         np.kron(metropolis(_hypercube_edges(range(num_groups), round_index), num_groups), np.eye(group_size))
-        for round_index in range(_log2(num_groups))
+        for round_index in range(_ceil_log2(num_groups))
     ]
     return [matrix.astype(np.float64) for matrix in intra_group + inter_group] or [np.eye(1)]
 
@@ -108,7 +108,7 @@ def _simple_base_graph(workers: int) -> list[Matrix]:
     groups = [range(end - size, end) for size, end in zip(group_sizes, itertools.accumulate(group_sizes), strict=True)]
     if len(groups) == 1:
         return []
-    num_rounds = _log2(group_sizes[0])
+    num_rounds = _ceil_log2(group_sizes[0])
     matrices = [
         metropolis([pair for group in groups for pair in _hypercube_edges(group, round_index)], workers)
         for round_index in range(num_rounds)
@@ -149,20 +149,20 @@ def random_matching(step: int, workers: int, seed: int) -> Matrix:
 
 def _hypercube_edges(ranks: Sequence[int], round_index: int) -> list[Edge]:
     """Return the edges along one axis of a hypercube of 2^n workers. Successive rounds cycle through the axes."""
-    bit = 1 << round_index % _log2(len(ranks)) if len(ranks) > 1 else 0
+    bit = 1 << round_index % _ceil_log2(len(ranks)) if len(ranks) > 1 else 0
     return [(rank, ranks[index ^ bit]) for index, rank in enumerate(ranks)]
 
 
-def _mean_at_distances(distances: Sequence[int], workers: int) -> Matrix:
+def _circulant_average(distances: Sequence[int], workers: int) -> Matrix:
     mean: Matrix = np.mean([np.roll(np.eye(workers), distance, 1) for distance in distances], 0)
     return mean
 
 
 def _powers_of_two_below(limit: int) -> list[int]:
-    return [1 << bit for bit in range(_log2(limit))]
+    return [1 << bit for bit in range(_ceil_log2(limit))]
 
 
-def _log2(count: int) -> int:
+def _ceil_log2(count: int) -> int:
     return (count - 1).bit_length()
 
 
@@ -171,4 +171,4 @@ PERIODIC_GRAPHS: dict[str, Callable[[int], Any]] = {
     for graph in (ring, torus, hypercube, star, complete, exponential, one_peer_exponential, base_graph)
 }
 RANDOM_GRAPHS: dict[str, Callable[..., Any]] = {"random_matching": random_matching}
-GRAPHS = [*PERIODIC_GRAPHS, *RANDOM_GRAPHS]
+GRAPH_NAMES = [*PERIODIC_GRAPHS, *RANDOM_GRAPHS]

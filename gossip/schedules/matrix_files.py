@@ -13,15 +13,15 @@ from numpy.typing import NDArray
 
 from gosgd.utils.errors import UserError, describe
 
-SUFFIXES = (".npy", ".csv")
+MATRIX_SUFFIXES = (".npy", ".csv")
 _DELIMITERS = ";\t|, "
 """Candidate delimiters in order of precedence. The comma comes late because it can also be a decimal separator."""
-_COMMENT = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
+_COMMENT_PATTERN = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
 """Matches `#` comments, but not spreadsheet error values such as #DIV/0!."""
-_NUMBER = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
+_NUMBER_PATTERN = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
 
 
-class _Line(NamedTuple):
+class _CsvLine(NamedTuple):
     number: int
     cells: list[str]
 
@@ -51,12 +51,12 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # bad bytes in labels are harmless
     try:
-        lines = _split(text)
+        lines = _split_into_cells(text)
     except csv.Error as error:
         raise UserError(
             f"{path}: cannot be read as CSV ({error}), expected one line for each row of the matrix"
         ) from None
-    _check_order_of_names(path, lines)
+    _check_label_order(path, lines)
     lines = _without_labels(lines)
     if not lines:
         raise UserError(f"{path}: got no numbers, expected one line for each row of the matrix")
@@ -80,11 +80,11 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
     return np.array(rows, np.float64).reshape(-1, size, size)
 
 
-def _split(text: str) -> list[_Line]:
+def _split_into_cells(text: str) -> list[_CsvLine]:
     """Split the non-empty lines into cells, choosing the delimiter for which the most lines end in two numbers."""
-    stripped_lines = [_COMMENT.sub("", line).strip(" \x1a") for line in text.splitlines()]
+    stripped_lines = [_COMMENT_PATTERN.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
-    def split_by_delimiter(delimiter: str) -> list[_Line]:
+    def split_by_delimiter(delimiter: str) -> list[_CsvLine]:
         lines = []
         reader = csv.reader(stripped_lines, delimiter=delimiter, skipinitialspace=True)
         for row in reader:
@@ -92,17 +92,17 @@ def _split(text: str) -> list[_Line]:
             while cells and not cells[-1]:
                 cells.pop()
             if cells:
-                lines.append(_Line(reader.line_num, cells))
+                lines.append(_CsvLine(reader.line_num, cells))
         return lines
 
-    def count_numeric_lines(lines: list[_Line]) -> int:
+    def count_numeric_lines(lines: list[_CsvLine]) -> int:
         return sum(len(cells) > 1 and None not in map(_parse_number, cells[-2:]) for _, cells in lines)
 
     candidate_delimiters = [delimiter for delimiter in _DELIMITERS if delimiter in text]
     return max(map(split_by_delimiter, candidate_delimiters or ","), key=count_numeric_lines)
 
 
-def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
+def _check_label_order(path: Path, lines: list[_CsvLine]) -> None:
     """Reject a table whose row and column labels are ordered differently, because entries are read by position."""
     row_labels = [
         cells[0] for _, cells in lines if _parse_number(cells[0]) is None and _parse_number(cells[-1]) is not None
@@ -116,7 +116,7 @@ def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
             )
 
 
-def _without_labels(lines: list[_Line]) -> list[_Line]:
+def _without_labels(lines: list[_CsvLine]) -> list[_CsvLine]:
     """Strip the titles, header row and index column that spreadsheets and pandas add."""
     lines = [
         line for line in lines if any(_parse_number(cell) is not None or cell.lower() == "nan" for cell in line.cells)
@@ -128,7 +128,7 @@ def _without_labels(lines: list[_Line]) -> list[_Line]:
     first_column = [line.cells[0] for line in lines]
     has_row_labels = all(_parse_number(cell) is None for cell in first_column)
     if has_row_labels or (len(lines[0].cells) == len(lines) + 1 and _is_index_sequence(first_column)):
-        return [_Line(line_number, cells[1:]) for line_number, cells in lines]
+        return [_CsvLine(line_number, cells[1:]) for line_number, cells in lines]
     return lines
 
 
@@ -138,7 +138,7 @@ def _is_index_sequence(cells: list[str]) -> bool:
 
 def _parse_number(cell: str) -> float | None:
     """Parse a number, fraction or percentage. Entries are at most 1, so a comma is never a thousands separator."""
-    match = _NUMBER.fullmatch(cell.replace(",", "."))
+    match = _NUMBER_PATTERN.fullmatch(cell.replace(",", "."))
     if match is None:
         return None
     number, denominator, percent = match.groups()

@@ -10,13 +10,13 @@ from typing import Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Push
+from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix
 from gosgd.gossip.periods import ExchangeSequence
-from gosgd.gossip.schedules.push_sum import Masses
+from gosgd.gossip.schedules.push_sum import PushSumWeights
 
 _EPSILON = 1e-10
 """Norms and spectral gaps below this threshold are treated as zero."""
-_MIN_PRODUCTS = 32
+_EXACT_CONSENSUS_TEST_ROUNDS = 32
 """Number of exchanges to try when testing for exact consensus, which some graphs reach only after several periods."""
 _MAX_LISTED_NAMES = 4
 
@@ -36,7 +36,7 @@ class MixingRate(NamedTuple):
     exact_after: int | None = None
 
 
-def centered(matrix: Matrix, uses_center: bool) -> Matrix:
+def center_matrix(matrix: Matrix, uses_center: bool) -> Matrix:
     """Return the matrix that mixes and then subtracts the workers' mean. Unused central weights (row 0) are zeroed."""
     centered_matrix: Matrix = matrix - matrix[1:].mean(0)
     if not uses_center:
@@ -44,7 +44,7 @@ def centered(matrix: Matrix, uses_center: bool) -> Matrix:
     return centered_matrix
 
 
-def reads_center(moves: Sequence[Mix]) -> bool:
+def reads_central_weights(moves: Sequence[Mix]) -> bool:
     return any(op.matrix[1:, 0].any() for op in moves)
 
 
@@ -53,24 +53,24 @@ def mixing_rate(exchanges: ExchangeSequence[Mix]) -> MixingRate:
     ops = exchanges.moves
     if not ops:
         return MixingRate(1.0, "product")
-    with_center = reads_center(ops)
-    if any(isinstance(op, Push) for op in ops) and all(op.preserves_mean for op in ops):
+    with_center = reads_central_weights(ops)
+    if any(isinstance(op, PushSumMix) for op in ops) and all(op.preserves_mean for op in ops):
         # Push-sum matrices have columns, not rows, that sum to 1, so center their transposes instead.
-        matrices = [centered(op.matrix.T, False).T for op in ops]
+        matrices = [center_matrix(op.matrix.T, False).T for op in ops]
     else:
-        masses = Masses(len(ops[0].matrix) - 1)
-        matrices = [centered(masses.advance(op).matrix, with_center) for op in ops]
+        masses = PushSumWeights(len(ops[0].matrix) - 1)
+        matrices = [center_matrix(masses.advance(op).matrix, with_center) for op in ops]
     if exchanges.is_periodic:
         rate = _periodic_rate(matrices)
-    elif _seem_independent(ops):
-        rate = MixingRate(_root_mean_square(matrices), "expectation")
+    elif _look_iid(ops):
+        rate = MixingRate(_rms_contraction(matrices), "expectation")
     else:
-        _, log_norms = _product(matrices)
+        _, log_norms = _normalized_product(matrices)
         rate = MixingRate(math.exp(np.mean(log_norms)), "product")
     return rate._replace(factor=1.0) if rate.factor > 1 - _EPSILON or len(_connected_components(ops)) > 1 else rate
 
 
-def _product(matrices: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
+def _normalized_product(matrices: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
     """Return the normalized product of the matrices and the log of each one's effect on the norm. Stops at zero."""
     product = np.eye(len(matrices[0]))
     log_norms: list[float] = []
@@ -85,22 +85,22 @@ def _product(matrices: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
 
 
 def _periodic_rate(matrices: list[Matrix]) -> MixingRate:
-    _, log_norms = _product(matrices * max(2, _MIN_PRODUCTS // len(matrices)))
+    _, log_norms = _normalized_product(matrices * max(2, _EXACT_CONSENSUS_TEST_ROUNDS // len(matrices)))
     if log_norms[-1] == -math.inf:
         return MixingRate(0.0, "period", exact_after=len(log_norms))
-    product, log_norms = _product(matrices)
+    product, log_norms = _normalized_product(matrices)
     spectral_radius = float(np.abs(np.linalg.eigvals(product)).max())
     return MixingRate(spectral_radius ** (1 / len(matrices)) * math.exp(np.mean(log_norms)), "period")
 
 
-def _seem_independent(ops: Sequence[Mix]) -> bool:
+def _look_iid(ops: Sequence[Mix]) -> bool:
     """Guess whether the matrices are random (i.i.d.) and doubly stochastic: they must change in over 10% of rounds."""
     num_changes = sum(previous is not current for previous, current in itertools.pairwise(ops))
     doubly_stochastic = all(op.preserves_mean and not op.uses_center and type(op) is Mix for op in ops)
     return doubly_stochastic and num_changes > len(ops) / 10
 
 
-def _root_mean_square(matrices: Sequence[Matrix]) -> float:
+def _rms_contraction(matrices: Sequence[Matrix]) -> float:
     """Estimate the RMS contraction per exchange: the square root of the largest eigenvalue of E[K^T K].
 
     The top eigenvalue of a sample mean is biased upwards, so the eigenvector is fitted on one half of the sample and
@@ -117,7 +117,7 @@ def _root_mean_square(matrices: Sequence[Matrix]) -> float:
     return math.sqrt(max(0.0, float(np.mean(eigenvalue_estimates))))
 
 
-def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
+def convergence_warnings(exchanges: ExchangeSequence[Mix]) -> list[str]:
     """Return a warning message for each reason why the workers would not converge to their mean."""
     ops = exchanges.moves
     scope = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
@@ -125,7 +125,7 @@ def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
         return [f"the graph is disconnected: there is no exchange{scope}, so each worker trains a model of its own"]
     messages = []
     groups = _connected_components(ops)
-    reachable = _transitive_closure(_edges(ops))[1:, 1:]
+    reachable = _transitive_closure(_adjacency_matrix(ops))[1:, 1:]
     if len(groups) > 1:
         names = _join_names([f"({_join_names([f'w{row}' for row in group])})" for group in groups])
         messages.append(
@@ -154,12 +154,12 @@ def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
     return messages
 
 
-def _edges(ops: Sequence[Mix]) -> NDArray[np.bool_]:
+def _adjacency_matrix(ops: Sequence[Mix]) -> NDArray[np.bool_]:
     """Return the adjacency matrix [receiver, sender] of all rounds combined, ignoring unused central weights."""
     edges = np.eye(len(ops[0].matrix), dtype=bool)
     for op in ops:
         edges |= op.matrix != 0
-    edges[0, 1:] &= reads_center(ops)
+    edges[0, 1:] &= reads_central_weights(ops)
     return edges
 
 
@@ -172,7 +172,7 @@ def _transitive_closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
 
 def _connected_components(ops: Sequence[Mix]) -> list[tuple[int, ...]]:
     """Return the rows of the workers in each connected component."""
-    edges = _edges(ops)
+    edges = _adjacency_matrix(ops)
     return sorted({tuple((np.flatnonzero(row) + 1).tolist()) for row in _transitive_closure(edges | edges.T)[1:, 1:]})
 
 

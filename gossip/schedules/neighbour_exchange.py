@@ -14,11 +14,11 @@ from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
-_SPARSE_DEGREE = 4
+_MAX_SPARSE_DEGREE = 4
 """Up to this many neighbours share the receive buffer at once. More neighbours send in turn, to keep messages large."""
 
 
-def sends_from_host(group: dist.ProcessGroup | None, device: torch.device) -> bool:
+def communicates_via_cpu(group: dist.ProcessGroup | None, device: torch.device) -> bool:
     """Return whether communication goes through CPU memory and blocks the caller, as with gloo."""
     return device.type == "cpu" or (dist.is_initialized() and dist.get_backend(group) == "gloo")
 
@@ -49,11 +49,11 @@ class MixingTraffic(NamedTuple):
         return int((np.maximum(sources - 1, 0) == rank).sum())
 
 
-class _Batch(NamedTuple):
+class _P2PBatch(NamedTuple):
     """One `batch_isend_irecv` call: the vectors to receive and each local vector's receivers, by matrix row."""
 
-    incoming: list[int]
-    outgoing: dict[int, list[int]]
+    recv_rows: list[int]
+    receivers_by_row: dict[int, list[int]]
 
 
 class NeighbourExchange:
@@ -78,8 +78,8 @@ class NeighbourExchange:
         self._rank = rank
         self._device = device
         self._on_transfer = on_transfer
-        self._sum = all_reduce
-        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._all_reduce_fn = all_reduce
+        self._scratch = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def mix(self, move: Mix, rows: Mapping[int, Tensor]) -> None:
         """Apply a row-stochastic mixing matrix [M + 1, M + 1] in place.
@@ -89,13 +89,13 @@ class NeighbourExchange:
         vector = rows[self._rank + 1]
         if len(vector):
             self._on_transfer(MixingTraffic.of(move, vector))
-            self._multiply(move, rows, BUFFER_BYTES)
+            self._apply_matrix(move, rows, BUFFER_BYTES)
 
     def mix_bucket(self, move: Mix, bucket: Tensor) -> None:
         """Mix one bucket of this worker's weights. Unlike `mix`, this does not call the `on_transfer` callback."""
-        self._multiply(move, {self._rank + 1: bucket}, max(BUFFER_BYTES, bucket.nbytes))
+        self._apply_matrix(move, {self._rank + 1: bucket}, max(BUFFER_BYTES, bucket.nbytes))
 
-    def _multiply(self, op: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
+    def _apply_matrix(self, op: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
         vector = rows[self._rank + 1]
         if op.all_reduce_coefficients is not None:
             self._all_reduce(op, vector, float(op.all_reduce_coefficients[self._rank]), buffer_bytes)
@@ -103,7 +103,7 @@ class NeighbourExchange:
         # Senders and receivers must use the same chunk size, so derive it from the maximum in-degree.
         in_degree = int(np.bincount(op.messages[0]).max(initial=1))
         buffer_numel = buffer_bytes // vector.element_size()
-        chunk_numel = min(len(vector), buffer_numel // in_degree if in_degree <= _SPARSE_DEGREE else buffer_numel)
+        chunk_numel = min(len(vector), buffer_numel // in_degree if in_degree <= _MAX_SPARSE_DEGREE else buffer_numel)
         batches = self._batches(op, buffer_numel // chunk_numel)
         for start in range(0, len(vector), chunk_numel):
             self._mix_chunk(op, {row: tensor[start : start + chunk_numel] for row, tensor in rows.items()}, batches)
@@ -118,11 +118,11 @@ class NeighbourExchange:
         dtype = summation_dtype(vector.dtype)
         self_weight = float(op.matrix[self._rank + 1, self._rank + 1]) - coefficient
         for chunk in torch.split(vector, buffer_bytes // dtype.itemsize):
-            weighted_sum = self._buffer(len(chunk), dtype).copy_(chunk).mul_(coefficient)
-            self._sum(weighted_sum, group=self.group)
+            weighted_sum = self._scratch_view(len(chunk), dtype).copy_(chunk).mul_(coefficient)
+            self._all_reduce_fn(weighted_sum, group=self.group)
             torch.add(weighted_sum.to(chunk.device), chunk, alpha=self_weight, out=chunk)
 
-    def _batches(self, op: Mix, max_incoming: int) -> list[_Batch]:
+    def _batches(self, op: Mix, max_incoming: int) -> list[_P2PBatch]:
         """Divide this worker's messages into batches with at most `max_incoming` receives per worker.
 
         The sender and the receiver assign a message to the same batch, which prevents deadlocks.
@@ -133,19 +133,19 @@ class NeighbourExchange:
         receivers, sources = receivers[order] - 1, sources[order]
         batch_indices = (np.arange(len(receivers)) - np.searchsorted(receivers, receivers)) // max_incoming
         involves_this_rank = (receivers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
-        batches: dict[int, _Batch] = {}
+        batches: dict[int, _P2PBatch] = {}
         # NCCL matches messages by order, and rank 0 may send both central and local weights, so sort on both sides.
         for batch_index, source, receiver in sorted(
             np.stack([batch_indices, sources, receivers], 1)[involves_this_rank].tolist()
         ):
-            batch = batches.setdefault(batch_index, _Batch([], {}))
+            batch = batches.setdefault(batch_index, _P2PBatch([], {}))
             if receiver == self._rank:
-                batch.incoming.append(source)
+                batch.recv_rows.append(source)
             else:
-                batch.outgoing.setdefault(source, []).append(receiver)
-        return list(batches.values()) or [_Batch([], {})]
+                batch.receivers_by_row.setdefault(source, []).append(receiver)
+        return list(batches.values()) or [_P2PBatch([], {})]
 
-    def _mix_chunk(self, op: Mix, local_rows: dict[int, Tensor], batches: list[_Batch]) -> None:
+    def _mix_chunk(self, op: Mix, local_rows: dict[int, Tensor], batches: list[_P2PBatch]) -> None:
         matrix = op.matrix
         local_row = self._rank + 1
         dtype = summation_dtype(local_rows[local_row].dtype)
@@ -170,17 +170,17 @@ class NeighbourExchange:
         for row, mixed_vector in sums.items():
             local_rows[row].copy_(mixed_vector)
 
-    def _send_and_receive(self, local_rows: dict[int, Tensor], batch: _Batch) -> dict[int, Tensor]:
+    def _send_and_receive(self, local_rows: dict[int, Tensor], batch: _P2PBatch) -> dict[int, Tensor]:
         """Send the local vectors to their receivers, and return the received vectors by row index."""
         local_vector = local_rows[self._rank + 1]
-        recv_buffers = self._buffer(len(batch.incoming) * len(local_vector), local_vector.dtype).view(
-            len(batch.incoming), len(local_vector)
+        recv_buffers = self._scratch_view(len(batch.recv_rows) * len(local_vector), local_vector.dtype).view(
+            len(batch.recv_rows), len(local_vector)
         )
         operations = [
             dist.P2POp(dist.irecv, recv_buffer, group=self.group, tag=row, group_peer=max(row - 1, 0))
-            for row, recv_buffer in zip(batch.incoming, recv_buffers, strict=True)
+            for row, recv_buffer in zip(batch.recv_rows, recv_buffers, strict=True)
         ]
-        for row, receivers in batch.outgoing.items():
+        for row, receivers in batch.receivers_by_row.items():
             send_tensor = local_rows[row].to(recv_buffers.device)
             operations += [
                 dist.P2POp(dist.isend, send_tensor, group=self.group, tag=row, group_peer=receiver)
@@ -188,12 +188,12 @@ class NeighbourExchange:
             ]
         for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
-        return dict(zip(batch.incoming, recv_buffers.to(local_vector.device), strict=True))
+        return dict(zip(batch.recv_rows, recv_buffers.to(local_vector.device), strict=True))
 
-    def _buffer(self, numel: int, dtype: torch.dtype) -> Tensor:
+    def _scratch_view(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return a reusable scratch buffer on the device that the backend communicates from."""
-        device = torch.device("cpu") if sends_from_host(self.group, self._device) else self._device
+        device = torch.device("cpu") if communicates_via_cpu(self.group, self._device) else self._device
         nbytes = numel * dtype.itemsize
-        if len(self._memory) < nbytes or self._memory.device != device:
-            self._memory = torch.empty(nbytes, dtype=torch.uint8, device=device)
-        return self._memory[:nbytes].view(dtype)
+        if len(self._scratch) < nbytes or self._scratch.device != device:
+            self._scratch = torch.empty(nbytes, dtype=torch.uint8, device=device)
+        return self._scratch[:nbytes].view(dtype)

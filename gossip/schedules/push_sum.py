@@ -14,15 +14,15 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.communication_matrices import Mix, MixingOp, Push
+from gosgd.gossip.communication_matrices import Mix, MixingOp, PushSumMix
 from gosgd.utils.errors import UserError
 
 _MIN_MASS = 1e-9
-_SQUARINGS = 40
+_NUM_MATRIX_SQUARINGS = 40
 MixingOpT = TypeVar("MixingOpT", bound=MixingOp)
 
 
-class Masses:
+class PushSumWeights:
     """The push-sum weights of all workers. Each worker computes them from the schedule, so they are never sent.
 
     Attributes:
@@ -46,7 +46,7 @@ class Masses:
 
         A matrix that is not column-stochastic resets them to 1. Raises `UserError` if a push-sum weight vanishes.
         """
-        if not isinstance(move, Push) and self.are_equal:
+        if not isinstance(move, PushSumMix) and self.are_equal:
             return move
         if not isinstance(move, Mix) or move.uses_center or not move.preserves_mean:
             self.values = np.ones(len(self.values))
@@ -62,13 +62,13 @@ class Masses:
             )
         return Mix(move.rows, sent_mass / received_mass[:, None])
 
-    def settle(self, period: Sequence[Mix]) -> None:
+    def set_to_steady_state(self, period: Sequence[Mix]) -> None:
         """Set the push-sum weights to their steady state. Raises `UserError` if a worker's weight vanishes."""
         if all(op.preserves_mean and not op.uses_center for op in period):
             period_matrix = np.eye(len(self.values))
             for op in period:
                 period_matrix = op.matrix[1:, 1:] @ period_matrix
-            for _ in range(_SQUARINGS):
+            for _ in range(_NUM_MATRIX_SQUARINGS):
                 period_matrix = period_matrix @ period_matrix
                 period_matrix /= period_matrix.sum(0)
             self.values = period_matrix.sum(1)

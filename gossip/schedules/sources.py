@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from gosgd.configs.user_code_location import message
+from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object, signature
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.periods import ScheduleEndedError
-from gosgd.gossip.schedules.graphs import GRAPHS, PERIODIC_GRAPHS, RANDOM_GRAPHS
-from gosgd.gossip.schedules.matrix_files import SUFFIXES, read_matrices
+from gosgd.gossip.schedules.graphs import GRAPH_NAMES, PERIODIC_GRAPHS, RANDOM_GRAPHS
+from gosgd.gossip.schedules.matrix_files import MATRIX_SUFFIXES, read_matrices
 from gosgd.gossip.schedules.stochastic_matrices import as_array, is_networkx_graph, to_mixing_op
 from gosgd.utils.errors import UserError, suggestion
 
@@ -56,7 +56,7 @@ class MatrixFunction:
         self._options = {**options, "seed": seed} if needs_seed else options
         check_call("schedule", name, function, 0, workers, **self._options)
         self._name, self._function, self._workers = name, function, workers
-        self._known: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # avoids validating repeated matrices again
+        self._op_cache: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # avoids validating repeated matrices again
 
     def __call__(self, index: int) -> Mix | None:
         error_prefix = f"{self._name}, step {index}"
@@ -64,18 +64,18 @@ class MatrixFunction:
             raw_matrix = self._function(index, self._workers, **self._options)
         except Exception as error:  # the user's function may raise anything
             error_class = ScheduleEndedError if index and isinstance(error, LookupError | StopIteration) else UserError
-            raise error_class(f"{error_prefix}: {type(error).__name__}: {message(error)}") from error
+            raise error_class(f"{error_prefix}: {type(error).__name__}: {format_user_error(error)}") from error
         if raw_matrix is None:
             return None
         array = as_array(raw_matrix, error_prefix, self._workers)
         key = array.shape, array.tobytes()
-        op = self._known.get(key) or to_mixing_op(array, self._workers, error_prefix)
-        if len(self._known) < _MAX_CACHED_MATRICES:
-            self._known[key] = op
+        op = self._op_cache.get(key) or to_mixing_op(array, self._workers, error_prefix)
+        if len(self._op_cache) < _MAX_CACHED_MATRICES:
+            self._op_cache[key] = op
         return op
 
 
-def is_fixed(schedule: Any) -> bool:
+def is_explicit_topology(schedule: Any) -> bool:
     """Return whether the topology is given as explicit matrices or networkx graphs, rather than a name or function."""
     return isinstance(schedule, np.ndarray | Tensor | list | tuple) or is_networkx_graph(schedule)
 
@@ -86,30 +86,30 @@ def schedule_name(schedule: Any) -> str:
 
 def takes_option(schedule: Any, key: str) -> bool:
     """Return whether a schedule is a function, or the name of one, that accepts a keyword argument."""
-    if isinstance(schedule, str) and ":" in schedule and not schedule.lower().endswith(SUFFIXES):
+    if isinstance(schedule, str) and ":" in schedule and not schedule.lower().endswith(MATRIX_SUFFIXES):
         schedule = import_object(schedule)
     parameters = signature(schedule).parameters.values() if callable(schedule) else ()
     return any(parameter.name == key or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 
-def is_schedule(name: str) -> bool:
+def is_topology_name(name: str) -> bool:
     """Return whether `name` refers to a topology rather than, for example, a custom `Exchange` class."""
-    if name in GRAPHS or name.lower().endswith(SUFFIXES):
+    if name in GRAPH_NAMES or name.lower().endswith(MATRIX_SUFFIXES):
         return True
     topology = import_object(name) if ":" in name else None
-    return is_fixed(topology) or (callable(topology) and not isinstance(topology, type))
+    return is_explicit_topology(topology) or (callable(topology) and not isinstance(topology, type))
 
 
-def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> FixedMatrices | MatrixFunction:
+def load_topology(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> FixedMatrices | MatrixFunction:
     """Return a function that maps an exchange index to its mixing operation.
 
     Raises `UserError` if the schedule is unknown, or incompatible with the options or the number of workers.
     """
     name = schedule_name(schedule)
-    topology = find(schedule, workers) if isinstance(schedule, str) else schedule
+    topology = resolve_topology(schedule, workers) if isinstance(schedule, str) else schedule
     if callable(topology):
         return MatrixFunction(name, topology, options, workers, seed)
-    if not is_fixed(topology):
+    if not is_explicit_topology(topology):
         raise UserError(
             f"schedule {name!r} is a {type(topology).__name__}, expected a function of step and workers, or an array"
         )
@@ -123,17 +123,17 @@ def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> 
     return FixedMatrices(name, topology, workers)
 
 
-def find(name: str, workers: int) -> Any:
+def resolve_topology(name: str, workers: int) -> Any:
     """Resolve a graph name, file path or import path to matrices or a matrix function."""
     if name in PERIODIC_GRAPHS:
         return PERIODIC_GRAPHS[name](workers)
     if name in RANDOM_GRAPHS:
         return RANDOM_GRAPHS[name]
-    if name.lower().endswith(SUFFIXES):
+    if name.lower().endswith(MATRIX_SUFFIXES):
         return read_matrices(Path(os.path.expanduser(name)))  # noqa: PTH111 (pathlib raises for an unknown user)
     if ":" in name:
         return import_object(name)
     raise UserError(
-        f"got unknown schedule {name!r}, expected one of {', '.join(GRAPHS)}, a .npy or .csv file, or"
-        f" 'package.module:function'{suggestion(name, GRAPHS)}"
+        f"got unknown schedule {name!r}, expected one of {', '.join(GRAPH_NAMES)}, a .npy or .csv file, or"
+        f" 'package.module:function'{suggestion(name, GRAPH_NAMES)}"
     )

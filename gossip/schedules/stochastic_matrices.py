@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Push, all_close_to_one
+from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix, all_close_to_one
 from gosgd.gossip.schedules.graphs import metropolis
 from gosgd.utils.errors import UserError
 
@@ -18,7 +18,7 @@ def is_networkx_graph(given: Any) -> bool:
     return "networkx" in sys.modules and isinstance(given, sys.modules["networkx"].Graph)
 
 
-def _matrix_of_graph(graph: Any, where: str) -> Matrix:
+def _graph_to_matrix(graph: Any, where: str) -> Matrix:
     """Return Metropolis weights for an undirected graph, or uniform push-sum weights for a directed graph.
 
     Nodes labelled 0 to M - 1 map to the same ranks. Otherwise ranks follow the order of `graph.nodes`.
@@ -46,7 +46,7 @@ def as_array(given: Any, where: str, workers: int) -> Matrix:
     if is_networkx_graph(given):
         if len(given) != workers:  # checked here, because a matrix with one extra row (central weights) is also valid
             raise UserError(f"{where}: got a graph of {len(given)} nodes, expected {workers}, one for each worker")
-        return _matrix_of_graph(given, where)
+        return _graph_to_matrix(given, where)
     if isinstance(given, list | tuple) and any(map(is_networkx_graph, given)):
         given = [as_array(item, where, workers) for item in given]
     try:
@@ -59,9 +59,9 @@ def as_array(given: Any, where: str, workers: int) -> Matrix:
 
 
 def to_mixing_op(given: Any, workers: int, where: str) -> Mix:
-    """Validate a user's matrix, and wrap it in `Mix` if it is row-stochastic or in `Push` otherwise."""
+    """Validate a user's matrix, and wrap it in `Mix` if it is row-stochastic or in `PushSumMix` otherwise."""
     matrix = validate_matrix(given, workers, where)
-    return (Mix if all_close_to_one(matrix.sum(1)) else Push)(range(workers + 1), matrix)
+    return (Mix if all_close_to_one(matrix.sum(1)) else PushSumMix)(range(workers + 1), matrix)
 
 
 def validate_matrix(given: Any, workers: int, where: str) -> Matrix:

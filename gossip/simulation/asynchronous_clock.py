@@ -27,18 +27,20 @@ class AsynchronousClock(SimulatedClock):
         self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
     ) -> None:
         super().__init__(options, job, seed, micro_batches, processes)
-        self._server = self._cluster.server
+        self._server_rank = self._cluster.server
         self._broadcast_bytes = 0  # bytes of new weights to broadcast to this worker's DDP ranks before the next step
-        self._turns: TurnScheduler | None = None
+        self._scheduler: TurnScheduler | None = None
         self._queue: EventQueue | None = None  # None while another worker holds the event queue
         self._now = 0.0
-        self._polling_time = 0.0
+        self._polling_seconds = 0.0
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         self._worker_id = me.rank, me.generation
         network = self._cluster.network()
-        self._turns = TurnScheduler(self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network))
-        self._trains = True
+        self._scheduler = TurnScheduler(
+            self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network)
+        )
+        self._is_training = True
         queue = self._acquire_turn()
         if me.generation == 0 and not queue.skipped:  # resumed workers all start at the latest checkpoint time
             queue.network.advance(max(times))
@@ -54,19 +56,19 @@ class AsynchronousClock(SimulatedClock):
 
     def _acquire_turn(self) -> EventQueue:
         """Block until this worker is the next in simulated time, and return the event queue, which it then owns."""
-        assert self._turns is not None
+        assert self._scheduler is not None
         if self._queue is None:
-            self._queue = queue = self._turns.wait()
+            self._queue = queue = self._scheduler.wait()
             self._now = queue.network.now
             for start, end in queue.sent.pop(self._job.rank, ()):
-                self._record("send", start, end)
+                self._record_activity("send", start, end)
             for (rank, _), step in queue.skipped.items():
-                self.absences.setdefault(rank, step)
+                self.first_missed_steps.setdefault(rank, step)
         return self._queue
 
     def _pass_turn(self) -> None:
-        assert self._turns is not None and self._queue is not None
-        self._turns.pass_on(self._queue)
+        assert self._scheduler is not None and self._queue is not None
+        self._scheduler.pass_turn(self._queue)
         self._queue = None
 
     def begin_step(self, step: int) -> None:
@@ -74,7 +76,7 @@ class AsynchronousClock(SimulatedClock):
         start = self._now + self._cluster.broadcast_seconds(self._broadcast_bytes)
         self._broadcast_bytes = 0
         end = start + self._step_seconds(self._job.rank, step)
-        self._record("compute", start, end)
+        self._record_activity("compute", start, end)
         self._acquire_turn().wait_until(self._worker_id, end)
         self._pass_turn()
 
@@ -82,24 +84,24 @@ class AsynchronousClock(SimulatedClock):
         self._acquire_turn()
 
     def idle(self, seconds: float) -> None:
-        self._polling_time += seconds
+        self._polling_seconds += seconds
         if self._queue is None or self._queue.all_idle:
             time.sleep(seconds)  # really sleep, because the caller may be waiting for a process outside the simulation
         if self._queue is not None:
-            self._queue.wait_for_others(self._worker_id)
+            self._queue.mark_idle(self._worker_id)
             self._pass_turn()
             self._acquire_turn()
 
     def polling_time(self) -> float:
-        return self._polling_time
+        return self._polling_seconds
 
     def close(self) -> None:
         self.finish()
         if self._queue is not None:
             self._pass_turn()
-        if self._turns is not None:
-            self._turns.close()
-            self._turns = None
+        if self._scheduler is not None:
+            self._scheduler.close()
+            self._scheduler = None
 
     def send(self, message: Hashable, receiver: int, nbytes: int) -> None:
         if self._queue is not None:
@@ -111,14 +113,14 @@ class AsynchronousClock(SimulatedClock):
         return self._queue is not None and message in self._queue.network.in_flight
 
     def send_to_server(self, nbytes: int) -> None:
-        self._wait_for_message(self._job.rank, self._server, nbytes)
+        self._wait_for_message(self._job.rank, self._server_rank, nbytes)
 
     def receive_from_server(self, nbytes: int) -> None:
         self._broadcast_bytes += self.simulated_bytes(nbytes)
-        self._wait_for_message(self._server, self._job.rank, nbytes)
+        self._wait_for_message(self._server_rank, self._job.rank, nbytes)
 
     def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
-        if self._trains and (nbytes or self._cluster.latency_s):
+        if self._is_training and (nbytes or self._cluster.latency_s):
             self._acquire_turn().wait_for_message(self._worker_id, sender, receiver, self.simulated_bytes(nbytes))
             self._pass_turn()
             self._acquire_turn()

@@ -44,7 +44,7 @@ class SimulatedCluster:
             )
         self.bytes_per_s = [parse_bandwidth(bandwidth) for bandwidth in [*bandwidths, bandwidths[0]]]
 
-    def node_of(self, rank: int) -> int:
+    def node_index(self, rank: int) -> int:
         return rank // self.workers_per_node
 
     def network(self) -> Network:
@@ -62,7 +62,7 @@ class SimulatedCluster:
         num_gpus = len(ranks) * (self.processes if all_processes else 1)
         if num_gpus == 1:
             return 0.0
-        nodes = set(map(self.node_of, ranks))
+        nodes = set(map(self.node_index, ranks))
         link_bandwidths = [self.bytes_per_s[node] for node in nodes] if len(nodes) > 1 else []
         if num_gpus > len(nodes):
             link_bandwidths.append(self._intra_node_bytes_per_s)

@@ -9,7 +9,7 @@ from collections import defaultdict
 
 from gosgd.gossip.simulation.network import Message, Network
 
-Process = tuple[int, int]
+WorkerKey = tuple[int, int]
 """A worker's (rank, restart count). A plain tuple pickles faster than a `WorkerId`."""
 
 
@@ -19,28 +19,28 @@ class _WorkerPriorityQueue:
     Entries are packed into one bytearray, because the queue is pickled in every step.
     """
 
-    _ENTRY = struct.Struct("dii")
+    _ENTRY_STRUCT = struct.Struct("dii")
 
     def __init__(self, source_queue: _WorkerPriorityQueue | None = None) -> None:
-        self._packed: bytearray = bytearray() if source_queue is None else source_queue._packed.copy()
+        self._packed_entries: bytearray = bytearray() if source_queue is None else source_queue._packed_entries.copy()
 
     def __len__(self) -> int:
-        return len(self._packed) // self._ENTRY.size
+        return len(self._packed_entries) // self._ENTRY_STRUCT.size
 
-    def __getitem__(self, index: int) -> tuple[float, Process]:
-        time, rank, generation = self._ENTRY.unpack_from(self._packed, index * self._ENTRY.size)
+    def __getitem__(self, index: int) -> tuple[float, WorkerKey]:
+        time, rank, generation = self._ENTRY_STRUCT.unpack_from(self._packed_entries, index * self._ENTRY_STRUCT.size)
         return time, (rank, generation)
 
-    def __contains__(self, process: Process) -> bool:
-        return any(entry[1:] == process for entry in self._ENTRY.iter_unpack(self._packed))
+    def __contains__(self, process: WorkerKey) -> bool:
+        return any(entry[1:] == process for entry in self._ENTRY_STRUCT.iter_unpack(self._packed_entries))
 
-    def add(self, process: Process, time: float = 0.0) -> None:
-        offset = bisect.bisect(self, (time, process)) * self._ENTRY.size
-        self._packed[offset:offset] = self._ENTRY.pack(time, *process)
+    def add(self, process: WorkerKey, time: float = 0.0) -> None:
+        offset = bisect.bisect(self, (time, process)) * self._ENTRY_STRUCT.size
+        self._packed_entries[offset:offset] = self._ENTRY_STRUCT.pack(time, *process)
 
-    def pop(self, index: int = 0) -> Process:
+    def pop(self, index: int = 0) -> WorkerKey:
         _, worker = self[index]
-        del self._packed[index * self._ENTRY.size : (index + 1) * self._ENTRY.size]
+        del self._packed_entries[index * self._ENTRY_STRUCT.size : (index + 1) * self._ENTRY_STRUCT.size]
         return worker
 
 
@@ -55,53 +55,53 @@ class EventQueue:
     def __init__(self, workers: int, network: Network) -> None:
         self.network = network
         self.sent: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
-        self.skipped: dict[Process, int] = {}
+        self.skipped: dict[WorkerKey, int] = {}
         # Schedule every worker at time -inf, so that all workers have started before the first step completes.
-        self._times = _WorkerPriorityQueue()
+        self._scheduled_workers = _WorkerPriorityQueue()
         for rank in range(workers):
-            self._times.add((rank, 0), -math.inf)
-        self._blocked: set[Process] = set()
-        self._idle = _WorkerPriorityQueue()
-        self._polling = _WorkerPriorityQueue()  # idle workers that have not been woken since the last event
+            self._scheduled_workers.add((rank, 0), -math.inf)
+        self._blocked_workers: set[WorkerKey] = set()
+        self._idle_workers = _WorkerPriorityQueue()
+        self._workers_to_wake = _WorkerPriorityQueue()  # idle workers that have not been woken since the last event
         self._workers = workers
 
-    def __contains__(self, process: Process) -> bool:
-        return process in self._times or process in self._blocked or process in self._idle
+    def __contains__(self, process: WorkerKey) -> bool:
+        return process in self._scheduled_workers or process in self._blocked_workers or process in self._idle_workers
 
-    def wait_until(self, process: Process, time: float) -> None:
+    def wait_until(self, process: WorkerKey, time: float) -> None:
         """Schedule a worker to run at `time`. The worker must not already be in the queue."""
-        self._times.add(process, time)
+        self._scheduled_workers.add(process, time)
 
-    def wait_for_message(self, process: Process, sender: int, receiver: int, nbytes: int) -> None:
+    def wait_for_message(self, process: WorkerKey, sender: int, receiver: int, nbytes: int) -> None:
         """Send a message now, and block the worker until the message arrives."""
-        self._blocked.add(process)
+        self._blocked_workers.add(process)
         self.network.send([Message(process, sender, receiver, nbytes, self.network.now)])
 
-    def wait_for_others(self, process: Process) -> None:
+    def mark_idle(self, process: WorkerKey) -> None:
         """Mark a worker as idle. It is woken after the next event of any worker that is still training."""
-        self._idle.add(process)
+        self._idle_workers.add(process)
 
     @property
     def all_idle(self) -> bool:
         """Whether all queued workers are idle, in which case simulated time does not advance."""
-        return not self._times and not self._blocked
+        return not self._scheduled_workers and not self._blocked_workers
 
-    def pop(self) -> Process | None:
+    def pop(self) -> WorkerKey | None:
         """Advance time and return the next worker to run, or None if all have left. Ties go to the lowest rank."""
         while not self.all_idle:
-            time = self._times[0][0] if self._times else math.inf
-            if self._polling and time > self.network.now:
+            time = self._scheduled_workers[0][0] if self._scheduled_workers else math.inf
+            if self._workers_to_wake and time > self.network.now:
                 return self._pop_idle()
             if not self._deliver_until(time):
-                self._polling = _WorkerPriorityQueue(self._idle)
-                return self._times.pop()
+                self._workers_to_wake = _WorkerPriorityQueue(self._idle_workers)
+                return self._scheduled_workers.pop()
         self.network.clear()  # training is over, so the remaining messages are delivered instantly
-        self._polling = self._polling or _WorkerPriorityQueue(self._idle)
-        return self._pop_idle() if self._polling else None
+        self._workers_to_wake = self._workers_to_wake or _WorkerPriorityQueue(self._idle_workers)
+        return self._pop_idle() if self._workers_to_wake else None
 
-    def _pop_idle(self) -> Process:
-        self._idle.pop(bisect.bisect_left(self._idle, self._polling[0]))
-        return self._polling.pop()
+    def _pop_idle(self) -> WorkerKey:
+        self._idle_workers.pop(bisect.bisect_left(self._idle_workers, self._workers_to_wake[0]))
+        return self._workers_to_wake.pop()
 
     def _deliver_until(self, time: float) -> bool:
         """Advance to the next message arrival, but at most to `time`. Return whether any message arrived."""
@@ -109,7 +109,7 @@ class EventQueue:
         for delivery in deliveries:
             if delivery.sender < self._workers:
                 self.sent[delivery.sender].append((delivery.began, delivery.arrived))
-        for worker in self._blocked & {delivery.key for delivery in deliveries}:
-            self._blocked.remove(worker)
-            self._times.add(worker, self.network.now)
+        for worker in self._blocked_workers & {delivery.key for delivery in deliveries}:
+            self._blocked_workers.remove(worker)
+            self._scheduled_workers.add(worker, self.network.now)
         return bool(deliveries)

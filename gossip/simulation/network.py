@@ -68,7 +68,7 @@ class Network:
     ) -> None:
         self.now = 0.0
         self._latency_s = latency_s
-        self._nodes = hosts
+        self._num_nodes = hosts
         self._ranks_per_node = ranks_per_node
         # Row 0 holds uplinks and row 1 downlinks. The columns are the nodes, followed by each rank's intra-node link.
         self._bandwidths = np.full((2, hosts * (1 + ranks_per_node)), float(intra_node_bytes_per_s))
@@ -81,7 +81,7 @@ class Network:
         # One row per in-flight message, vectorized because there can be thousands. See `_update_transfers` for columns.
         self._table = np.empty((0, _NUM_COLUMNS))
         self._last_update_time = self.now
-        self._next_event = math.inf
+        self._next_event_time = math.inf
 
     # Pickle the arrays as bytes, which is several times faster. Asynchronous workers pickle the network in every step.
 
@@ -111,14 +111,14 @@ class Network:
         """Return the uplink, the downlink and the latency of a message."""
         source_node, target_node = message.sender // self._ranks_per_node, message.receiver // self._ranks_per_node
         if source_node == target_node:
-            return self._nodes + message.sender, self._nodes + message.receiver, 0.0
+            return self._num_nodes + message.sender, self._num_nodes + message.receiver, 0.0
         return source_node, target_node, self._latency_s
 
     def advance(self, until: float = math.inf) -> list[Delivery]:
         """Advance to the next arrival and return the delivered messages, or stop at `until` and return none."""
-        while self.in_flight and self._next_event <= until:
-            self.now = self._next_event
-            deliveries = self._take_arrived()
+        while self.in_flight and self._next_event_time <= until:
+            self.now = self._next_event_time
+            deliveries = self._pop_deliveries()
             self._update_transfers()
             if deliveries:
                 return deliveries
@@ -126,7 +126,7 @@ class Network:
             self.now = max(self.now, until)
         return []
 
-    def _take_arrived(self) -> list[Delivery]:
+    def _pop_deliveries(self) -> list[Delivery]:
         has_arrived = self._table[:, -1] + self._table[:, _LATENCY_COLUMN] <= self.now
         keys = itertools.compress(self.in_flight, has_arrived)
         deliveries = [
@@ -162,4 +162,4 @@ class Network:
         first_byte_at[active_rows] = np.minimum(first_byte_at[active_rows], now)
         last_byte_at[active_rows] = now + np.maximum(bytes_left[active_rows], 0) / rate[active_rows]
         event_times = np.where(start > now, start, last_byte_at + latency * is_sent)
-        self._next_event = float(event_times.min())
+        self._next_event_time = float(event_times.min())

@@ -12,30 +12,30 @@ from pydantic import Field, field_validator
 from gosgd.configs.schema_base import Config
 from gosgd.utils.errors import UserError, describe
 
-_SECONDS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6}
-_PREFIXES = {"": 1, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
-_BYTES_PER_S = {
+_TIME_UNITS = {"s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6}
+_UNIT_PREFIXES = {"": 1, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
+_BANDWIDTH_UNITS = {
     prefix + unit: factor * nbytes
-    for prefix, factor in _PREFIXES.items()
+    for prefix, factor in _UNIT_PREFIXES.items()
     for unit, nbytes in (("bit/s", 1 / 8), ("bps", 1 / 8), ("B/s", 1))
 }
-_BYTES = {prefix + "B": factor for prefix, factor in _PREFIXES.items()}
-_QUANTITY = re.compile(r"((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?) ?(\D+)")
-Positive = Annotated[float, Field(gt=0)]
+_SIZE_UNITS = {prefix + "B": factor for prefix, factor in _UNIT_PREFIXES.items()}
+_QUANTITY_PATTERN = re.compile(r"((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?) ?(\D+)")
+PositiveFloat = Annotated[float, Field(gt=0)]
 
 
-def _parse(text: Any, units: Mapping[str, float]) -> float | None:
-    match = _QUANTITY.fullmatch(str(text))
+def _parse_quantity(text: Any, units: Mapping[str, float]) -> float | None:
+    match = _QUANTITY_PATTERN.fullmatch(str(text))
     return float(match[1]) * units[match[2]] if match and match[2] in units else None
 
 
 def parse_bandwidth(bandwidth: str | None) -> float:
     """Convert a validated bandwidth string to bytes per second. None means unlimited and returns infinity."""
-    return _parse(bandwidth, _BYTES_PER_S) or math.inf
+    return _parse_quantity(bandwidth, _BANDWIDTH_UNITS) or math.inf
 
 
-def _step_seconds(value: Any) -> float:
-    seconds = _parse(value, _SECONDS) if isinstance(value, str) else value
+def _parse_step_time(value: Any) -> float:
+    seconds = _parse_quantity(value, _TIME_UNITS) if isinstance(value, str) else value
     if not isinstance(seconds, int | float) or seconds <= 0:
         raise UserError(
             f"got {describe(value)}, expected a positive number of seconds such as 0.05, a duration such as 50ms, a"
@@ -60,7 +60,7 @@ class SimulateConfig(Config):
         model_size: time all messages and DDP's buckets as if the exchanged weights had this size, such as `100MB`.
     """
 
-    step_time: Positive | list[Positive] | str
+    step_time: PositiveFloat | list[PositiveFloat] | str
     jitter: float = Field(default=0.0, ge=0, le=5)
     bandwidth: str | list[str | None] | None = None
     latency: Annotated[float, Field(ge=0)] | str = 0.0
@@ -73,13 +73,13 @@ class SimulateConfig(Config):
     def _check_step_time(cls, value: Any) -> Any:
         if isinstance(value, str) and ":" in value:
             return value
-        return list(map(_step_seconds, value)) if isinstance(value, list) else _step_seconds(value)
+        return list(map(_parse_step_time, value)) if isinstance(value, list) else _parse_step_time(value)
 
     @field_validator("bandwidth", "intra_node_bandwidth", mode="before")
     @classmethod
     def _check_bandwidth(cls, value: Any) -> Any:
         for rate in value if isinstance(value, list) else [value]:
-            if rate is not None and not _parse(rate, _BYTES_PER_S):
+            if rate is not None and not _parse_quantity(rate, _BANDWIDTH_UNITS):
                 raise UserError(
                     f"got {describe(rate)}, expected a positive rate with its unit, such as 1Gbit/s or 125MB/s, or null"
                     " for unlimited"
@@ -90,7 +90,7 @@ class SimulateConfig(Config):
     @classmethod
     def _check_model_size(cls, value: Any) -> Any:
         # "7B" usually means seven billion parameters, so it must not be read as seven bytes.
-        if value is not None and (_parse(value, _BYTES) or 0) < 1000:
+        if value is not None and (_parse_quantity(value, _SIZE_UNITS) or 0) < 1000:
             raise UserError(
                 f"got {describe(value)}, expected a size of at least 1kB with its unit, such as 100MB; one billion"
                 " float32 parameters are 4GB"
@@ -101,7 +101,7 @@ class SimulateConfig(Config):
     @classmethod
     def _check_latency(cls, value: Any) -> Any:
         is_seconds = isinstance(value, int | float) and value >= 0
-        if not is_seconds and _parse(value, _SECONDS) is None:
+        if not is_seconds and _parse_quantity(value, _TIME_UNITS) is None:
             raise UserError(f"got {describe(value)}, expected a duration such as 5ms, 50us or 0.1s")
         return value
 
@@ -112,8 +112,8 @@ class SimulateConfig(Config):
 
     @property
     def model_bytes(self) -> float | None:
-        return _parse(self.model_size, _BYTES)
+        return _parse_quantity(self.model_size, _SIZE_UNITS)
 
     @property
     def latency_s(self) -> float:
-        return (_parse(self.latency, _SECONDS) or 0.0) if isinstance(self.latency, str) else self.latency
+        return (_parse_quantity(self.latency, _TIME_UNITS) or 0.0) if isinstance(self.latency, str) else self.latency

@@ -33,7 +33,7 @@ class SimulatedClock(Clock, ABC):
 
     Attributes:
         timeline: (start, end) times of computation and communication in the first steps. Gaps are idle time.
-        absences: maps each failed or unresponsive rank to the step at which it was first skipped.
+        first_missed_steps: maps each failed or unresponsive rank to the step at which it was first skipped.
     """
 
     simulated = True
@@ -46,23 +46,23 @@ class SimulatedClock(Clock, ABC):
         self._cluster = SimulatedCluster(options, job.workers, processes)
         self._overlap_fraction = _BACKWARD_FRACTION / micro_batches
         self._model_bytes = options.model_bytes
-        self._scale = 1.0
+        self._model_size_scale = 1.0
         self._vector_bytes = 0
         # For each DDP bucket within a worker: (all-reduce seconds, fraction of the backward pass left when it starts).
-        self._buckets_in_worker: list[tuple[float, float]] = []
+        self._intra_worker_buckets: list[tuple[float, float]] = []
         self._step = 0
-        self._trains = False
+        self._is_training = False
         self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
-        self.absences: dict[int, int] = {}
+        self.first_missed_steps: dict[int, int] = {}
 
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
         """Set the model size; call this before `start`. `averages_gradients` is true if DDP spans all workers."""
         self._vector_bytes = vector_bytes
-        self._scale = (self._model_bytes or vector_bytes) / vector_bytes
+        self._model_size_scale = (self._model_bytes or vector_bytes) / vector_bytes
         if self._cluster.processes > 1 and not averages_gradients:
-            self._buckets_in_worker = [
+            self._intra_worker_buckets = [
                 (self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), backward_left)
-                for nbytes, backward_left in self._buckets(reversed(parameters))
+                for nbytes, backward_left in self._gradient_buckets(reversed(parameters))
             ]
 
     @abstractmethod
@@ -70,16 +70,16 @@ class SimulatedClock(Clock, ABC):
         """Start the clock once the worker has its weights. `times` are the checkpointed simulated times, or [0]."""
 
     def finish(self) -> None:
-        self._trains = False
+        self._is_training = False
 
     def same_node(self, rank: int, other: int) -> bool:
         # One worker per node is the default and models no hierarchy, so `peers: hierarchical` treats all peers alike.
-        return self._cluster.workers_per_node == 1 or self._cluster.node_of(rank) == self._cluster.node_of(other)
+        return self._cluster.workers_per_node == 1 or self._cluster.node_index(rank) == self._cluster.node_index(other)
 
     def simulated_bytes(self, nbytes: int) -> int:
-        return round(nbytes * self._scale)
+        return round(nbytes * self._model_size_scale)
 
-    def _buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, float]]:
+    def _gradient_buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, float]]:
         """Return each DDP bucket's size in bytes and the fraction of the backward pass left when the bucket is ready.
 
         The backward pass is assumed to produce gradient bytes at a constant rate.
@@ -98,12 +98,12 @@ class SimulatedClock(Clock, ABC):
         """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
         compute_s = self._step_times.of(rank, step)
         all_reduce_end = 0.0
-        for all_reduce_s, backward_left in self._buckets_in_worker:
+        for all_reduce_s, backward_left in self._intra_worker_buckets:
             all_reduce_end = (
                 max(all_reduce_end, compute_s * (1 - self._overlap_fraction * backward_left)) + all_reduce_s
             )
         return max(compute_s, all_reduce_end)
 
-    def _record(self, activity: Activity, start: float, end: float) -> None:
+    def _record_activity(self, activity: Activity, start: float, end: float) -> None:
         if self._step < TIMELINE_STEPS:
             self.timeline[activity].append((float(start), float(end)))

@@ -38,7 +38,7 @@ class StepTimes:
 
     def __init__(self, options: SimulateConfig, workers: int, seed: int, processes: int = 1) -> None:
         self._step_time = step_time = options.step_time
-        self._sigma = options.jitter
+        self._jitter_sigma = options.jitter
         self._workers = workers
         self._processes = processes
         self._seed = seed
@@ -48,42 +48,42 @@ class StepTimes:
                 " change the list or --workers"
             )
         if isinstance(step_time, str):
-            self._function = import_callable("simulate.step_time", step_time, "a function of (rank, step)")
-            check_call("simulate.step_time", step_time, self._function, 0, 0)
+            self._step_time_fn = import_callable("simulate.step_time", step_time, "a function of (rank, step)")
+            check_call("simulate.step_time", step_time, self._step_time_fn, 0, 0)
 
     def of(self, rank: int, step: int) -> float:
         """Return the duration in seconds of a worker's zero-based local step."""
         if isinstance(self._step_time, str):
-            seconds = self._call(rank, step)
+            seconds = self._call_step_time_fn(rank, step)
         else:
             seconds = self._step_time[rank] if isinstance(self._step_time, list) else self._step_time
-        if not self._sigma:
+        if not self._jitter_sigma:
             return seconds
         block_index, index = divmod(step, _NOISE_BLOCK_STEPS)
         noise = _normal_noise(self._seed, block_index, self._workers, self._processes)[rank, index]
-        return seconds * math.exp(self._sigma * noise - self._sigma**2 / 2)
+        return seconds * math.exp(self._jitter_sigma * noise - self._jitter_sigma**2 / 2)
 
     def for_all_ranks(self, step: int) -> NDArray[np.float64]:
         """Return the duration of this step on every rank, shape [workers]."""
         if isinstance(self._step_time, str):
             return np.array([self.of(rank, step) for rank in range(self._workers)])
         seconds = np.full(self._workers, self._step_time, np.float64)
-        if self._sigma:
+        if self._jitter_sigma:
             block_index, index = divmod(step, _NOISE_BLOCK_STEPS)
             noise = _normal_noise(self._seed, block_index, self._workers, self._processes)[:, index]
-            exponents = self._sigma * noise - self._sigma**2 / 2
+            exponents = self._jitter_sigma * noise - self._jitter_sigma**2 / 2
             seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # np.exp would not match `of` exactly
         return seconds
 
-    def _call(self, rank: int, step: int) -> float:
-        seconds = self._function(rank, step)
+    def _call_step_time_fn(self, rank: int, step: int) -> float:
+        seconds = self._step_time_fn(rank, step)
         call = f"{self._step_time}({rank}, {step})"
         if not isinstance(seconds, Real) or not 0 < float(seconds) < math.inf:
             raise ConfigError(
                 f"simulate.step_time: got {describe(seconds)} from {call}, expected a positive number of seconds"
             )
         # The function must be deterministic, because each synchronous worker computes the step times of all ranks.
-        if (second_result := self._function(rank, step)) != seconds:
+        if (second_result := self._step_time_fn(rank, step)) != seconds:
             raise ConfigError(
                 f"simulate.step_time: got {seconds} and then {second_result} from {call}, expected the same value; use"
                 " simulate.jitter, or draw from numpy.random.default_rng([rank, step])"

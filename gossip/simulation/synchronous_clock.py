@@ -35,77 +35,81 @@ class SynchronousClock(SimulatedClock):
     ) -> None:
         super().__init__(options, job, seed, micro_batches, processes)
         self._device = device
-        self._samples = batch_size * micro_batches
+        self._samples_per_step = batch_size * micro_batches
         self._in_background = False
-        self._times = np.zeros(job.workers)
-        self._durations = np.zeros(job.workers)  # each worker's compute time in the current step
+        self._worker_times = np.zeros(job.workers)
+        self._step_durations = np.zeros(job.workers)  # each worker's compute time in the current step
         self._step_start_time = 0.0
         self._active_ranks: Collection[int] = range(job.workers)
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
-        self._times[:] = times if len(times) == len(self._times) else max(times)
-        self._trains = True
+        self._worker_times[:] = times if len(times) == len(self._worker_times) else max(times)
+        self._is_training = True
 
     def now(self) -> float:
-        return float(self._times[self._job.rank])
+        return float(self._worker_times[self._job.rank])
 
     def times(self) -> list[float]:
-        return list(map(float, self._times))
+        return list(map(float, self._worker_times))
 
     def begin_step(self, step: int) -> None:
         self._step = step
         self._step_start_time = self.now()
-        if self._buckets_in_worker:
-            self._durations = np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
+        if self._intra_worker_buckets:
+            self._step_durations = np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
         else:
-            self._durations = self._step_times.for_all_ranks(step)
-        self._times += self._durations
-        self._record("compute", self._step_start_time, self.now())
+            self._step_durations = self._step_times.for_all_ranks(step)
+        self._worker_times += self._step_durations
+        self._record_activity("compute", self._step_start_time, self.now())
 
     def all_reduce(self, nbytes: int) -> None:
-        if self._trains and nbytes:
-            self._times[:] = self._all_reduce_from(self._times.max(), self.simulated_bytes(nbytes), all_processes=False)
-            self._broadcast_in_workers(nbytes)
+        if self._is_training and nbytes:
+            self._worker_times[:] = self._simulate_all_reduce(
+                self._worker_times.max(), self.simulated_bytes(nbytes), all_processes=False
+            )
+            self._add_ddp_broadcast_time(nbytes)
 
     def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
         end = 0.0
-        for nbytes, backward_left in self._buckets(parameters):
-            ready_times = self._times - self._overlap_fraction * self._durations * backward_left
-            end = self._all_reduce_from(max(end, ready_times.max()), nbytes, all_processes=True)
-        self._times[:] = end
+        for nbytes, backward_left in self._gradient_buckets(parameters):
+            ready_times = self._worker_times - self._overlap_fraction * self._step_durations * backward_left
+            end = self._simulate_all_reduce(max(end, ready_times.max()), nbytes, all_processes=True)
+        self._worker_times[:] = end
 
-    def _all_reduce_from(self, start: float, nbytes: int, all_processes: bool) -> float:
+    def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool) -> float:
         end = start + self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
         if len(self._active_ranks) > 1:
-            self._record("send", start, end)
+            self._record_activity("send", start, end)
         return end
 
-    def _broadcast_in_workers(self, nbytes: int) -> None:
+    def _add_ddp_broadcast_time(self, nbytes: int) -> None:
         if not self._in_background:
-            self._times += self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
+            self._worker_times += self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
 
     def all_gather(self) -> None:
-        if self._trains and len(self._active_ranks) > 1:
-            self._times[:] = self._times.max() + (self._cluster.latency_s if self._cluster.nodes > 1 else 0.0)
+        if self._is_training and len(self._active_ranks) > 1:
+            self._worker_times[:] = self._worker_times.max() + (
+                self._cluster.latency_s if self._cluster.nodes > 1 else 0.0
+            )
 
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: dist.ProcessGroup | None = None
     ) -> None:
-        if not self._trains or not len(senders):
+        if not self._is_training or not len(senders):
             return
         # Simulating a round is quadratic in the number of messages, so rank 0 does it and broadcasts the result.
         if self._job.rank == 0:
             time_spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
         else:
             time_spans = np.empty((len(senders), 2))
-        time_spans = self._from_rank_0(time_spans, group)
+        time_spans = self._broadcast_from_rank_0(time_spans, group)
         for ranks in (senders, receivers):
-            np.maximum.at(self._times, ranks, time_spans[:, 1])
+            np.maximum.at(self._worker_times, ranks, time_spans[:, 1])
         for start, end in time_spans[np.equal(senders, self._job.rank)]:
-            self._record("send", start, end)
-        self._broadcast_in_workers(nbytes)
+            self._record_activity("send", start, end)
+        self._add_ddp_broadcast_time(nbytes)
 
-    def _from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
+    def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
         tensor = torch.from_numpy(values).to(self._device)
         dist.broadcast(tensor, group=group, group_src=0)
         return tensor.cpu().numpy()
@@ -113,7 +117,7 @@ class SynchronousClock(SimulatedClock):
     def _simulate_round(self, senders: Sequence[int], receivers: Sequence[int], nbytes: int) -> np.ndarray:
         """Return when each message starts and arrives, shape [messages, 2]."""
         # gloo and NCCL transmit only after the receive is posted, so a message starts once both workers are ready.
-        starts = np.maximum(self._times.take(senders), self._times.take(receivers))
+        starts = np.maximum(self._worker_times.take(senders), self._worker_times.take(receivers))
         network = self._cluster.network()
         network.send([Message(key, senders[key], receivers[key], nbytes, start) for key, start in enumerate(starts)])
         time_spans: dict[Hashable, tuple[float, float]] = {}
@@ -122,32 +126,32 @@ class SynchronousClock(SimulatedClock):
         return np.array([time_spans[key] for key in range(len(senders))])
 
     def in_background(self, report: Callable[[], None]) -> list[float]:
-        start_times = self._times.copy()
+        start_times = self._worker_times.copy()
         self._in_background = True
         report()
         self._in_background = False
-        end_times, self._times = self.times(), start_times
+        end_times, self._worker_times = self.times(), start_times
         return end_times
 
     def wait_for_background(self, ends: Sequence[float]) -> None:
-        if self._trains and ends:
-            self._times = np.maximum(self._times, ends)
-            self._broadcast_in_workers(self._vector_bytes)
+        if self._is_training and ends:
+            self._worker_times = np.maximum(self._worker_times, ends)
+            self._add_ddp_broadcast_time(self._vector_bytes)
 
     def compute_seconds(self, samples: int, measured: float) -> float:
-        return float(self._durations[self._job.rank]) * samples / self._samples
+        return float(self._step_durations[self._job.rank]) * samples / self._samples_per_step
 
     def step_began(self) -> float:
         return self._step_start_time
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
         if began > self._step_start_time:  # the other workers have taken steps while this worker was absent
-            self.absences.setdefault(self._job.rank, self._step)
+            self.first_missed_steps.setdefault(self._job.rank, self._step)
         for rank in range(self._job.workers):
-            self._durations[rank] = seconds.get(rank, 0.0)
+            self._step_durations[rank] = seconds.get(rank, 0.0)
             if rank not in seconds:
-                self.absences.setdefault(rank, self._step)
+                self.first_missed_steps.setdefault(rank, self._step)
         self._active_ranks = list(seconds)
-        self._times = began + self._durations
+        self._worker_times = began + self._step_durations
         if self._step < TIMELINE_STEPS:
             self.timeline["compute"][-1] = began, self.now()

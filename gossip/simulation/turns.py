@@ -25,7 +25,7 @@ from pathlib import Path
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.simulation.event_queue import EventQueue, Process
+from gosgd.gossip.simulation.event_queue import EventQueue, WorkerKey
 from gosgd.utils.atomic_files import write_shm_text
 
 _log = logging.getLogger("gosgd")
@@ -37,11 +37,11 @@ _STARTUP_TIMEOUT_S = 300.0
 _NO_HOLDER = "nobody"
 
 
-def _name(worker: Process | None) -> str:
+def _format_worker_key(worker: WorkerKey | None) -> str:
     return _NO_HOLDER if worker is None else "{}-{}".format(*worker)
 
 
-def _process(name: str) -> Process:
+def _parse_worker_key(name: str) -> WorkerKey:
     rank, generation = name.split("-")
     return int(rank), int(generation)
 
@@ -49,51 +49,51 @@ def _process(name: str) -> Process:
 class TurnScheduler:
     """Gives one worker at a time exclusive access to the event queue. `initial` is used if no queue exists yet."""
 
-    def __init__(self, directory: ShmDirectory, view: JobView, me: Process, initial: EventQueue) -> None:
-        self._directory = directory
+    def __init__(self, directory: ShmDirectory, view: JobView, me: WorkerKey, initial: EventQueue) -> None:
+        self._shm_directory = directory
         self._view = view
         self._worker_id = me
-        self._name = _name(me)
-        self._folder = directory.path / "turns"
-        self._waiting = self._folder / "waiting"
-        self._turn_dir = f"{self._folder}/turn-{self._name}"
+        self._name = _format_worker_key(me)
+        self._turns_dir = directory.path / "turns"
+        self._rejoin_requests_dir = self._turns_dir / "waiting"
+        self._turn_dir = f"{self._turns_dir}/turn-{self._name}"
         self._file = f"{self._turn_dir}/queue"
         self._temp_file = f"{self._turn_dir}/{self._name}"
         # Polling detects a failed worker. One detector is enough, so higher ranks poll less often to save CPU time.
         # A restarted worker polls quickly, because it also asks to rejoin the event queue when it polls.
         rank, generation = me
         self._poll_s = _POLL_S if generation else min(_POLL_S * max(1, rank - 2), _MAX_POLL_S)
-        if not self._folder.exists():
-            self._create(initial)
-        wakeup_pipe = self._folder / f"{self._name}.bell"
+        if not self._turns_dir.exists():
+            self._create_queue_dir(initial)
+        wakeup_pipe = self._turns_dir / f"{self._name}.bell"
         os.mkfifo(wakeup_pipe, 0o600)
         self._wakeup_fd = os.open(wakeup_pipe, os.O_RDWR | os.O_NONBLOCK)
         os.write(self._wakeup_fd, b"!")  # check the queue once: a wake-up sent before the pipe existed was lost
-        self._poll = select.poll()
-        self._poll.register(self._wakeup_fd, select.POLLIN)
-        write_shm_text(self._folder / f"{self._name}.pid", str(os.getpid()))
+        self._poller = select.poll()
+        self._poller.register(self._wakeup_fd, select.POLLIN)
+        write_shm_text(self._turns_dir / f"{self._name}.pid", str(os.getpid()))
 
-    def _create(self, queue: EventQueue) -> None:
-        temp_dir = self._folder.with_name(f".turns-{self._name}")
-        first_turn_dir = temp_dir / f"turn-{_name(queue.pop())}"
+    def _create_queue_dir(self, queue: EventQueue) -> None:
+        temp_dir = self._turns_dir.with_name(f".turns-{self._name}")
+        first_turn_dir = temp_dir / f"turn-{_format_worker_key(queue.pop())}"
         first_turn_dir.mkdir(parents=True)
         (first_turn_dir / "queue").write_bytes(pickle.dumps(queue))
-        (temp_dir / self._waiting.name).mkdir()
+        (temp_dir / self._rejoin_requests_dir.name).mkdir()
         try:
-            temp_dir.rename(self._folder)
+            temp_dir.rename(self._turns_dir)
         except OSError:  # another worker has already created the queue
             shutil.rmtree(temp_dir)
 
-    def pass_on(self, queue: EventQueue) -> None:
+    def pass_turn(self, queue: EventQueue) -> None:
         """Hand the queue to the next worker. To get another turn, this worker must have scheduled itself first."""
-        next_worker = _name(queue.pop())
+        next_worker = _format_worker_key(queue.pop())
         # Ignore missing files: a peer took the queue after a timeout, or the next worker has no wake-up pipe yet.
         with contextlib.suppress(FileNotFoundError):
             with open(self._temp_file, "wb", buffering=0) as temp_file:
                 temp_file.write(pickle.dumps(queue))
             os.replace(self._temp_file, self._file)
-            os.rename(self._turn_dir, f"{self._folder}/turn-{next_worker}")
-            wakeup_pipe = os.open(f"{self._folder}/{next_worker}.bell", os.O_RDWR | os.O_NONBLOCK)
+            os.rename(self._turn_dir, f"{self._turns_dir}/turn-{next_worker}")
+            wakeup_pipe = os.open(f"{self._turns_dir}/{next_worker}.bell", os.O_RDWR | os.O_NONBLOCK)
             os.write(wakeup_pipe, b"!")
             os.close(wakeup_pipe)
 
@@ -102,14 +102,14 @@ class TurnScheduler:
         # Count polls instead of wall time, so that suspending the whole job (Ctrl-Z) does not trigger timeouts.
         last_holder_state, num_polls, poll_s = None, 0, self._poll_s
         while True:
-            if was_woken := self._poll.poll(1000 * poll_s):
+            if was_woken := self._poller.poll(1000 * poll_s):
                 os.read(self._wakeup_fd, 64)
-            if (queue := self._read()) is not None:
+            if (queue := self._load_queue()) is not None:
                 return queue
             if was_woken:
                 continue
-            (self._waiting / self._name).touch()
-            for turn_dir in self._folder.glob("turn-*"):
+            (self._rejoin_requests_dir / self._name).touch()
+            for turn_dir in self._turns_dir.glob("turn-*"):
                 holder = turn_dir.name.removeprefix("turn-")
                 timeout_s = self._turn_timeout(holder)
                 num_polls = num_polls + 1 if last_holder_state == (holder, timeout_s) else 0
@@ -118,16 +118,16 @@ class TurnScheduler:
                 if timeout_s is not None and num_polls * poll_s >= timeout_s:
                     self._revoke_turn(turn_dir, holder)
 
-    def _read(self) -> EventQueue | None:
+    def _load_queue(self) -> EventQueue | None:
         """Load the queue and enqueue workers that asked to rejoin. Return None if it is not this worker's turn."""
         try:
             with open(self._file, "rb", buffering=0) as file:
                 queue: EventQueue = pickle.loads(file.read())
         except FileNotFoundError:
             return None
-        for request in os.listdir(self._waiting):
-            (self._waiting / request).unlink(missing_ok=True)
-            worker = _process(request)
+        for request in os.listdir(self._rejoin_requests_dir):
+            (self._rejoin_requests_dir / request).unlink(missing_ok=True)
+            worker = _parse_worker_key(request)
             if worker != self._worker_id and worker not in queue:
                 queue.wait_until(worker, queue.network.now)
         return queue
@@ -136,15 +136,15 @@ class TurnScheduler:
         """Return how long to wait before taking the event queue from `holder`, or None if it is running normally."""
         if holder == _NO_HOLDER:
             return 0.0
-        worker_id = WorkerId(*_process(holder))
+        worker_id = WorkerId(*_parse_worker_key(holder))
         if not self._view.has_joined(worker_id.rank):
-            return 0.0 if self._directory.given_up(worker_id.rank) else _STARTUP_TIMEOUT_S
+            return 0.0 if self._shm_directory.given_up(worker_id.rank) else _STARTUP_TIMEOUT_S
         is_dead = self._view.dead(worker_id)
         # A worker that exits cleanly (`gone`) counts as dead but may still hand the queue on, so do not preempt it.
         if is_dead and not self._view.status(worker_id).gone:
             return 0.0
         try:
-            pid = (self._folder / f"{holder}.pid").read_text()
+            pid = (self._turns_dir / f"{holder}.pid").read_text()
             process_state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         except (FileNotFoundError, ProcessLookupError):
             return 0.0 if is_dead else _STARTUP_TIMEOUT_S
@@ -154,16 +154,16 @@ class TurnScheduler:
 
     def _revoke_turn(self, turn_dir: Path, holder: str) -> None:
         """Take the event queue from an unresponsive worker and hand it on, unless another worker does so first."""
-        (self._waiting / holder).unlink(missing_ok=True)
+        (self._rejoin_requests_dir / holder).unlink(missing_ok=True)
         try:
             turn_dir.rename(self._turn_dir)
         except FileNotFoundError:
             return
-        if (queue := self._read()) is None:
+        if (queue := self._load_queue()) is None:
             return
         if holder != _NO_HOLDER:
-            skipped_worker = _process(holder)
-            queue.skipped.setdefault(skipped_worker, self._view.position() // self._directory.founders)
+            skipped_worker = _parse_worker_key(holder)
+            queue.skipped.setdefault(skipped_worker, self._view.position() // self._shm_directory.founders)
             _log.warning(
                 "simulated time continues without worker %d, which has failed, is suspended or has not started, so"
                 " this run is not reproducible",
@@ -171,7 +171,7 @@ class TurnScheduler:
             )
         if self._worker_id not in queue:
             queue.wait_until(self._worker_id, queue.network.now)
-        self.pass_on(queue)
+        self.pass_turn(queue)
 
     def close(self) -> None:
         os.close(self._wakeup_fd)

@@ -11,11 +11,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 
-UNFROZEN = "was frozen or did not exist at the start"
-CHANGED = "is frozen, but the script changes it"
-OUTSIDE = "is trained, but outside the exchanged modules"
+REASON_UNFROZEN = "was frozen or did not exist at the start"
+REASON_MODIFIED = "is frozen, but the script changes it"
+REASON_OUTSIDE_MODEL = "is trained, but outside the exchanged modules"
 OPTIMIZER_COPY = "is a copy of the weights that the optimizer keeps"
 
 _SAMPLE_SIZE = 64
@@ -38,15 +38,15 @@ class AddedTensor(NamedTuple):
     reason: str
 
 
-class AddedTensors:
+class AddedTensorFinder:
     """Finds the module and optimizer tensors that are not part of the exchanged flat vector."""
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module]) -> None:
         self._flat = flat
         self._modules = modules
-        self._first_values: dict[str, Tensor] = {}
-        self._changed: set[str] = set()
-        self._is_copy: dict[tuple[int, str], bool] = {}
+        self._initial_samples: dict[str, Tensor] = {}
+        self._modified_names: set[str] = set()
+        self._is_weight_copy: dict[tuple[int, str], bool] = {}
         self.optimizers: list[Optimizer] = []
 
     def search(self, compare_values: bool) -> list[AddedTensor]:
@@ -64,28 +64,30 @@ class AddedTensors:
                 if id(parameter) in names_by_id or id(parameter) in local_ids:
                     continue
                 names_by_id[id(parameter)] = name
-                if not self._flat.exchanges(parameter) and _is_plain(parameter):
-                    reason = self._reason_for(name, parameter, compare_values)
+                if not self._flat.exchanges(parameter) and _is_dense_float(parameter):
+                    reason = self._exchange_reason(name, parameter, compare_values)
                     added_tensors.append(AddedTensor(name, partial(_identity, parameter), reason))
         for index, optimizer in enumerate(self.optimizers):
             optimizer_params = [tensor for group in optimizer.param_groups for tensor in group["params"]]
             for position, tensor in enumerate(optimizer_params):
-                if id(tensor) not in names_by_id and id(tensor) not in local_ids and _is_plain(tensor):
+                if id(tensor) not in names_by_id and id(tensor) not in local_ids and _is_dense_float(tensor):
                     names_by_id[id(tensor)] = f"tensor {position} of optimizer {index}"
-                    added_tensors.append(AddedTensor(names_by_id[id(tensor)], partial(_identity, tensor), OUTSIDE))
-        return [*added_tensors, *self._copies_of_weights(names_by_id)]
+                    added_tensors.append(
+                        AddedTensor(names_by_id[id(tensor)], partial(_identity, tensor), REASON_OUTSIDE_MODEL)
+                    )
+        return [*added_tensors, *self._find_weight_copies(names_by_id)]
 
-    def _reason_for(self, name: str, parameter: Tensor, compare_values: bool) -> str:
+    def _exchange_reason(self, name: str, parameter: Tensor, compare_values: bool) -> str:
         if parameter.requires_grad:
-            return UNFROZEN
-        if compare_values and name not in self._changed:
+            return REASON_UNFROZEN
+        if compare_values and name not in self._modified_names:
             # Compare values, because `Tensor._version` misses writes through `.data`, which EMA updates often use.
-            values = _sample(parameter)
-            if not torch.equal(self._first_values.setdefault(name, values), values):
-                self._changed.add(name)
-        return CHANGED if name in self._changed else ""
+            values = _sample_elements(parameter)
+            if not torch.equal(self._initial_samples.setdefault(name, values), values):
+                self._modified_names.add(name)
+        return REASON_MODIFIED if name in self._modified_names else ""
 
-    def _copies_of_weights(self, names: dict[int, str]) -> Iterator[AddedTensor]:
+    def _find_weight_copies(self, names: dict[int, str]) -> Iterator[AddedTensor]:
         """Yield optimizer states that hold a copy of the weights, as in Lookahead and schedule-free optimizers."""
         seen_states: list[object] = []
         for index, optimizer in enumerate(self.optimizers):
@@ -94,9 +96,9 @@ class AddedTensors:
             seen_states.append(optimizer.state)
             states = {tensor: state for tensor, state in optimizer.state.items() if id(tensor) in names}
             for key in dict.fromkeys(key for state in states.values() for key in state):
-                if (index, key) not in self._is_copy:
-                    self._is_copy[index, key] = _resembles_weights(states, key)
-                for tensor in states if self._is_copy[index, key] else ():
+                if (index, key) not in self._is_weight_copy:
+                    self._is_weight_copy[index, key] = _resembles_weights(states, key)
+                for tensor in states if self._is_weight_copy[index, key] else ():
                     get_tensor = partial(_optimizer_state, optimizer, tensor, key)
                     if get_tensor() is not None:
                         yield AddedTensor(
@@ -104,7 +106,7 @@ class AddedTensors:
                         )
 
 
-def _sample(parameter: Tensor) -> Tensor:
+def _sample_elements(parameter: Tensor) -> Tensor:
     """Sample evenly spaced elements as raw bits. Avoids `flatten`, which would copy a non-contiguous tensor."""
     size = parameter.numel()
     return as_integers(parameter).take(torch.arange(0, size, max(1, size // _SAMPLE_SIZE), device=parameter.device))
@@ -116,10 +118,10 @@ def _identity(tensor: Tensor) -> Tensor:
 
 def _optimizer_state(optimizer: Optimizer, parameter: Tensor, key: str) -> Tensor | None:
     value = optimizer.state.get(parameter, {}).get(key)
-    return value if _is_plain(value) and value.shape == parameter.shape else None
+    return value if _is_dense_float(value) and value.shape == parameter.shape else None
 
 
-def _is_plain(tensor: object) -> bool:
+def _is_dense_float(tensor: object) -> bool:
     """Return whether this is a non-empty dense floating-point tensor that is not sharded, quantized or meta."""
     if not isinstance(tensor, Tensor) or type(tensor) not in (Tensor, nn.Parameter):
         return False
@@ -133,8 +135,8 @@ def _resembles_weights(states: dict[Tensor, dict[str, Tensor]], key: str) -> boo
     squared_norm = 0.0
     for parameter, state in states.items():
         value = state.get(key)
-        if value is not None and _is_plain(value) and value.shape == parameter.shape and parameter.dim() > 0:
-            for state_chunk, weights in zip(pieces(value), pieces(parameter), strict=True):
+        if value is not None and _is_dense_float(value) and value.shape == parameter.shape and parameter.dim() > 0:
+            for state_chunk, weights in zip(iter_chunks(value), iter_chunks(parameter), strict=True):
                 weights_fp32 = weights.float()
                 squared_distance += float(torch.dist(state_chunk.to(weights_fp32), weights_fp32)) ** 2
                 squared_norm += float(torch.linalg.vector_norm(weights_fp32)) ** 2

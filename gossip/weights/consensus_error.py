@@ -9,13 +9,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weights.int8_format import GROUP
+from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
 
 _CHUNK_NUMEL = 1 << 18
 """Number of elements per worker that are processed at a time."""
-_BLOCK_SIZE, _SAMPLED_BLOCKS = GROUP, 64
+_BLOCK_SIZE, _SAMPLED_BLOCKS = QUANT_GROUP_SIZE, 64
 """Size and number of the sampled blocks. The size matches the int8 quantization group, so each block has one scale."""
-_MAX_PENDING = 64
+_MAX_PENDING_DISTANCES = 64
 """Maximum number of distance samples queued on the GPU. Older ones would barely affect the moving average."""
 
 
@@ -47,7 +47,7 @@ def consensus_error(weights: Tensor | Sequence[Tensor]) -> float:
     return error
 
 
-class OnlineEstimate:
+class ConsensusErrorEstimator:
     """Estimates the consensus error from received messages, using E||w_receiver - w_sender||^2 = 2 error / (M - 1).
 
     For large models the distance is measured on randomly sampled blocks, because a full pass would take as long as the
@@ -57,47 +57,54 @@ class OnlineEstimate:
     def __init__(self, decay: float = 0.9, seed: int = 0) -> None:
         self._decay = decay
         self._generator = torch.Generator().manual_seed(seed)
-        self._mean = 0.0
-        self._weight = 0.0
-        self._draws = torch.empty(0, dtype=torch.long, device="cpu")
-        self._next = 0
-        self._pending: deque[Tensor] = deque(maxlen=_MAX_PENDING)
+        self._distance_ema = 0.0
+        self._bias_correction = 0.0
+        self._block_index_pool = torch.empty(0, dtype=torch.long, device="cpu")
+        self._pool_position = 0
+        self._pending_distances: deque[Tensor] = deque(maxlen=_MAX_PENDING_DISTANCES)
 
     def observe(self, own: Tensor, received: Tensor, scales: Tensor | None = None) -> None:
         """Record the distance between the local and received weights before a merge, without a device sync.
 
-        Both have shape [D] and share a device. For an int8 message, `scales` [D / GROUP, 1] dequantizes `received`.
+        Both have shape [D] and share a device. For an int8 message, `scales` [D / group size, 1] dequantizes
+        `received`.
         """
-        distance = self._distance(own, received, scales)
+        distance = self._squared_distance(own, received, scales)
         if distance.device.type == "cpu":
-            self._add(float(distance))
+            self._update_ema(float(distance))
         else:
-            self._pending.append(distance)
+            self._pending_distances.append(distance)
 
-    def _add(self, distance: float) -> None:
-        self._mean = self._decay * self._mean + (1 - self._decay) * distance
-        self._weight = self._decay * self._weight + (1 - self._decay)
+    def _update_ema(self, distance: float) -> None:
+        self._distance_ema = self._decay * self._distance_ema + (1 - self._decay) * distance
+        self._bias_correction = self._decay * self._bias_correction + (1 - self._decay)
 
     def error(self, workers: int) -> float | None:
         """Return the estimated consensus error, or None before the first message. Synchronizes the device."""
-        while self._pending:
-            self._add(float(self._pending.popleft()))
-        return self._mean / self._weight * (workers - 1) / 2 if self._weight and workers > 1 else None
+        while self._pending_distances:
+            self._update_ema(float(self._pending_distances.popleft()))
+        return (
+            self._distance_ema / self._bias_correction * (workers - 1) / 2
+            if self._bias_correction and workers > 1
+            else None
+        )
 
-    def _distance(self, local_weights: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
+    def _squared_distance(self, local_weights: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
         num_blocks = local_weights.numel() // _BLOCK_SIZE
         if num_blocks <= _SAMPLED_BLOCKS:
             if scales is not None:
                 received = (received.view(num_blocks, _BLOCK_SIZE) * scales).flatten()
             return (local_weights - received).float().square().sum()
-        if self._next == len(self._draws):  # pre-draw block indices for 1000 calls to amortize the cost of randint
+        if self._pool_position == len(
+            self._block_index_pool
+        ):  # pre-draw block indices for 1000 calls to amortize the cost of randint
             index_pool = torch.randint(num_blocks, (1000, _SAMPLED_BLOCKS), generator=self._generator, device="cpu")
             if local_weights.is_cuda:  # a copy from pageable memory would block the host
                 index_pool = index_pool.pin_memory()
-            self._draws = index_pool.to(local_weights.device, non_blocking=True)
-            self._next = 0
-        block_ids = self._draws[self._next]
-        self._next += 1
+            self._block_index_pool = index_pool.to(local_weights.device, non_blocking=True)
+            self._pool_position = 0
+        block_ids = self._block_index_pool[self._pool_position]
+        self._pool_position += 1
         received_sample = received[: num_blocks * _BLOCK_SIZE].view(num_blocks, _BLOCK_SIZE)[block_ids]
         if scales is not None:
             received_sample = received_sample * scales[block_ids]

@@ -12,7 +12,7 @@ from torch import Event, Tensor
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.gossip.weights.tensor_pieces import pieces
+from gosgd.gossip.weights.tensor_pieces import iter_chunks
 
 NORM_CHECK_INTERVAL = 10
 """Number of local steps between computations of the full parameter norm."""
@@ -43,11 +43,13 @@ def _norm(vector: Tensor) -> Tensor:
     if vector.dtype != torch.float16:
         norm: Tensor = torch.linalg.vector_norm(vector)
         return norm
-    chunks = pieces(vector) if vector.is_cpu else [vector]  # on the CPU, torch would upcast the whole input at once
+    chunks = (
+        iter_chunks(vector) if vector.is_cpu else [vector]
+    )  # on the CPU, torch would upcast the whole input at once
     return _norm(torch.stack([torch.linalg.vector_norm(chunk, dtype=torch.float32) for chunk in chunks]))
 
 
-class Magnitude:
+class AsyncRms:
     """The root mean square of a vector, computed asynchronously on GPUs. It is NaN or infinite if any element is.
 
     Args:
@@ -56,12 +58,12 @@ class Magnitude:
     """
 
     def __init__(self, vector: Tensor, record: Callable[[], Event] | None, squares: Tensor | None = None) -> None:
-        self._length = max(1, vector.numel())
-        self._squared = has_fast_dot(vector)
-        if self._squared:
-            self._result = torch.dot(vector, vector) if squares is None else squares
+        self._numel = max(1, vector.numel())
+        self._norm_is_squared = has_fast_dot(vector)
+        if self._norm_is_squared:
+            self._norm_value = torch.dot(vector, vector) if squares is None else squares
         else:
-            self._result = _norm(vector).to("cpu", non_blocking=True)
+            self._norm_value = _norm(vector).to("cpu", non_blocking=True)
         self._event = None if record is None else record()
 
     def ready(self) -> bool:
@@ -71,8 +73,8 @@ class Magnitude:
         """Return the root mean square, waiting for the device to compute it if necessary."""
         if self._event is not None:
             self._event.synchronize()
-        result = float(self._result)
-        return math.sqrt(result / self._length) if self._squared else result / math.sqrt(self._length)
+        result = float(self._norm_value)
+        return math.sqrt(result / self._numel) if self._norm_is_squared else result / math.sqrt(self._numel)
 
 
 class Divergence(NamedTuple):
@@ -95,66 +97,68 @@ class DivergenceMonitor:
     sharded worker report a divergence at the same step.
 
     Attributes:
-        suspects: whether a measurement exceeded the limit, in which case `examine` must be called.
+        suspects_divergence: whether a measurement exceeded the limit, in which case `find_divergence` must be called.
     """
 
     def __init__(self, flat: FlatParameters, shard: Shard) -> None:
         self._flat = flat
         self._shard = shard
         self._parameters = flat.vector[: flat.parameter_size]
-        self._limit = math.inf  # no limit until the first measurement, because the first step may be arbitrarily large
-        self._record = event_recorder(flat.vector)
-        self._pending: Magnitude | None = None
-        self._sample = self._sampler() if shard.count == 1 else None
+        self._rms_limit = (
+            math.inf
+        )  # no limit until the first measurement, because the first step may be arbitrarily large
+        self._record_event = event_recorder(flat.vector)
+        self._pending_rms: AsyncRms | None = None
+        self._norm_probe = self._make_norm_probe() if shard.count == 1 else None
         self._sqrt_numel = math.sqrt(flat.parameter_size)
-        self.suspects = False
+        self.suspects_divergence = False
 
-    def _sampler(self) -> Callable[[], float] | None:
+    def _make_norm_probe(self) -> Callable[[], float] | None:
         """Return a cheap NaN probe that computes the norm of each parameter's first element. None if unsupported."""
-        if self._record is not None or not has_fast_dot(self._parameters):
+        if self._record_event is not None or not has_fast_dot(self._parameters):
             return None
         values = self._parameters.numpy().data
         first_elements = itemgetter(0, *self._flat.parameter_starts)
         return lambda: math.hypot(*first_elements(values))
 
     def after_step(self, process_steps: int) -> bool:
-        """Run the cheap per-step divergence check, and return whether the full check `examine` is needed."""
+        """Run the cheap per-step divergence check, and return whether the full check `find_divergence` is needed."""
         if process_steps == 1 or process_steps % NORM_CHECK_INTERVAL == 0:
-            self._read_pending()
-            self._pending = self.measure(self._parameters)
-            if self._pending.ready():
-                self._read_pending()
-            return self._shard.any(self.suspects)
-        if self._pending is not None and self._pending.ready():
-            self._read_pending()
-        if self._sample is not None and not self._sample() < self._limit * self._sqrt_numel:
-            self.suspects = True
-        return self.suspects and self._shard.count == 1
+            self._check_pending_rms()
+            self._pending_rms = self.measure(self._parameters)
+            if self._pending_rms.ready():
+                self._check_pending_rms()
+            return self._shard.any(self.suspects_divergence)
+        if self._pending_rms is not None and self._pending_rms.ready():
+            self._check_pending_rms()
+        if self._norm_probe is not None and not self._norm_probe() < self._rms_limit * self._sqrt_numel:
+            self.suspects_divergence = True
+        return self.suspects_divergence and self._shard.count == 1
 
-    def measure(self, weights: Tensor) -> Magnitude:
+    def measure(self, weights: Tensor) -> AsyncRms:
         """Start computing the RMS of the given weights."""
-        return Magnitude(weights, self._record)
+        return AsyncRms(weights, self._record_event)
 
-    def _read_pending(self) -> None:
-        pending_rms, self._pending = self._pending, None
+    def _check_pending_rms(self) -> None:
+        pending_rms, self._pending_rms = self._pending_rms, None
         if pending_rms is not None and self.is_within_limit(pending_rms):
             self._set_limit(pending_rms.read())
 
     def _set_limit(self, rms: float) -> None:
-        self._limit = MAX_GROWTH * max(1.0, rms)
+        self._rms_limit = MAX_GROWTH * max(1.0, rms)
 
-    def is_within_limit(self, magnitude: Magnitude) -> bool:
+    def is_within_limit(self, magnitude: AsyncRms) -> bool:
         """Return whether the RMS is below the divergence limit, so that the weights are safe to send to peers."""
-        within_limit = magnitude.read() < self._limit
-        self.suspects |= not within_limit
+        within_limit = magnitude.read() < self._rms_limit
+        self.suspects_divergence |= not within_limit
         return within_limit
 
-    def examine(self) -> Divergence | None:
+    def find_divergence(self) -> Divergence | None:
         """Check all parameters and describe the divergence, or return None. Synchronizes the device."""
-        self.suspects = False
-        self._pending = None
+        self.suspects_divergence = False
+        self._pending_rms = None
         rms = self.measure(self._parameters).read()
-        if rms < self._limit:
+        if rms < self._rms_limit:
             return None
         name = self._flat.nonfinite()
         if name is not None:

@@ -23,14 +23,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from gosgd.gossip.weights import sharded_replicas
 from gosgd.gossip.weights.local_tensors import layer_patterns, local_tensors
-from gosgd.gossip.weights.sharded_replicas import Part, Scattered
-from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, largest_magnitude, pieces
+from gosgd.gossip.weights.sharded_replicas import ShardedTensorSlices, TensorSlice
+from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, iter_chunks, largest_magnitude
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_ALIGNMENT = 64  # bytes; every view begins at a cache line, so that vectorised kernels read aligned data
+_ALIGNMENT_BYTES = 64  # bytes; every view begins at a cache line, so that vectorised kernels read aligned data
 
-_Store = dict[str, Tensor | None]
+_ModuleTensorDict = dict[str, Tensor | None]
 
 
 class _TensorInfo(NamedTuple):
@@ -40,7 +40,9 @@ class _TensorInfo(NamedTuple):
     whole: Tensor  # the tensor as registered in the module, which is a DTensor under FSDP2
     tensor: Tensor  # the local shard under FSDP2, and otherwise the registered tensor itself
     padded_shape: torch.Size  # shape of the local tensor, including FSDP2's padding
-    places: list[tuple[_Store, str]]  # each (`_parameters` or `_buffers` dict, key) under which it is registered
+    places: list[
+        tuple[_ModuleTensorDict, str]
+    ]  # each (`_parameters` or `_buffers` dict, key) under which it is registered
 
     @property
     def sharded(self) -> bool:
@@ -62,16 +64,16 @@ def _check_not_wrapped(model: nn.Module) -> None:
             )
 
 
-class _View(NamedTuple):
+class _FlatView(NamedTuple):
     """Links a slice of the flat vector to a model tensor and to the module entry `store[key]` that holds it."""
 
     name: str
     part: Tensor  # the slice of the flat vector
     tensor: Tensor
-    store: _Store
+    store: _ModuleTensorDict
     key: str
 
-    def intact(self) -> bool:
+    def aliases_flat_vector(self) -> bool:
         module_tensor = self.store.get(self.key)
         return module_tensor is not None and module_tensor.data_ptr() == self.part.data_ptr()
 
@@ -79,7 +81,7 @@ class _View(NamedTuple):
 _fixed_address_params = WeakIdKeyDictionary()
 
 
-def keep_address(parameter: Tensor) -> None:
+def keep_storage_address(parameter: Tensor) -> None:
     """Prevent `FlatParameters` from moving this parameter's storage, because other code holds its data pointer."""
     _fixed_address_params[parameter] = True
 
@@ -92,8 +94,8 @@ class FlatParameters:
     masks with -inf and non-persistent buffers stay local. Constant buffers are sent too, but averaging preserves them.
 
     With mixed dtypes, the vector uses the promoted dtype. A parameter with a narrower dtype, or one passed to
-    `keep_address`, keeps its storage and is *mirrored*: copied into the vector after each step, and back after each
-    exchange.
+    `keep_storage_address`, keeps its storage and is *mirrored*: copied into the vector after each step, and back after
+    each exchange.
 
     Each tensor starts on a 64-byte boundary. The padding is zero and stays zero under averaging.
 
@@ -136,16 +138,16 @@ class FlatParameters:
             parameters = [info for info in parameters if info.whole.requires_grad]
         else:
             frozen_params = []
-        _check_compatible(parameters)
+        _check_can_flatten(parameters)
         dtype = functools.reduce(torch.promote_types, (entry.tensor.dtype for entry in parameters))
         template = parameters[0].tensor  # provides the device and dtype of the flat vector
         if template.dtype != dtype:
             template = template.new_empty(0, dtype=dtype)
         buffers = [info for info in _collect_tensors(model, "_buffers") if id(info.whole) not in local_ids]
-        buffers = [info for info in buffers if _is_compatible_buffer(info, template) and _finite(info.tensor)]
-        info = parameters + buffers  # buffers go last, so that weight distances can easily exclude them
-        align_numel = _ALIGNMENT // template.element_size()
-        sizes = [-(-entry.padded_shape.numel() // align_numel) * align_numel for entry in info]
+        buffers = [info for info in buffers if _is_compatible_buffer(info, template) and _is_finite(info.tensor)]
+        entries = parameters + buffers  # buffers go last, so that weight distances can easily exclude them
+        align_numel = _ALIGNMENT_BYTES // template.element_size()
+        sizes = [-(-entry.padded_shape.numel() // align_numel) * align_numel for entry in entries]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
         self.parameters = [entry.tensor for entry in parameters]
@@ -157,7 +159,7 @@ class FlatParameters:
         flat_views = []
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():
-            for entry, segment in zip(info, torch.split(self.vector, sizes), strict=True):
+            for entry, segment in zip(entries, torch.split(self.vector, sizes), strict=True):
                 segment = (
                     segment[: entry.padded_shape.numel()]
                     if entry.sharded
@@ -172,26 +174,30 @@ class FlatParameters:
                     entry.tensor.data = flat_views[-1]
         self.model = model
         if shards:
-            sharded_replicas.replace_memory(model, shards)
-        self._find_parts_of_whole(info, sizes, align_numel)
-        self._views: list[_View] = []
-        self._mirrors: list[_View] = []  # parameters that keep their storage and are copied to and from the vector
-        for entry, flat_view in zip(info, flat_views, strict=True):
+            sharded_replicas.replace_shard_storage(model, shards)
+        self._find_parts_of_whole(entries, sizes, align_numel)
+        self._views: list[_FlatView] = []
+        self._mirrors: list[_FlatView] = []  # parameters that keep their storage and are copied to and from the vector
+        for entry, flat_view in zip(entries, flat_views, strict=True):
             if entry.tensor.dtype != dtype or entry.tensor in _fixed_address_params:
-                self._mirrors.append(_View(entry.name, flat_view, entry.tensor, *entry.places[0]))
+                self._mirrors.append(_FlatView(entry.name, flat_view, entry.tensor, *entry.places[0]))
             elif entry.sharded:
                 shard = sharded_replicas.local_part(entry.whole)
-                self._views.append(_View(entry.name, flat_view, shard, {entry.name: shard}, entry.name))
+                self._views.append(_FlatView(entry.name, flat_view, shard, {entry.name: shard}, entry.name))
             else:
-                self._views += [_View(entry.name, flat_view, entry.tensor, store, key) for store, key in entry.places]
+                self._views += [
+                    _FlatView(entry.name, flat_view, entry.tensor, store, key) for store, key in entry.places
+                ]
         self._mirrored = {id(mirror.tensor) for mirror in self._mirrors}
         self._version = self.vector._version
         self._changes = {(0, self.dimension)}  # modified (start, stop) ranges of the flat vector
         self._places = [(view.store, view.key) for view in self._views]
         self._pointers = [view.part.data_ptr() for view in self._views]
         buffer_values = self.vector[self.parameter_size :]
-        self._buffers_and_last_finite = [(chunk, chunk.clone()) for chunk in pieces(buffer_values) if chunk.numel()]
-        frozen_specs = [(*_description(entry), _frozen_checksum(entry)) for entry in frozen_params]
+        self._buffers_and_last_finite = [
+            (chunk, chunk.clone()) for chunk in iter_chunks(buffer_values) if chunk.numel()
+        ]
+        frozen_specs = [(*_tensor_metadata(entry), _frozen_checksum(entry)) for entry in frozen_params]
         self._frozen = [
             (entry.whole, description[-1]) for entry, description in zip(frozen_params, frozen_specs, strict=True)
         ]
@@ -199,7 +205,7 @@ class FlatParameters:
         self._frozen += [
             (entry.whole, _frozen_checksum(entry)) for entry in all_parameters if not _is_float_or_complex(entry.tensor)
         ]
-        fingerprint_text = repr([_description(entry) for entry in info] + frozen_specs)
+        fingerprint_text = repr([_tensor_metadata(entry) for entry in entries] + frozen_specs)
         self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
 
     def local_tensors(self) -> dict[str, Tensor]:
@@ -217,15 +223,19 @@ class FlatParameters:
         self._whole_dimension, self._parts = 0, []
         offset = 0
         for entry, size in zip(entries, sizes, strict=True):
-            start, part = sharded_replicas.scattered(entry.whole).parts[0] if entry.sharded else Part(0, entry.tensor)
+            start, part = (
+                sharded_replicas.describe_shards(entry.whole).parts[0]
+                if entry.sharded
+                else TensorSlice(0, entry.tensor)
+            )
             self._parts.append((self._whole_dimension + start, slice(offset, offset + part.numel())))
             self._whole_dimension += -(-entry.whole.numel() // align) * align
             offset += size
 
-    def whole(self, vector: Tensor) -> Scattered:
+    def whole(self, vector: Tensor) -> ShardedTensorSlices:
         """Describe this rank's flat `vector` as slices of the unsharded model's flat vector."""
-        parts = [Part(start, vector[local_slice]) for start, local_slice in self._parts]
-        return Scattered(torch.Size([self._whole_dimension]), vector.dtype, parts)
+        parts = [TensorSlice(start, vector[local_slice]) for start, local_slice in self._parts]
+        return ShardedTensorSlices(torch.Size([self._whole_dimension]), vector.dtype, parts)
 
     def part(self, whole: Tensor) -> Tensor:
         """Extract this rank's shard from the unsharded model's flat vector. This is the inverse of `whole`."""
@@ -343,7 +353,7 @@ class FlatParameters:
         except (KeyError, AttributeError):
             moved = True
         for view in self._views if moved else ():
-            if not view.intact():
+            if not view.aliases_flat_vector():
                 _restore_view(view)
         if self._mirrors:
             self.synchronize()
@@ -400,7 +410,7 @@ class FlatParameters:
 
     def _swap(self, other: Tensor) -> None:
         self._prepare_change()
-        for chunk, other_chunk in zip(pieces(self.vector), pieces(other), strict=True):
+        for chunk, other_chunk in zip(iter_chunks(self.vector), iter_chunks(other), strict=True):
             saved_chunk = chunk.clone()
             chunk.copy_(other_chunk)
             other_chunk.copy_(saved_chunk)
@@ -416,7 +426,7 @@ def _collect_tensors(model: nn.Module, dict_name: str) -> list[_TensorInfo]:
     """Collect the unique, non-empty, persistent tensors from every module's `_parameters` or `_buffers`."""
     entries: dict[int, _TensorInfo] = {}
     for prefix, module in model.named_modules():
-        tensor_dict: _Store = getattr(module, dict_name)
+        tensor_dict: _ModuleTensorDict = getattr(module, dict_name)
         for key, tensor in tensor_dict.items():
             if tensor is None or key in module._non_persistent_buffers_set:
                 continue
@@ -438,7 +448,7 @@ def _make_tensor_info(name: str, tensor: Tensor) -> _TensorInfo:
     return _TensorInfo(name, tensor, sharded_replicas.local_part(tensor), sharded_replicas.padded_shape(tensor), [])
 
 
-def _check_compatible(trainable_params: Sequence[_TensorInfo]) -> None:
+def _check_can_flatten(trainable_params: Sequence[_TensorInfo]) -> None:
     for entry in trainable_params:
         if entry.tensor.is_complex():
             raise UserError(
@@ -479,11 +489,11 @@ def _is_float_or_complex(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def _finite(tensor: Tensor) -> bool:
+def _is_finite(tensor: Tensor) -> bool:
     return tensor.is_meta or all_finite(tensor)
 
 
-def _restore_view(view: _View) -> None:
+def _restore_view(view: _FlatView) -> None:
     """Copy a reallocated tensor back into the flat vector, and make it a view of the vector again."""
     flat_view, module_tensor = view.part, view.store.get(view.key)
     # A replaced Parameter object cannot be repaired, because the optimizer still updates the old one.
@@ -506,7 +516,7 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device, tensor.is_contiguous()
 
 
-def _description(entry: _TensorInfo) -> tuple[object, ...]:
+def _tensor_metadata(entry: _TensorInfo) -> tuple[object, ...]:
     """Return the tensor metadata that must match across workers for elementwise averaging."""
     tensor = entry.tensor
     metadata = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
@@ -518,7 +528,7 @@ def _frozen_checksum(tensor_info: _TensorInfo) -> int:
     tensor = tensor_info.tensor
     if tensor.is_meta:
         return 0
-    return int(sharded_replicas.sum_over_replica(_checksum(tensor.detach()), tensor_info.whole))
+    return int(sharded_replicas.sum_over_shards(_checksum(tensor.detach()), tensor_info.whole))
 
 
 def _checksum(tensor: Tensor) -> Tensor:

@@ -27,7 +27,7 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
     Raises:
         UserError: a name in `exclude` matches no parameter.
     """
-    excluded_params = _excluded(model, exclude)
+    excluded_params = _match_parameters(model, exclude)
     return {
         name: weight
         for name, weight in hidden_weights(model).items()
@@ -64,15 +64,17 @@ def _output_layer(model: nn.Module) -> list[nn.Module]:
     get_output_embeddings = getattr(model, "get_output_embeddings", None)
     if get_output_embeddings is not None and (output_layer := get_output_embeddings()) is not None:
         return list(output_layer.modules())
-    layers = [module for module in model.modules() if _has_weights(module) and not isinstance(module, _EMBEDDINGS)]
+    layers = [
+        module for module in model.modules() if _has_weight_matrix(module) and not isinstance(module, _EMBEDDINGS)
+    ]
     return layers[-1:]
 
 
-def _has_weights(module: nn.Module) -> bool:
+def _has_weight_matrix(module: nn.Module) -> bool:
     return any(parameter.ndim >= 2 for parameter in module.parameters(recurse=False))
 
 
-def _excluded(model: nn.Module, patterns: Sequence[str]) -> set[Tensor]:
+def _match_parameters(model: nn.Module, patterns: Sequence[str]) -> set[Tensor]:
     """Return the parameters that match a pattern, either directly or through a parent module."""
     named_parameters = dict(model.named_parameters(remove_duplicate=False))
     excluded_params: set[Tensor] = set()

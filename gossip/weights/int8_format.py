@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-GROUP = 64
+QUANT_GROUP_SIZE = 64
 """Number of weights that share one quantization scale."""
 
 
@@ -16,7 +16,7 @@ class Int8Message(NamedTuple):
     """Views of the sections of an int8 message, in memory order.
 
     Attributes:
-        values: quantized weights, shape [groups, GROUP]. Multiply by `scales` to dequantize.
+        values: quantized weights, shape [groups, group size]. Multiply by `scales` to dequantize.
         scales: one scale per group, shape [groups, 1].
         head: unquantized elements before the first group.
         tail: unquantized elements after the last group, including all buffers.
@@ -44,12 +44,12 @@ class Int8Layout:
     def of(cls, part: range, parameter_size: int, dtype: torch.dtype) -> Int8Layout:
         """Return the layout for the range `part` of a vector whose first `parameter_size` elements are parameters.
 
-        Groups are aligned to the start of the vector, not the block. If tensor sizes are multiples of `GROUP`, no group
-        then spans two tensors, whose magnitudes may be very different.
+        Groups are aligned to the start of the vector, not the block. If tensor sizes are multiples of
+        `QUANT_GROUP_SIZE`, no group then spans two tensors, whose magnitudes may be very different.
         """
-        head_numel = min(-part.start % GROUP, len(part))
-        num_groups = max(0, min(part.stop, parameter_size) - part.start - head_numel) // GROUP
-        return cls(dtype, head_numel, num_groups, len(part) - head_numel - num_groups * GROUP)
+        head_numel = min(-part.start % QUANT_GROUP_SIZE, len(part))
+        num_groups = max(0, min(part.stop, parameter_size) - part.start - head_numel) // QUANT_GROUP_SIZE
+        return cls(dtype, head_numel, num_groups, len(part) - head_numel - num_groups * QUANT_GROUP_SIZE)
 
     @property
     def scale_dtype(self) -> torch.dtype:
@@ -59,22 +59,27 @@ class Int8Layout:
     @property
     def nbytes(self) -> int:
         """Message size in bytes, which never exceeds the size of the unquantized block."""
-        return sum(self._sizes())
+        return sum(self._section_bytes())
 
-    def _sizes(self) -> list[int]:
+    def _section_bytes(self) -> list[int]:
         scale_bytes = self.groups * self.scale_dtype.itemsize
-        return [self.groups * GROUP, scale_bytes, self.head * self.dtype.itemsize, self.tail * self.dtype.itemsize]
+        return [
+            self.groups * QUANT_GROUP_SIZE,
+            scale_bytes,
+            self.head * self.dtype.itemsize,
+            self.tail * self.dtype.itemsize,
+        ]
 
     def split_block(self, block: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Split a weight block into views: unquantized head, quantization groups (one per row), unquantized tail."""
-        head, groups, tail = block.split_with_sizes([self.head, self.groups * GROUP, self.tail])
-        return head, groups.view(self.groups, GROUP), tail
+        head, groups, tail = block.split_with_sizes([self.head, self.groups * QUANT_GROUP_SIZE, self.tail])
+        return head, groups.view(self.groups, QUANT_GROUP_SIZE), tail
 
     def split_message(self, message: Tensor) -> Int8Message:
         """Split a raw int8 message buffer into typed views."""
-        values, scales, head, tail = message.split_with_sizes(self._sizes())
+        values, scales, head, tail = message.split_with_sizes(self._section_bytes())
         return Int8Message(
-            values.view(self.groups, GROUP),
+            values.view(self.groups, QUANT_GROUP_SIZE),
             scales.view(self.scale_dtype).view(self.groups, 1),
             head.view(self.dtype),
             tail.view(self.dtype),

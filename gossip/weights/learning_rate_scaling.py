@@ -12,11 +12,11 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.weights.optimizer_hooks import after_step, before_step, uncompiled
+from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook, run_eagerly
 
 _log = logging.getLogger("gosgd")
 
-Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def find_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any] | None:
@@ -35,10 +35,10 @@ class LearningRateScaling:
     """Multiplies optimizers' learning rates by `factor()` during each step. `applied` is the last factor used."""
 
     def __init__(self, factor: Callable[[], float]) -> None:
-        self._factor = factor
-        self._scaled: list[_ScaledGroup] = []
+        self._get_lr_factor = factor
+        self._scaled_groups: list[_ScaledGroup] = []
         self._hooks: list[RemovableHandle] = []
-        self._search: RemovableHandle | None = None
+        self._discovery_hook: RemovableHandle | None = None
         self._in_step = False
         self._disabled = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
@@ -48,8 +48,8 @@ class LearningRateScaling:
         """Register the hooks that scale this optimizer's learning rate."""
         if optimizer not in self.optimizers:
             self.optimizers.add(optimizer)
-            self._hooks.append(before_step(optimizer, self._before_step))
-            self._hooks.append(after_step(optimizer, self._after_step))
+            self._hooks.append(register_eager_pre_hook(optimizer, self._before_step))
+            self._hooks.append(register_eager_post_hook(optimizer, self._after_step))
 
     def search(self, parameters: Iterable[Tensor]) -> None:
         """Automatically attach to any optimizer that updates these parameters, until `end_search` is called."""
@@ -61,32 +61,32 @@ class LearningRateScaling:
             if any(id(tensor) in parameter_ids for group in optimizer.param_groups for tensor in group["params"]):
                 self.attach(optimizer)
 
-        self._search = register_optimizer_step_pre_hook(uncompiled(attach_if_updates_model))
+        self._discovery_hook = register_optimizer_step_pre_hook(run_eagerly(attach_if_updates_model))
 
     def end_search(self) -> None:
         """Remove the global optimizer hook that `search` registered."""
-        if self._search is not None:
-            self._search.remove()
-            self._search = None
+        if self._discovery_hook is not None:
+            self._discovery_hook.remove()
+            self._discovery_hook = None
 
     def close(self) -> None:
         """Remove all hooks and restore the original learning rates."""
         self.end_search()
-        self._restore()
+        self._restore_lr()
         for hook in self._hooks:
             hook.remove()
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
         self._in_step = True
-        self._scale(optimizer)
+        self._scale_lr(optimizer)
         closure = find_closure(args, kwargs)
-        if closure is None or not self._scaled:
+        if closure is None or not self._scaled_groups:
             return None
 
         def unscaled_closure(*closure_args: Any, **closure_kwargs: Any) -> Any:
-            self._restore()  # the closure is the user's code, which may log or set the learning rate
+            self._restore_lr()  # the closure is the user's code, which may log or set the learning rate
             loss = closure(*closure_args, **closure_kwargs)
-            self._scale(optimizer)
+            self._scale_lr(optimizer)
             return loss
 
         if len(args) > 1:
@@ -95,31 +95,31 @@ class LearningRateScaling:
 
     def _after_step(self, *_: Any) -> None:
         self._in_step = False
-        self._restore()
+        self._restore_lr()
 
-    def _scale(self, optimizer: Optimizer) -> None:
-        self._restore()  # undo any scaling left by a nested super().step() call, or by a step that raised an error
-        self.applied = 1.0 if self._disabled else self._factor()
+    def _scale_lr(self, optimizer: Optimizer) -> None:
+        self._restore_lr()  # undo any scaling left by a nested super().step() call, or by a step that raised an error
+        self.applied = 1.0 if self._disabled else self._get_lr_factor()
         if self.applied == 1.0:
             return
         for group in optimizer.param_groups:
             original_lr = group.get("lr")
             if original_lr is not None:  # Adafactor allows lr=None
                 group["lr"] = original_lr * self.applied
-                self._scaled.append(_ScaledGroup(group, original_lr, group["lr"]))
+                self._scaled_groups.append(_ScaledGroup(group, original_lr, group["lr"]))
 
-    def _restore(self) -> None:
-        while self._scaled:
-            group, original_lr, scaled_lr = self._scaled.pop()
+    def _restore_lr(self) -> None:
+        while self._scaled_groups:
+            group, original_lr, scaled_lr = self._scaled_groups.pop()
             # Compare a tensor lr by identity to avoid a GPU sync, and a float by value, as torch.compile may copy it.
             if group["lr"] is scaled_lr or (not isinstance(scaled_lr, Tensor) and group["lr"] == scaled_lr):
                 group["lr"] = original_lr
             else:
                 # The optimizer changed lr in its step. Divide out the factor, which the new lr may still include.
                 group["lr"] = group["lr"] / self.applied
-                self._disable()
+                self._disable_scaling()
 
-    def _disable(self) -> None:
+    def _disable_scaling(self) -> None:
         if not self._disabled:
             self._disabled = True
             _log.warning(

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 
-def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
+def run_eagerly(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function so that it and its callees run eagerly, even inside compiled code."""
 
     # Dynamo sets an attribute on the function, which would fail on a bound method, so wrap it in a plain function.
@@ -20,9 +20,9 @@ def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     return _disable_dynamo(wrapper)  # type: ignore[no-any-return, unused-ignore]
 
 
-def before_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    return optimizer.register_step_pre_hook(uncompiled(hook))
+def register_eager_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
+    return optimizer.register_step_pre_hook(run_eagerly(hook))
 
 
-def after_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    return optimizer.register_step_post_hook(uncompiled(hook))
+def register_eager_post_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
+    return optimizer.register_step_post_hook(run_eagerly(hook))

@@ -14,7 +14,7 @@ from torch import Tensor
 __all__ = ["batch_by_shape", "iteration_dtype", "orthogonalize"]
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315  # coefficients of Muon's quintic Newton-Schulz polynomial
-_ITERATIONS = 5
+_NEWTON_SCHULZ_STEPS = 5
 _MIN_NORM = 1e-7
 _BATCH_ELEMENTS = 1 << 23
 """Maximum number of elements in a batch of matrices, because the iteration allocates several copies of the batch."""
@@ -25,7 +25,7 @@ def orthogonalize(matrices: Tensor) -> Tensor:
     is_tall = matrices.shape[1] > matrices.shape[2]
     x = matrices.mT if is_tall else matrices  # transposing tall matrices makes x @ x.mT smaller
     x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=_MIN_NORM)
-    for _ in range(_ITERATIONS):
+    for _ in range(_NEWTON_SCHULZ_STEPS):
         gram = x @ x.mT
         polynomial = torch.baddbmm(gram, gram, gram, beta=_B, alpha=_C)
         x = torch.baddbmm(x, polynomial, x, beta=_A)

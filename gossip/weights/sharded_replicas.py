@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from gosgd.utils.errors import UserError
 
-GROUP_TIMEOUT = timedelta(hours=2)
+INTRA_WORKER_TIMEOUT = timedelta(hours=2)
 """Collective timeout among one worker's ranks. It is long because they may wait while one rank evaluates alone."""
 
 
@@ -35,28 +35,30 @@ def local_part(tensor: Any) -> Tensor:
     return local_shard
 
 
-class Part(NamedTuple):
+class TensorSlice(NamedTuple):
     """A contiguous slice of a larger tensor, beginning at the flat offset `start`."""
 
     start: int
     tensor: Tensor
 
 
-class Scattered(NamedTuple):
+class ShardedTensorSlices(NamedTuple):
     """The global shape and dtype of a sharded tensor, and the slices that this rank holds."""
 
     shape: torch.Size
     dtype: torch.dtype
-    parts: Sequence[Part]
+    parts: Sequence[TensorSlice]
 
 
-def scattered(tensor: Any) -> Scattered:
+def describe_shards(tensor: Any) -> ShardedTensorSlices:
     """Describe a DTensor by its global shape, its local shard and the shard's offset."""
     local_shard = tensor._local_tensor
-    return Scattered(tensor.shape, tensor.dtype, [Part(_row_offset(tensor) * local_shard[:1].numel(), local_shard)])
+    return ShardedTensorSlices(
+        tensor.shape, tensor.dtype, [TensorSlice(_row_offset(tensor) * local_shard[:1].numel(), local_shard)]
+    )
 
 
-def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
+def sum_over_shards(total: Tensor, parameter: Any) -> Tensor:
     """All-reduce `total` over the ranks that shard `parameter`. This is a no-op for an unsharded parameter."""
     if is_sharded(parameter):
         dist.all_reduce(total, group=parameter.device_mesh.get_group())
@@ -184,7 +186,7 @@ def padded_shape(parameter: Any) -> torch.Size:
     return torch.Size(shape)
 
 
-def replace_memory(model: nn.Module, shards: Sequence[tuple[Any, Tensor]]) -> None:
+def replace_shard_storage(model: nn.Module, shards: Sequence[tuple[Any, Tensor]]) -> None:
     """Move FSDP2's local shards to new storage. `shards` holds (parameter, padded new tensor) pairs."""
     shapes = [parameter._local_tensor.shape for parameter, _ in shards]
     for parameter, padded_shard in shards:

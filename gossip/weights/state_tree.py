@@ -13,20 +13,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weights.sharded_replicas import Scattered
+from gosgd.gossip.weights.sharded_replicas import ShardedTensorSlices
 from gosgd.utils.errors import UserError
 
 _MAX_DEPTH = 100
 _INT64_LIMIT = 1 << 63
 
 
-def to_tree(state: Any) -> tuple[Any, dict[str, Tensor | Scattered]]:
+def to_tree(state: Any) -> tuple[Any, dict[str, Tensor | ShardedTensorSlices]]:
     """Convert a state to a tree and its tensors, which are named after their paths.
 
     Raises:
         UserError: the state contains a value of an unsupported type; the message contains its path.
     """
-    tensors: dict[str, Tensor | Scattered] = {}
+    tensors: dict[str, Tensor | ShardedTensorSlices] = {}
     return _encode(state, "", tensors, 0), tensors
 
 
@@ -35,7 +35,7 @@ def from_tree(tree: Any, tensors: dict[str, Tensor]) -> Any:
     return _decode(tree, tensors, 0)
 
 
-def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth: int) -> Any:
+def _encode(value: Any, path: str, tensors: dict[str, Tensor | ShardedTensorSlices], depth: int) -> Any:
     if depth > _MAX_DEPTH:
         raise UserError(f"got state nested deeper than {_MAX_DEPTH} levels in {path}")
     value_type = type(value)
@@ -47,7 +47,7 @@ def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth
         return value if math.isfinite(value) else {"float": repr(value)}
     if value_type is bytes:
         return {"bytes": value.hex()}
-    if isinstance(value, Tensor | Scattered):
+    if isinstance(value, Tensor | ShardedTensorSlices):
         return _encode_tensor(value, path, tensors)
     if value_type in (list, tuple, torch.Size):
         items = [_encode(item, f"{path}.{index}", tensors, depth + 1) for index, item in enumerate(value)]
@@ -67,12 +67,14 @@ def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth
     )
 
 
-def _encode_tensor(tensor: Tensor | Scattered, path: str, tensors: dict[str, Tensor | Scattered]) -> dict[str, Any]:
+def _encode_tensor(
+    tensor: Tensor | ShardedTensorSlices, path: str, tensors: dict[str, Tensor | ShardedTensorSlices]
+) -> dict[str, Any]:
     name = path.lstrip(".") or "tensor"
     while name in tensors:  # paths can collide, for example for the dict keys 0 and "0"
         name += "'"
     tensors[name] = tensor
-    if isinstance(tensor, Scattered):
+    if isinstance(tensor, ShardedTensorSlices):
         return {"tensor": name}
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
         raise UserError(

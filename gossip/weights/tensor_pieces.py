@@ -15,7 +15,7 @@ _CHUNK_NUMEL = 1 << 20
 _INT_DTYPE_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-def pieces(tensor: Tensor) -> Iterator[Tensor]:
+def iter_chunks(tensor: Tensor) -> Iterator[Tensor]:
     """Yield views of at most 2^20 elements that cover a tensor in row-major order. The split depends only on shape."""
     if tensor.numel() <= _CHUNK_NUMEL:
         yield tensor
@@ -23,7 +23,7 @@ def pieces(tensor: Tensor) -> Iterator[Tensor]:
         yield from (tensor[start : start + rows_per_chunk] for start in range(0, len(tensor), rows_per_chunk))
     else:
         for row in range(len(tensor)):
-            yield from pieces(tensor[row])
+            yield from iter_chunks(tensor[row])
 
 
 def as_integers(tensor: Tensor) -> Tensor:
@@ -40,14 +40,14 @@ def as_integers(tensor: Tensor) -> Tensor:
 def checksum(tensor: Tensor) -> Tensor:
     """Sum the elements' bit patterns as integers. Do not change the formula, because checkpoints depend on it."""
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for chunk in pieces(tensor):  # accumulate in place, because a list of partial sums would fragment memory
+    for chunk in iter_chunks(tensor):  # accumulate in place, because a list of partial sums would fragment memory
         total += as_integers(chunk).sum(dtype=torch.int64)
     return total
 
 
 def largest_magnitude(tensor: Tensor) -> Tensor:
     """Return the largest absolute value of a real tensor that is not empty; NaN if an element is NaN."""
-    return torch.stack([extremum for chunk in pieces(tensor) for extremum in torch.aminmax(chunk)]).abs().max()
+    return torch.stack([extremum for chunk in iter_chunks(tensor) for extremum in torch.aminmax(chunk)]).abs().max()
 
 
 def all_finite(tensor: Tensor) -> bool:

@@ -12,34 +12,34 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_config, add_option_with_default, duration
+from gosgd.launch.argument_parser import add_config_arguments, add_option_with_default, parse_duration
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config(parser)
+    add_config_arguments(parser)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
-    add_option_with_default(parser, "--duration", "1m", "T", "duration of each run", type=duration)
+    add_option_with_default(parser, "--duration", "1m", "T", "duration of each run", type=parse_duration)
     parser.add_argument(
         "--steps", type=int, metavar="N", help="steps per worker (default: as many as fit in --duration)"
     )
     parser.add_argument(
         "--kill-every",
-        type=duration,
+        type=parse_duration,
         default=0.0,
         metavar="T",
         help="kill a worker at intervals of about T, such as 10s",
     )
     parser.add_argument(
         "--stop-every",
-        type=duration,
+        type=parse_duration,
         default=0.0,
         metavar="T",
         help="pause a worker with SIGSTOP at intervals of about T",
     )
-    add_option_with_default(parser, "--stop-for", "5s", "T", "duration of each pause", type=duration)
+    add_option_with_default(parser, "--stop-for", "5s", "T", "duration of each pause", type=parse_duration)
     parser.add_argument(
         "--several-every",
-        type=duration,
+        type=parse_duration,
         default=0.0,
         metavar="T",
         help="kill several workers at once at intervals of about T",
@@ -47,12 +47,14 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_option_with_default(parser, "--several", 2, "N", "number of workers killed at once")
     parser.add_argument(
         "--partition-every",
-        type=duration,
+        type=parse_duration,
         default=0.0,
         metavar="T",
         help="cut half of the workers off from the others at intervals of about T",
     )
-    add_option_with_default(parser, "--partition-for", "5s", "T", "duration of each network partition", type=duration)
+    add_option_with_default(
+        parser, "--partition-for", "5s", "T", "duration of each network partition", type=parse_duration
+    )
     add_option_with_default(parser, "--seed", 0, "S", "seed of the fault schedule")
     parser.add_argument(
         "--out", metavar="DIR", help="output directory, which must be new or empty (default: runs/NAME-chaos)"

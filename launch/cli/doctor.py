@@ -12,12 +12,12 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_option_with_default, duration
+from gosgd.launch.argument_parser import add_option_with_default, parse_duration
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     timeout_help = "timeout of the two-process communication test, such as 30s or 2m"
-    add_option_with_default(parser, "--timeout", "90s", "T", timeout_help, type=duration)
+    add_option_with_default(parser, "--timeout", "90s", "T", timeout_help, type=parse_duration)
     parser.add_argument("--json", action="store_true", help="print the findings as JSON")
 
 

@@ -16,7 +16,7 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gosgd.launch.argument_parser import add_config, duration
+from gosgd.launch.argument_parser import add_config_arguments, parse_duration
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_plot_file, remove_on_write_error
 from gosgd.launch.tools.advice import Cluster, advice_for
@@ -46,7 +46,7 @@ def _parse_bandwidth(text: str) -> float:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config(parser)
+    add_config_arguments(parser)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
     parser.add_argument(
         "--bandwidth",
@@ -57,7 +57,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--step-time",
-        type=duration,
+        type=parse_duration,
         metavar="TIME",
         help=f"computation time of a training step (default: simulate.step_time, or {_DEFAULT_STEP_TIME_S:g}s)",
     )
@@ -88,12 +88,12 @@ def run(args: Namespace) -> int:
     )
     from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
     from gosgd.gossip.methods.method_comparison import alternatives, format_method
-    from gosgd.launch.jobs.load_config import exchange_options, locate_errors, read
+    from gosgd.launch.jobs.load_config import exchange_options, locate_errors, read_run_config
     from gosgd.launch.tools import cluster_view, schedule_view
 
     if args.plot is not None:
         check_plot_file(args.plot)
-    loaded = read(args.config, args.overrides, args.workers)
+    loaded = read_run_config(args.config, args.overrides, args.workers)
     job = loaded.config
     num_workers = job.run.workers
     _check_network_options(args, job)
@@ -203,12 +203,12 @@ def _bandwidth_advice(
 
 def _weights_and_memory(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """Return the flat parameters, a worker's memory use by component, and an error message if they are unavailable."""
-    from gosgd.launch.jobs.load_config import exchanged_weights
+    from gosgd.launch.jobs.load_config import build_flat_parameters
     from gosgd.launch.jobs.memory_check import add_replica_memory, memory_per_worker
     from gosgd.trainers.run_data import load_run_data
 
     try:
-        flat, model = exchanged_weights(job, load_run_data(job))
+        flat, model = build_flat_parameters(job, load_run_data(job))
     except UserError as error:
         return None, {}, str(error)
     memory = memory_per_worker(job, exchange, flat, model.parameters(), model)
@@ -216,11 +216,11 @@ def _weights_and_memory(job: RunConfig, exchange: MethodConfig) -> tuple[FlatPar
 
 
 def _method_row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | None) -> dict[str, Any]:
-    from gosgd.gossip.analysis.expected_error import stationary
+    from gosgd.gossip.analysis.expected_error import steady_state_error
     from gosgd.gossip.communication_matrices import messages
 
     sent = messages(config.exchanges(workers), workers)
-    stationary_error = stationary(config, workers)
+    stationary_error = steady_state_error(config, workers)
     return {
         "exchange": name,
         "messages": sent,

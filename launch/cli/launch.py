@@ -13,7 +13,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
-from gosgd.launch.argument_parser import Parser, add_script_options, duration
+from gosgd.launch.argument_parser import Parser, add_script_options, parse_duration
 from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
@@ -77,12 +77,16 @@ def _add_script_arguments(parser: ArgumentParser) -> None:
     add_option(
         "--grace",
         dest="grace_s",
-        type=duration,
+        type=parse_duration,
         metavar="T",
         help="time that workers get to save a checkpoint after SIGTERM or Ctrl-C",
     )
     add_option(
-        "--checkpoint-every", dest="checkpoint_every_s", type=duration, metavar="T", help="time between checkpoints"
+        "--checkpoint-every",
+        dest="checkpoint_every_s",
+        type=parse_duration,
+        metavar="T",
+        help="time between checkpoints",
     )
     add_option("--log-every", type=int, metavar="N", help="logging interval for metrics, in steps")
 

@@ -21,7 +21,7 @@ from gosgd.launch.errors import (
     convert_path_errors,
     exit_code,
     print_message,
-    report,
+    report_error,
 )
 from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
 
@@ -61,18 +61,18 @@ def _run(arguments: Sequence[str] | None) -> int:
         return 128 + signal.SIGINT
     except BrokenPipeError as error:
         if not _is_stdout_closed():  # some other pipe broke, such as one in user code, so it is a real error
-            return report(error)
+            return report_error(error)
         _discard_output()
         return DONE
     except Exception as error:
-        from gosgd.configs.user_code_location import in_users_code
+        from gosgd.configs.user_code_location import raised_in_user_code
 
-        if isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS and not in_users_code(error):
+        if isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS and not raised_in_user_code(error):
             if error.filename is None:
                 _discard_output()
             print_message(f"{error.filename or 'standard output'}: {error.strerror}")
             return FAILED
-        return report(error)
+        return report_error(error)
 
 
 def _is_stdout_closed() -> bool:

@@ -39,9 +39,9 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: there is no adapter, its base cannot be loaded, or the output exists.
     """
-    from gosgd.trainers.evaluation.merged_model import save_merged
+    from gosgd.trainers.evaluation.merged_model import save_merged_model
     from gosgd.trainers.evaluation.text_model import ModelFolder
 
-    save_merged(ModelFolder(args.adapter, args.trust_remote_code), args.output, args.dtype)
+    save_merged_model(ModelFolder(args.adapter, args.trust_remote_code), args.output, args.dtype)
     print(f"{args.output}: the merged model in {args.dtype}, with its tokenizer")
     return DONE

@@ -44,7 +44,7 @@ COMMANDS = {
 """The sections of `gosgd --help`. Each module's docstring is its help: "`gosgd NAME`: summary", then examples."""
 
 
-class _GroupedHelp(WideHelpFormatter):
+class _GroupedHelpFormatter(WideHelpFormatter):
     """Groups the subcommands into sections in `--help`, without changing the parser's structure."""
 
     def add_argument(self, action: Action) -> None:
@@ -66,7 +66,7 @@ def parser() -> Parser:
     root_parser = Parser(
         prog="gosgd",
         description="Decentralized multi-GPU training for PyTorch: local SGD, gossip and custom topologies.",
-        formatter_class=_GroupedHelp,
+        formatter_class=_GroupedHelpFormatter,
     )
     root_parser.epilog = (
         "examples:\n"

@@ -43,4 +43,4 @@ def launch_target_from_args(args: Namespace) -> LaunchTarget:
         raise UserError(f"got --workers {args.workers}, expected 1 or more")
     if is_address(args.join) and not Path(args.join).is_dir():
         return LaunchTarget(address=Address.parse(args.join, "--join"))
-    return LaunchTarget(running_in=args.join)
+    return LaunchTarget(join_run_dir=args.join)

@@ -52,7 +52,7 @@ def run(args: Namespace) -> int:
         UserError: the run has no model, or the input is unreadable or incompatible with the model.
     """
     from gosgd.trainers.data.summary_line import pluralize
-    from gosgd.trainers.evaluation.prediction import Prediction
+    from gosgd.trainers.evaluation.prediction import BatchPredictor
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -63,7 +63,7 @@ def run(args: Namespace) -> int:
     stdout = sys.stdout
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the CSV output
         trained_model = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
-        prediction = Prediction(trained_model, [*overrides, *args.overrides], args.probabilities)
+        prediction = BatchPredictor(trained_model, [*overrides, *args.overrides], args.probabilities)
         if args.out in (None, Path("-")):
             write_rows(stdout, prediction.rows(paths))
         else:

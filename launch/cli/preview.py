@@ -17,7 +17,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import add_config, add_option_with_default, add_tokenizer
+from gosgd.launch.argument_parser import add_config_arguments, add_option_with_default, add_tokenizer_option
 from gosgd.launch.errors import DONE, print_message
 from gosgd.utils.errors import UserError, one_line
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config(parser)
+    add_config_arguments(parser)
     add_option_with_default(parser, "--samples", 5, "N", "number of samples to show, in file order")
     parser.add_argument(
         "--json",
@@ -46,7 +46,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="N",
         help="number of workers to split the data among with data.partition (default: run.workers)",
     )
-    add_tokenizer(parser)
+    add_tokenizer_option(parser)
 
 
 def run(args: Namespace) -> int:
@@ -55,7 +55,7 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: the configuration is invalid, or the data cannot be read.
     """
-    from gosgd.launch.jobs.load_config import locate_errors, read
+    from gosgd.launch.jobs.load_config import locate_errors, read_run_config
     from gosgd.launch.tools.preview import check_images, preview
     from gosgd.launch.tools.shard_preview import describe_shards
     from gosgd.trainers.data.text.token_coding import choose_codec
@@ -64,7 +64,7 @@ def run(args: Namespace) -> int:
         raise UserError(f"--samples: got {args.samples}, expected 1 or more")
     use_color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
-        loaded_config = read(args.config, args.overrides, args.workers)
+        loaded_config = read_run_config(args.config, args.overrides, args.workers)
         with locate_errors(loaded_config, "data"):
             data = _load_data(loaded_config.config, args.all)
             codec = choose_codec(args.tokenizer, _find_tokenizer(loaded_config.config, data), data.bytes_per_token == 1)
@@ -73,7 +73,7 @@ def run(args: Namespace) -> int:
     if args.json:
         print(json.dumps([dataclasses.asdict(sample) for sample in result.samples], indent=2), flush=True)
     else:
-        print(result.page, end="\n\n", flush=True)
+        print(result.terminal_text, end="\n\n", flush=True)
     if shard_table is not None:
         print(shard_table, end="\n\n", file=sys.stderr if args.json else sys.stdout, flush=True)
     if data.summary is not None:

@@ -22,7 +22,13 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import NOT_RESUMED, add_option_with_default, add_resume, add_script_options, duration
+from gosgd.launch.argument_parser import (
+    NOT_RESUMED,
+    add_option_with_default,
+    add_resume_option,
+    add_script_options,
+    parse_duration,
+)
 from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_from_args
 from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_options
 from gosgd.launch.process_setup import is_child_of_torchrun
@@ -43,7 +49,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--run-dir", metavar="DIR", help="run directory (default: runs/NAME, then runs/NAME-2 ...)")
     add_script_options(parser)
-    add_resume(parser)
+    add_resume_option(parser)
     add_join_and_listen(parser, "omit SCRIPT")
     add_option_with_default(parser, "--restarts", 3, "N", "maximum consecutive restarts of a failed worker")
     add_option_with_default(
@@ -55,10 +61,15 @@ def add_arguments(parser: ArgumentParser) -> None:
         "30s",
         "TIME",
         "time that workers get to save a checkpoint after SIGTERM or Ctrl-C",
-        type=duration,
+        type=parse_duration,
     )
     add_option_with_default(
-        parser, "--checkpoint-every", "10m", "TIME", "time between checkpoints; 0 saves only at the end", type=duration
+        parser,
+        "--checkpoint-every",
+        "10m",
+        "TIME",
+        "time between checkpoints; 0 saves only at the end",
+        type=parse_duration,
     )
     add_option_with_default(parser, "--log-every", 50, "N", "logging interval for metrics, in steps")
     add_torchrun_options(parser)
@@ -71,7 +82,7 @@ def run(args: Namespace) -> int:
     if not args.script and args.join is None:
         args.parser.error("the following arguments are required: SCRIPT")
     torchrun_options = TorchrunOptions(args)
-    torchrun_options.translate(args)
+    torchrun_options.apply_to_args(args)
     target = launch_target_from_args(args)
     if args.join is not None and ((args.script and target.address is None) or args.resume != NOT_RESUMED):
         raise UserError(
@@ -95,7 +106,7 @@ def run(args: Namespace) -> int:
         target = LaunchTarget(torchrun=True)
     elif torchrun_options.need_torchrun:
         return torchrun_options.start_torchrun(args.workers, args.grace, _command_under_torchrun(args))
-    return launch(lambda: _job_definition(args, _rendezvous_env(target) | torchrun_options.variables()), target)
+    return launch(lambda: _job_definition(args, _rendezvous_env(target) | torchrun_options.script_env()), target)
 
 
 def _rendezvous_env(target: LaunchTarget) -> dict[str, str]:

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import add_option_with_default, add_tokenizer, add_trust_remote_code
+from gosgd.launch.argument_parser import add_option_with_default, add_tokenizer_option, add_trust_remote_code
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.errors import UserError
@@ -51,7 +51,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="treat TEXT as a chat message or as the beginning of a text (default: message if the model was trained on"
         " chats)",
     )
-    add_tokenizer(parser)
+    add_tokenizer_option(parser)
     add_trust_remote_code(parser)
 
 
@@ -136,7 +136,7 @@ def _is_chat(args: Namespace, text_model: TextModel) -> bool:
             "`--as message` needs a chat template, which this model does not have; use --as beginning to continue TEXT"
             " as plain text"
         )
-    if args.text_as is None and text_model.is_guessed and text_model.inputs.is_chat:
+    if args.text_as is None and text_model.has_inferred_inputs and text_model.inputs.is_chat:
         print_message(
             "TEXT is taken as a chat message, because the tokenizer has a chat template; to continue it as plain text,"
             " pass `--as beginning`"

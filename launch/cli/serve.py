@@ -13,7 +13,7 @@ from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.errors import DONE
 
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -26,11 +26,11 @@ def run(args: Namespace) -> int:
     """Run a `TCPStore` server until interrupted. It only stores encrypted values, so it needs no encryption key."""
     from gosgd.launch.rendezvous.address import Address
     from gosgd.launch.rendezvous.tcp_store import serve
-    from gosgd.launch.supervisor.interruption import Interruption
+    from gosgd.launch.supervisor.interruption import StopSignalRecorder
 
     address = Address.parse(args.address, "gosgd serve")
-    with Interruption() as interruption, serve(address):
+    with StopSignalRecorder() as interruption, serve(address):
         print(f"serving {address}; start a job with --listen {address}", flush=True)
         while not interruption.signal:
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
     return DONE

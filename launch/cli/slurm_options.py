@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import math
 
-from gosgd.launch.argument_parser import duration
+from gosgd.launch.argument_parser import parse_duration
 
 
 def add_slurm_options(parser: argparse._ActionsContainer) -> None:
@@ -46,4 +46,4 @@ def non_default_slurm_options(args: argparse.Namespace) -> list[str]:
 
 def _parse_whole_seconds(text: str) -> int:
     """A duration rounded up to whole seconds, as sbatch requires."""
-    return math.ceil(duration(text))
+    return math.ceil(parse_duration(text))

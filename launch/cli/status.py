@@ -11,7 +11,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from gosgd.launch.argument_parser import add_option_with_default, duration
+from gosgd.launch.argument_parser import add_option_with_default, parse_duration
 from gosgd.launch.errors import DONE
 from gosgd.launch.rendezvous.address import Address, is_address
 from gosgd.utils.errors import UserError
@@ -24,7 +24,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="a run directory, or the HOST:PORT that the job was given with --listen",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    add_option_with_default(parser, "--over", "2s", "TIME", "time window for measuring throughput", type=duration)
+    add_option_with_default(parser, "--over", "2s", "TIME", "time window for measuring throughput", type=parse_duration)
 
 
 def run(args: Namespace) -> int:

@@ -74,7 +74,7 @@ def run(args: Namespace) -> int:
 def _write_slurm_array(args: Namespace) -> int:
     from gosgd.launch.cluster import slurm
     from gosgd.launch.cluster.control_characters import reject_control_characters
-    from gosgd.launch.cluster.slurm_array import write_array
+    from gosgd.launch.cluster.slurm_array import write_job_array_script
     from gosgd.launch.sweep import attempt, command
     from gosgd.launch.sweep.checks import CheckedRun, check_runs
     from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
@@ -86,7 +86,7 @@ def _write_slurm_array(args: Namespace) -> int:
 
     def write_job_array(sweep_folder: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
         task_argv = ["-m", attempt.__name__, str(sweep_folder.path.absolute())]
-        script = write_array(
+        script = write_job_array_script(
             args,
             sweep_folder.path,
             sweep_folder.path / JOBS_DIR,

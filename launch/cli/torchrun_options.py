@@ -22,9 +22,9 @@ _TRANSLATED_OPTIONS = ("nproc_per_node", "max_restarts", "shutdown_timeout", "mo
 """torchrun options that are translated to their gosgd equivalents."""
 _NODE_OPTIONS = ("nnodes", "standalone", "master_addr", "master_port", "role")
 """Options that are forwarded to torchrun if torchrun is used, and handled by gosgd otherwise."""
-_NEED_TORCHRUN = ("numa_binding", "virtual_local_rank")
+_OPTIONS_NEEDING_TORCHRUN = ("numa_binding", "virtual_local_rank")
 """Options that only torchrun implements, so the job must start under torchrun even on a single node."""
-_ONLY_WITH_TORCHRUN = (
+_TORCHRUN_AGENT_OPTIONS = (
     "node_rank",
     "rdzv_backend",
     "rdzv_endpoint",
@@ -46,13 +46,13 @@ _LOGGING_OPTIONS = (
     "log_line_prefix_template",
 )
 _IGNORED_OPTIONS = (*_LOGGING_OPTIONS, "start_method", "print_completion")
-_FORWARDED_OPTIONS = (*_NODE_OPTIONS, *_NEED_TORCHRUN, *_ONLY_WITH_TORCHRUN)
+_FORWARDED_OPTIONS = (*_NODE_OPTIONS, *_OPTIONS_NEEDING_TORCHRUN, *_TORCHRUN_AGENT_OPTIONS)
 _ALL_OPTIONS = (*_TRANSLATED_OPTIONS, *_FORWARDED_OPTIONS, *_IGNORED_OPTIONS)
 _BOOLEAN_OPTIONS = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
 _ALIASES = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_per_node": ["--nproc"]}
 """torchrun's short flags and commonly used abbreviations."""
 _ENV_VAR_BY_OPTION = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
-_SUPERVISOR_EXIT_S = 5
+_EXIT_MARGIN_S = 5
 """Added to torchrun's shutdown timeout, so that the launcher has time to exit after its workers."""
 
 
@@ -62,14 +62,14 @@ def add_torchrun_options(parser: ArgumentParser) -> None:
         "options of torchrun", "--nproc-per-node, --standalone, --nnodes, --node-rank, --rdzv-endpoint and all others"
     )
     for name in _ALL_OPTIONS:
-        spellings = dict.fromkeys([_flag(name), f"--{name}", *_ALIASES.get(name, [])])
+        spellings = dict.fromkeys([_to_flag(name), f"--{name}", *_ALIASES.get(name, [])])
         if name in _BOOLEAN_OPTIONS:
             group.add_argument(*spellings, action="store_const", const="1", help=argparse.SUPPRESS)
         else:
             group.add_argument(*spellings, help=argparse.SUPPRESS)
 
 
-def _flag(name: str) -> str:
+def _to_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
@@ -87,24 +87,26 @@ class TorchrunOptions:
         joins_or_listens = args.join is not None or args.listen is not None
         if is_child_of_torchrun():
             for name in self._values.keys() - {"module"}:
-                raise UserError(f"{_flag(name)} is an option of torchrun; move it before `-m gosgd`")
+                raise UserError(f"{_to_flag(name)} is an option of torchrun; move it before `-m gosgd`")
         elif not joins_or_listens and args.workers is None:  # explicit gosgd options disable torchrun's PET_* variables
             self._values = _options_from_env() | self._values
         is_multi_node = self._max_nodes() > 1
-        self.need_torchrun = is_multi_node or any(name in self._values for name in _NEED_TORCHRUN)
+        self.need_torchrun = is_multi_node or any(name in self._values for name in _OPTIONS_NEEDING_TORCHRUN)
         if is_multi_node and "standalone" in self._values:
             raise UserError(
                 f"--standalone runs on one node, but got --nnodes {self._values['nnodes']}; remove one of the two"
                 " options"
             )
         if self.need_torchrun and joins_or_listens:
-            name = "nnodes" if is_multi_node else next(name for name in _NEED_TORCHRUN if name in self._values)
+            name = (
+                "nnodes" if is_multi_node else next(name for name in _OPTIONS_NEEDING_TORCHRUN if name in self._values)
+            )
             raise UserError(
-                f"{_flag(name)} cannot be combined with --listen or --join; use either torchrun's options or gosgd's"
+                f"{_to_flag(name)} cannot be combined with --listen or --join; use either torchrun's options or gosgd's"
                 " to connect the hosts"
             )
-        self._int_option("master_port", highest=65535)
-        if self._int_option("node_rank") and not is_multi_node:
+        self._get_int_option("master_port", max_value=65535)
+        if self._get_int_option("node_rank") and not is_multi_node:
             raise UserError(
                 f"got --node-rank {self._values['node_rank']} with one node, expected 0; for a multi-node job, add"
                 " --nnodes N"
@@ -117,14 +119,14 @@ class TorchrunOptions:
             raise UserError(f"--nnodes: got {text!r}, expected a number of 1 or more, or MIN:MAX")
         return node_counts[-1]
 
-    def _int_option(self, name: str, highest: float = math.inf) -> int | None:
+    def _get_int_option(self, name: str, max_value: float = math.inf) -> int | None:
         text = self._values.get(name)
-        if text is not None and not (text.isdecimal() and int(text) <= highest):
-            expected = "of 0 or more" if highest == math.inf else f"from 0 to {highest}"
-            raise UserError(f"{_flag(name)}: got {text!r}, expected a whole number {expected}")
+        if text is not None and not (text.isdecimal() and int(text) <= max_value):
+            expected = "of 0 or more" if max_value == math.inf else f"from 0 to {max_value}"
+            raise UserError(f"{_to_flag(name)}: got {text!r}, expected a whole number {expected}")
         return None if text is None else int(text)
 
-    def translate(self, args: Namespace) -> None:
+    def apply_to_args(self, args: Namespace) -> None:
         """Set the equivalent gosgd options in the parsed arguments, and report torchrun options that are ignored."""
         values = self._values
         if "nproc_per_node" in values:
@@ -135,21 +137,21 @@ class TorchrunOptions:
             args.workers = _workers_per_node(values["nproc_per_node"], args.group_size or 1)
         elif values.keys() - {"module"} and args.workers is None and args.join is None:
             args.workers = 1  # torchrun's default
-        if (restarts := self._int_option("max_restarts")) is not None:
+        if (restarts := self._get_int_option("max_restarts")) is not None:
             args.restarts = restarts
-        if (timeout_s := self._int_option("shutdown_timeout")) is not None:
+        if (timeout_s := self._get_int_option("shutdown_timeout")) is not None:
             args.grace = float(timeout_s)
         args.is_module = args.is_module or "module" in values
         if "no_python" in values and "run_path" not in values and args.script:
             args.script[0] = _find_python_script(args.script[0])
-        ignored_options = _IGNORED_OPTIONS if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_IGNORED_OPTIONS)
+        ignored_options = _IGNORED_OPTIONS if self.need_torchrun else (*_TORCHRUN_AGENT_OPTIONS, *_IGNORED_OPTIONS)
         if names := [name for name in ignored_options if name in values]:
             logs_hint = (
                 "; the logs of all workers are in the run directory" if set(names) & set(_LOGGING_OPTIONS) else ""
             )
-            print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs_hint}")
+            print_message(f"these torchrun options have no effect here: {', '.join(map(_to_flag, names))}{logs_hint}")
 
-    def variables(self) -> dict[str, str]:
+    def script_env(self) -> dict[str, str]:
         """Return the environment variables to set for the script. Port 0 is omitted, so that a free port is chosen."""
         env = {variable: self._values.get(name) for name, variable in _ENV_VAR_BY_OPTION.items()}
         return {name: value for name, value in env.items() if value and (name, value) != ("MASTER_PORT", "0")}
@@ -171,10 +173,10 @@ class TorchrunOptions:
         argv = [f"--nproc-per-node={workers}"]
         for name, value in self._values.items():
             if name in (*_FORWARDED_OPTIONS, "max_restarts"):
-                argv.append(_flag(name) if name in _BOOLEAN_OPTIONS else f"{_flag(name)}={value}")
+                argv.append(_to_flag(name) if name in _BOOLEAN_OPTIONS else f"{_to_flag(name)}={value}")
         for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):  # hide these from torchrun
             os.environ.pop(f"PET_{name.upper()}", None)
-        os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _SUPERVISOR_EXIT_S))
+        os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _EXIT_MARGIN_S))
         try:
             torchrun_args = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
             with report_missing_nodes(torchrun_args):

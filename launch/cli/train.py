@@ -18,7 +18,7 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
-from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
+from gosgd.launch.argument_parser import NOT_RESUMED, add_config_arguments, add_resume_option
 from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_from_args
 from gosgd.launch.process_setup import is_worker
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config(parser, required=False)
+    add_config_arguments(parser, required=False)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes to start (default: run.workers)")
-    add_resume(parser)
+    add_resume_option(parser)
     add_join_and_listen(parser, "omit CONFIG; adds one worker unless --workers is given")
     parser.add_argument(
         "--hosts",
@@ -116,7 +116,7 @@ def _job_definition(
     from gosgd.launch.supervisor.log_echo import LogEcho
 
     if target.torchrun:
-        callback = LogEcho(everything=True)  # show all worker output, as torchrun does
+        callback = LogEcho(echo_all=True)  # show all worker output, as torchrun does
     return YamlJobDefinition(
         config=args.config, overrides=args.overrides, workers=args.workers, resume=args.resume, callback=callback
     )
@@ -130,7 +130,7 @@ def _print_config_or_plan(args: Namespace, target: LaunchTarget) -> int:
     if args.print_config and args.join is None:
         print(dump(job_definition.read().config), end="")
         return 0
-    plan, _ = plan_on_this_host(job_definition, target.running_in)
+    plan, _ = plan_on_this_host(job_definition, target.join_run_dir)
     assert isinstance(plan, YamlPlan)
     print(dump(plan.run) if args.print_config else f"{plan.describe()}\n", end="")
     return 0

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_config
+from gosgd.launch.argument_parser import add_config_arguments
 from gosgd.launch.errors import INVALID_INPUT, print_message
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config(parser)
+    add_config_arguments(parser)
     parser.add_argument("--workers", type=int, metavar="N", help="number of workers (default: run.workers)")
     parser.add_argument(
         "--skip-data",
@@ -28,11 +28,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     """Validate the configuration, and list the layers that each regularizer applies to."""
     from gosgd.configs import ConfigError
-    from gosgd.launch.jobs.load_config import read
+    from gosgd.launch.jobs.load_config import read_run_config
     from gosgd.launch.jobs.validation import validate
 
     try:
-        loaded_config = read(args.config, args.overrides, args.workers)
+        loaded_config = read_run_config(args.config, args.overrides, args.workers)
     except ConfigError as error:
         if len(error.problems) == 1:
             raise

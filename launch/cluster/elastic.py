@@ -39,7 +39,7 @@ class ElasticCommands:
         return f"{shlex.join(arguments)} --join {address} --workers {self.job.workers_per_node} {dir_flag}{directory}"
 
 
-def check_elastic(job: NodeJob) -> None:
+def check_elastic_support(job: NodeJob) -> None:
     """Raise a `UserError` if the exchange method does not allow nodes to join and leave."""
     if not job.method_traits.survives_any_loss:
         raise UserError(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 from gosgd.gossip.runtime.devices.device_assignment import require_gpu
-from gosgd.launch.errors import DONE, report
+from gosgd.launch.errors import DONE, report_error
 from gosgd.utils.errors import UserError
 
 
@@ -17,7 +17,7 @@ def main() -> int:
     try:
         require_gpu("a job that has requested GPUs", "generate the job without GPUs")
     except UserError as error:
-        return report(error)
+        return report_error(error)
     return DONE
 
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 from gosgd.extras.run.config import Script
 from gosgd.extras.run.launcher.script_job import check_script_job
 from gosgd.extras.run.launcher.script_plan import OPTIONS, script_choices
-from gosgd.launch.cluster.elastic import check_elastic
+from gosgd.launch.cluster.elastic import check_elastic_support
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.yaml_job import YamlJob, check_job
+from gosgd.launch.cluster.yaml_job import YamlJob, load_yaml_job
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
@@ -28,7 +28,7 @@ def job_from_args(given: Namespace) -> NodeJob:
     cpus = getattr(given, "cpus", None) or getattr(given, "cpus_per_task", None)
     job = _with_cpus(job, cpus, "--cpus-per-task" if hasattr(given, "cpus_per_task") else "--cpus")
     if getattr(given, "elastic", False):
-        check_elastic(job)
+        check_elastic_support(job)
     return job
 
 
@@ -60,7 +60,7 @@ def _build_job(args: Namespace) -> NodeJob:
                 f"{OPTIONS[field]} applies only to scripts, but got the configuration {args.config}; set the keys"
                 " under `run` instead, as in run.dir=DIR"
             )
-        job = check_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
+        job = load_yaml_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
         return replace(job, run=with_periodic_checkpoints(job.run))
     if args.overrides:
         raise UserError(

@@ -20,7 +20,7 @@ from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
 from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.pod_patch import apply_patch, read_patch
-from gosgd.launch.cluster.yaml_job import PORT, YamlJob
+from gosgd.launch.cluster.yaml_job import MASTER_PORT, YamlJob
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_BYTES_PER_RANK, format_shm_usage, library_shm_bytes
 from gosgd.launch.jobs.resources import auto_loader_workers
@@ -28,23 +28,23 @@ from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-MANIFEST = "kubernetes.yaml"
-_TEMPLATES = Path(__file__).parent
+MANIFEST_FILE = "kubernetes.yaml"
+_TEMPLATE_DIR = Path(__file__).parent
 _CONFIG_PATH = "/etc/gosgd/launch.yaml"
-_NCCL_MIB = 1024  # the /dev/shm size that NCCL's documentation recommends for a container
+_NCCL_SHM_MIB = 1024  # the /dev/shm size that NCCL's documentation recommends for a container
 _FAILURES_PER_POD = 2
 _RENDEZVOUS_POD_KEYS = ("imagePullSecrets", "tolerations", "securityContext")
 """Cluster-specific pod settings that are copied to an elastic job's rendezvous pod, which may need them to start."""
-_SHM_GRANULARITY_MIB, _SPARE_MIB = 64, 64
-_UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
+_SHM_GRANULARITY_MIB, _SPARE_SHM_MIB = 64, 64
+_BYTES_PER_UNIT = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
     f"{unit}i": 1 << 10 * power for power, unit in enumerate("KMGT", start=1)
 }
-_SIZE = re.compile(r"(\d+(?:\.\d+)?)(k|[MGT]|[KMGT]i|)")
-_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
+_QUANTITY_PATTERN = re.compile(r"(\d+(?:\.\d+)?)(k|[MGT]|[KMGT]i|)")
+_DNS_LABEL_PATTERN = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 _MAX_NAME_LENGTH = 40  # Kubernetes allows 63 characters, including the suffixes that it appends to a job name
 _RENDEZVOUS_BY_KIND = {
-    "job": ("{0}-0.{0}", str(PORT), "$JOB_COMPLETION_INDEX"),
-    "statefulset": ("{0}-0.{0}", str(PORT), "${HOSTNAME##*-}"),
+    "job": ("{0}-0.{0}", str(MASTER_PORT), "$JOB_COMPLETION_INDEX"),
+    "statefulset": ("{0}-0.{0}", str(MASTER_PORT), "${HOSTNAME##*-}"),
     "trainjob": ("$PET_MASTER_ADDR", "$PET_MASTER_PORT", "$PET_NODE_RANK"),
     "pytorchjob": ("$MASTER_ADDR", "$MASTER_PORT", "$RANK"),
 }
@@ -64,9 +64,9 @@ def run(given: argparse.Namespace) -> int:
             f"--memory: got {given.memory}, expected more than the {math.ceil(shm_bytes / MIB)}Mi of shared memory that"
             " it includes"
         )
-    path = job.local_run_dir() / MANIFEST
+    path = job.local_run_dir() / MANIFEST_FILE
     reject_control_characters(job.setting("dir"), path.parent)
-    manifest_yaml = manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
+    manifest_yaml = render_manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
     job.prepare_directory()  # after rendering, so that an invalid --pod-patch creates no directory
     write_atomically(path, lambda temp_path: temp_path.write_text(manifest_yaml))
     if getattr(given, "elastic", False):
@@ -119,7 +119,7 @@ def _secret_name(job: NodeJob, given: argparse.Namespace) -> str:
     return given.secret or f"{kubernetes_name(job.name)}-secret"
 
 
-def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
+def render_manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
     """Render the Kubernetes manifest for a workload `kind` (such as `job`), with usage instructions as comments."""
     name = kubernetes_name(job.name)
     address, port, rank = _RENDEZVOUS_BY_KIND[kind]
@@ -131,17 +131,17 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         kind=kind,
         name=name,
         given=given,
-        port=PORT,
+        port=MASTER_PORT,
         labels={"app.kubernetes.io/name": "gosgd", "app.kubernetes.io/instance": name},
         elastic=ElasticCommands(job, _CONFIG_PATH, job.folder) if getattr(given, "elastic", False) else None,
         removed_code=128 + signal.SIGTERM,
     )
     torchrun_cmd = f"{' '.join(torchrun_args)} {shlex.join(command)}"
     script = render(
-        _TEMPLATES / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun_cmd, file=_CONFIG_PATH
+        _TEMPLATE_DIR / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun_cmd, file=_CONFIG_PATH
     )
     pod_text = render(
-        _TEMPLATES / "kubernetes_pod.yaml",
+        _TEMPLATE_DIR / "kubernetes_pod.yaml",
         shared_mib=shared_mib,
         secret=_secret_name(job, given),
         memory=given.memory or _requested_memory(job, given, shared_mib),
@@ -151,7 +151,7 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
     for patch in getattr(given, "pod_patch", []):
         pod = apply_patch(pod, read_patch(patch))
     manifest_yaml = render(
-        _TEMPLATES / MANIFEST,
+        _TEMPLATE_DIR / MANIFEST_FILE,
         pod=json.dumps(pod, ensure_ascii=False, default=str),
         admission={key: pod["spec"][key] for key in _RENDEZVOUS_POD_KEYS if key in pod["spec"]},
         script=script,
@@ -186,8 +186,8 @@ def kubernetes_name(run: str) -> str:
 
 def parse_quantity(option: str, given: str) -> int:
     """Convert a Kubernetes quantity such as 64Gi to bytes."""
-    match = _SIZE.fullmatch(given)
-    if match is None or not (num_bytes := float(match[1]) * _UNITS[match[2]]):
+    match = _QUANTITY_PATTERN.fullmatch(given)
+    if match is None or not (num_bytes := float(match[1]) * _BYTES_PER_UNIT[match[2]]):
         raise UserError(f"{option}: got {given!r}, expected a size such as 512Mi or 64Gi")
     return math.ceil(num_bytes)
 
@@ -218,7 +218,7 @@ def estimate_shm_bytes(job: NodeJob) -> int:
     servers = job.method_traits.servers
     nbytes = shared_memory(workers, run.run.capacity, weights.nbytes, slots, servers, blocks, job.exchange.publishes)
     nbytes += sum(_library_shm_bytes(job).values())
-    spare_mib = _NCCL_MIB if job.gpus else _SPARE_MIB
+    spare_mib = _NCCL_SHM_MIB if job.gpus else _SPARE_SHM_MIB
     return math.ceil((1.5 * nbytes / MIB + spare_mib) / _SHM_GRANULARITY_MIB) * _SHM_GRANULARITY_MIB * MIB
 
 
@@ -254,7 +254,7 @@ def _check_args(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
         raise UserError(f"--cpus: got {given.cpus}, expected 1 or more")
     for option in ("namespace", "storage_claim", "secret"):
         value = getattr(given, option)
-        if value is not None and not _LABEL.fullmatch(value):
+        if value is not None and not _DNS_LABEL_PATTERN.fullmatch(value):
             raise UserError(f"--{option.replace('_', '-')}: got {value!r}, expected lowercase letters, digits, hyphens")
     if not re.fullmatch(r"[!-~]+", given.image):
         raise UserError(f"--image: got {given.image!r}, expected the name of an image")

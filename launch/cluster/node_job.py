@@ -16,9 +16,9 @@ from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
 from gosgd.launch.errors import print_message
-from gosgd.launch.jobs.job_definition import with_directory
+from gosgd.launch.jobs.job_definition import with_run_dir
 from gosgd.launch.jobs.resources import GIB
-from gosgd.launch.supervisor.job_spec import Limits
+from gosgd.launch.supervisor.job_spec import ProcessLimits
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import make_private_dir
@@ -43,7 +43,7 @@ class NodeJob(ABC):
 
     run: JobConfig
     method_traits: MethodTraits
-    limits: Limits
+    limits: ProcessLimits
     nodes: int
     workers_per_node: int
     processes_per_node: int
@@ -61,7 +61,7 @@ class NodeJob(ABC):
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the user-facing option name for error messages. `name` is "dir" or a field of `Limits`."""
+        """Return the user-facing option name for error messages. `name` is "dir" or a field of `ProcessLimits`."""
 
     @abstractmethod
     def local_run_dir(self) -> Path:
@@ -106,7 +106,7 @@ class NodeJob(ABC):
 
     def configuration(self, directory: str) -> str:
         """Return the resolved configuration as YAML, with `run.dir` set to `directory`."""
-        return dump(with_directory(self.run, directory))
+        return dump(with_run_dir(self.run, directory))
 
     @abstractmethod
     def command(self, file: str, directory: str) -> list[str]:

@@ -30,7 +30,7 @@ from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-SCRIPT, CONFIGURATION = "slurm.sh", "launch.yaml"
+SBATCH_SCRIPT_FILE, CONFIG_FILE = "slurm.sh", "launch.yaml"
 JOIN_SCRIPT = "join.sh"
 _TIME_LIMIT_PATTERN = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
 _SAFE_VALUE_PATTERN = re.compile(r"[\w.,:+@=/*-]+")
@@ -49,11 +49,11 @@ def run(given: argparse.Namespace) -> int:
     _check_args(given, job)
     directory = job.prepare_directory()
     run_dir = directory.path.absolute()
-    config_text, config_path = job.configuration(str(run_dir)), run_dir / CONFIGURATION
+    config_text, config_path = job.configuration(str(run_dir)), run_dir / CONFIG_FILE
     if not directory.resolved.is_file() and config_path.is_file() and config_path.read_text() != config_text:
         raise UserError(
-            f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
-            f" started; use another directory for this job, or remove {CONFIGURATION} if the other job will not run"
+            f"{job.setting('dir')}: got {directory.path}, whose {CONFIG_FILE} belongs to another job that has not"
+            f" started; use another directory for this job, or remove {CONFIG_FILE} if the other job will not run"
         )
     elastic = ElasticCommands(job, str(config_path), str(run_dir)) if getattr(given, "elastic", False) else None
     template_values = dict(
@@ -61,16 +61,16 @@ def run(given: argparse.Namespace) -> int:
         elastic=elastic,
         job=job,
         cpus=job.cpus,
-        memory=given.mem or memory_option(job.memory("--mem")),
+        memory=given.mem or format_slurm_memory(job.memory("--mem")),
         gpus=job.processes_per_node if job.gpus else 0,
         run=str(run_dir),
         command=shlex.join(job.command(str(config_path), str(run_dir))),
     )
-    scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **template_values)}
+    scripts = {SBATCH_SCRIPT_FILE: fill_template(Path(__file__).with_name("slurm_job.sh"), **template_values)}
     if elastic is not None:
         scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **template_values)
         print_elastic_notice(job)
-    file_contents = {CONFIGURATION: config_text, **scripts}
+    file_contents = {CONFIG_FILE: config_text, **scripts}
     if not directory.secret.exists():
         file_contents[directory.secret.name] = secrets.token_hex(32) + "\n"
     for name, text in file_contents.items():
@@ -79,7 +79,7 @@ def run(given: argparse.Namespace) -> int:
         (run_dir / name).chmod(0o700)
         print(directory.path / name)
     if given.submit:
-        submit(run_dir / SCRIPT)
+        submit(run_dir / SBATCH_SCRIPT_FILE)
     return DONE
 
 
@@ -109,7 +109,7 @@ def _sbatch_directive(option: str) -> str:
     return f"--{name}={shlex.quote(value)}" if separator else f"--{name}"
 
 
-def memory_option(size: int) -> str:
+def format_slurm_memory(size: int) -> str:
     return f"{math.ceil(size / GIB)}G"
 
 

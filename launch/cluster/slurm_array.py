@@ -7,14 +7,14 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from gosgd.launch.cluster.slurm import SCRIPT, allocation_template_values, memory_option
+from gosgd.launch.cluster.slurm import SBATCH_SCRIPT_FILE, allocation_template_values, format_slurm_memory
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
 
 
-def write_array(
+def write_job_array_script(
     given: Namespace, folder: Path, logs: Path, command: Sequence[str], runs: Mapping[str, Resources]
 ) -> Path:
     """Write the job array script and return its path. SLURM sizes all tasks alike, so request the maximum over runs.
@@ -23,9 +23,9 @@ def write_array(
         command: Python arguments, to which each task appends its run name.
         runs: resource requirements by run name.
     """
-    script_path = folder / SCRIPT
+    script_path = folder / SBATCH_SCRIPT_FILE
     cpus = given.cpus_per_task or max(resources.cpus for resources in runs.values())
-    memory = given.mem or memory_option(max(resources.memory for resources in runs.values()))
+    memory = given.mem or format_slurm_memory(max(resources.memory for resources in runs.values()))
     gpus = max(resources.gpus for resources in runs.values())
     script_text = fill_template(
         Path(__file__).with_name("slurm_array.sh"),

@@ -13,7 +13,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.cluster_prediction import traffic_warning
-from gosgd.launch.jobs.load_config import exchange_options, read, run_folder
+from gosgd.launch.jobs.load_config import exchange_options, read_run_config, resolve_run_dir
 from gosgd.launch.jobs.resources import required_cpus, required_memory
 from gosgd.launch.jobs.yaml_plan import Components, build_components
 from gosgd.launch.supervisor.job_spec import limits_from_options
@@ -21,7 +21,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import check_one_host
 from gosgd.utils.errors import UserError, one_line
 
-PORT = 29500
+MASTER_PORT = 29500
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,7 @@ class YamlJob(NodeJob):
         return required_memory(self.run, components, self.workers_per_node, self.gpus, self.cpus)
 
     def local_run_dir(self) -> Path:
-        return run_folder(self.loaded, "auto")
+        return resolve_run_dir(self.loaded, "auto")
 
     def command(self, file: str, directory: str) -> list[str]:
         """Return the `gosgd train` arguments. The config file already specifies the run directory."""
@@ -66,7 +66,7 @@ class YamlJob(NodeJob):
         return ["train"], "run.dir="
 
 
-def check_job(
+def load_yaml_job(
     config: str,
     overrides: Sequence[str],
     nodes: int,
@@ -85,7 +85,7 @@ def check_job(
         UserError: the configuration is invalid, or does not allow this number of workers.
     """
     check_positive_count(nodes, "nodes")
-    run = read(config, overrides, resume=resume).config
+    run = read_run_config(config, overrides, resume=resume).config
     if nodes > 1:
         check_one_host(run, f"{nodes} nodes")
     if gpus is not None:
@@ -102,7 +102,7 @@ def check_job(
     elif workers_per_node is None:
         workers_per_node = run.run.workers
     check_positive_count(workers_per_node, "workers on a node")
-    loaded_config = read(config, overrides, nodes * workers_per_node, resume)
+    loaded_config = read_run_config(config, overrides, nodes * workers_per_node, resume)
     run = loaded_config.config
     method, exchange = exchange_options(loaded_config)
     can_predict_traffic = not custom_class(method) and not describe_unmodelled_code(method, exchange)

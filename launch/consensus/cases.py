@@ -21,7 +21,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules.execution.loading import has_merge_hook, is_rule_spec
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.schedules import sources
-from gosgd.gossip.schedules.graphs import GRAPHS
+from gosgd.gossip.schedules.graphs import GRAPH_NAMES
 from gosgd.utils.errors import UserError, suggestion
 
 
@@ -54,12 +54,12 @@ class Case:
     rho: float | None  # communication rate; None if the method has no adjustable rate
     config: MethodConfig
     messages: float | None  # model copies sent per worker and step; None for custom code
-    code: str = ""  # name of a custom class that cannot be simulated and must run on real processes
+    custom_code: str = ""  # name of a custom class that cannot be simulated and must run on real processes
 
     def note(self) -> str:
         """Return a footnote on how a custom method or rule was measured, or "" for a built-in method."""
-        if self.code:
-            return f"{self.code} was executed on real worker processes, in one run with a learning rate of 1"
+        if self.custom_code:
+            return f"{self.custom_code} was executed on real worker processes, in one run with a learning rate of 1"
         if self.live and (custom_cls := custom_class(METHODS.get(self.live))):
             return (
                 f"level and theory follow the schedule that {custom_cls.__name__} declares; only --real runs its code"
@@ -91,9 +91,9 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
                     " expected a rate above 0"
                 ) from None
             config.check(args.workers)
-            code = describe_unmodelled_code(METHODS.get(variant.method), config) if variant.method else ""
-            message_rate = None if code else messages(config.exchanges(args.workers), args.workers)
-            all_cases.append(Case(name, variant.method, rho, config, message_rate, code))
+            custom_code = describe_unmodelled_code(METHODS.get(variant.method), config) if variant.method else ""
+            message_rate = None if custom_code else messages(config.exchanges(args.workers), args.workers)
+            all_cases.append(Case(name, variant.method, rho, config, message_rate, custom_code))
     if args.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
         raise UserError(
             f"--alpha {args.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
@@ -111,20 +111,22 @@ def _resolve_variant(name: str) -> Variant:
             f"--methods: {name} is an update rule; give gosgd or a topology such as ring in --methods, and add --option"
             f" rule={name}"
         )
-    if sources.is_schedule(name):
+    if sources.is_topology_name(name):
         return Variant("matrix", MatrixConfig, {"schedule": name})
     if ":" in name:
         return Variant(name, METHODS.get(name).Options, {})
     raise UserError(
-        f"--methods: got unknown method {name!r}, expected some of {', '.join([*built_ins, *GRAPHS])}, a .npy or .csv"
-        f" file or package.module:name{suggestion(name, [*built_ins, *GRAPHS])}"
+        f"--methods: got unknown method {name!r}, expected some of {', '.join([*built_ins, *GRAPH_NAMES])}, a .npy or"
+        f" .csv file or package.module:name{suggestion(name, [*built_ins, *GRAPH_NAMES])}"
     )
 
 
 def _apply_options(methods: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
     """Apply each `--option KEY=VALUE`. A method is repeated for every value of `rule` or `overlap_steps`."""
     topologies = {
-        name: sources.find(name, workers) for name, variant in methods.items() if variant.config is MatrixConfig
+        name: sources.resolve_topology(name, workers)
+        for name, variant in methods.items()
+        if variant.config is MatrixConfig
     }
     swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": []}
     for option in options:

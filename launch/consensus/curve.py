@@ -28,7 +28,7 @@ class Curve:
     @property
     def reported_messages(self) -> float | None:
         """Model copies sent per worker and step: measured for custom code, otherwise derived from the schedule."""
-        return self.messages if self.case.code else self.case.messages
+        return self.messages if self.case.custom_code else self.case.messages
 
 
 def second_half_start(settings: ConsensusSimConfig) -> int:

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.consensus.curve import Curve
-from gosgd.launch.tools.worker_pool import WorkerPool, sigterm_raises
+from gosgd.launch.tools.worker_pool import WorkerPool, exit_on_sigterm
 from gosgd.utils.errors import UserError
 
 _MAX_WORKERS = 64
@@ -51,10 +51,10 @@ class LiveWorker:
         self._model = RandomModel(settings.dimension)
         assert case.live is not None
         self._exchange: gossip.Exchange = gossip.build(case.live, self._model, job=job, seed=settings.seed, **options)
-        self._wrapped = self._exchange.wrap(self._model)
-        self._generator = np.random.default_rng([settings.seed, self._rank])
+        self._wrapped_model = self._exchange.wrap(self._model)
+        self._rng = np.random.default_rng([settings.seed, self._rank])
         self._optimizer: torch.optim.SGD | None = None
-        if case.code:  # custom code may rely on optimizer hooks, so it needs a real optimizer
+        if case.custom_code:  # custom code may rely on optimizer hooks, so it needs a real optimizer
             self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1.0)
             self._exchange.overlap(self._optimizer)
         self._exchange.start()
@@ -62,16 +62,16 @@ class LiveWorker:
     def step(self, number: int) -> tuple[bytes, float]:
         """Take a random step and return the weights and push-sum mass. The straggler (rank 0) skips some steps."""
         if self._rank or number % self._settings.slow == 0:
-            self._update()
+            self._take_random_step()
         exchange = self._exchange
         mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # lr_factor is 1 / push-sum weight
         return bytes(self._model.weight.detach().numpy()), mass
 
-    def _update(self) -> None:
-        noise = self._generator.standard_normal(self._settings.dimension, dtype=np.float32)
+    def _take_random_step(self) -> None:
+        noise = self._rng.standard_normal(self._settings.dimension, dtype=np.float32)
         noise *= math.sqrt(self._settings.variance)
         self._model.zero_grad()
-        self._wrapped(torch.from_numpy(noise)).backward()
+        self._wrapped_model(torch.from_numpy(noise)).backward()
         gradient = self._model.weight.grad
         assert gradient is not None
         if self._optimizer is None:
@@ -118,7 +118,7 @@ def check_supported(cases: Sequence[Case], settings: ConsensusSimConfig, reason:
 
 def measure(cases: Sequence[Case], settings: ConsensusSimConfig) -> list[Curve]:
     """Run each case once on real worker processes, recording the consensus error after every step."""
-    with sigterm_raises(), WorkerPool(settings.workers, LiveWorker, settings) as pool:
+    with exit_on_sigterm(), WorkerPool(settings.workers, LiveWorker, settings) as pool:
         return [_measure(pool, case, settings) for case in cases]
 
 

@@ -38,7 +38,9 @@ def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> st
 
 def results_as_dict(curves: list[Curve], live_curves: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
     return {
-        "runs": [_curve_as_dict(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
+        "runs": [
+            _curve_as_dict(curve, settings, 1 if curve.case.custom_code else settings.repeats) for curve in curves
+        ],
         **({"live": [_curve_as_dict(curve, settings, 1) for curve in live_curves]} if live_curves else {}),
     }
 
@@ -105,7 +107,7 @@ def format_results(curves: list[Curve], live_curves: list[Curve], settings: Cons
             rows[-1] += [_format_significant(live_curve.level / scale), messages_cell, f"{live_curve.effective:.2f}"]
     row_suffixes = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
     step_unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
-    num_runs = 1 if all(curve.case.code for curve in curves) else settings.repeats
+    num_runs = 1 if all(curve.case.custom_code for curve in curves) else settings.repeats
     lines = [
         describe_experiment(settings),
         f"{settings.dimension:,} parameters, random updates of variance {settings.variance:g}, {settings.steps:,}"

@@ -45,20 +45,20 @@ def run(args: argparse.Namespace) -> int:
         check_plot_file(Path(args.plot))
     if args.json not in (None, "-"):
         check_writable(Path(args.json))
-    live_cases = [case for case in selected_cases if args.real or case.code]
+    live_cases = [case for case in selected_cases if args.real or case.custom_code]
     if live_cases:
         live_workers.check_supported(
-            live_cases, settings, "--real" if args.real else f"{live_cases[0].code} needs real worker processes"
+            live_cases, settings, "--real" if args.real else f"{live_cases[0].custom_code} needs real worker processes"
         )
     _check_memory(settings, len(selected_cases))
     for case in {case.method: case for case in selected_cases}.values():
         option_warnings = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
         for warning in [*option_warnings, *case.config.warnings(settings.workers)]:
             print_message(f"warning: {warning}")
-    simulated_curves = iter(_simulate([case for case in selected_cases if not case.code], settings))
+    simulated_curves = iter(_simulate([case for case in selected_cases if not case.custom_code], settings))
     measured_curves = live_workers.measure(live_cases, settings) if live_cases else []
-    custom_code_curves = (curve for curve in measured_curves if curve.case.code)
-    curves = [next(custom_code_curves if case.code else simulated_curves) for case in selected_cases]
+    custom_code_curves = (curve for curve in measured_curves if curve.case.custom_code)
+    curves = [next(custom_code_curves if case.custom_code else simulated_curves) for case in selected_cases]
     live_curves = measured_curves if args.real else []
     print(
         format_results(curves, live_curves, settings), file=sys.stderr if args.json == "-" else sys.stdout, flush=True
@@ -135,7 +135,7 @@ def _simulate(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[
     for case, result in zip(selected_cases, results, strict=True):
         theory = None
         if settings.slow == 1:
-            theory = expected_error.expected(
+            theory = expected_error.expected_error_curve(
                 case.config, settings.workers, settings.dimension, settings.steps, settings.clock, settings.variance
             )
             theory = None if theory is None else theory[result.steps - 1]

@@ -22,9 +22,9 @@ class CrashAnalyzer:
     """Diagnoses the worker failures of one supervisor. The error history persists across full job restarts."""
 
     def __init__(self, stacks: StackFiles) -> None:
-        self._stacks = stacks
+        self._stack_files = stacks
         self._oom_kills = out_of_memory_kills()
-        self._errors: dict[int, list[str]] = {}
+        self._recent_errors: dict[int, list[str]] = {}
 
     def explain(self, job: ShmDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
         """Return the crash cause as a suffix for `worker N was killed by ...`, or "". Call once per failure.
@@ -41,15 +41,15 @@ class CrashAnalyzer:
         }
         for rank, text in dumps.items():
             if text:
-                self._stacks.add(rank, "failure", text)
+                self._stack_files.add(rank, "failure", text)
         fault = next(filter(None, map(_describe_fault, [*dumps.values(), "\n".join(output)])), "")
         error = diagnosis_files.take_error(worker) or (f"{fault} in step {step}" if fault and step else "")
-        self._errors[worker] = [*self._errors.get(worker, [])[-1:], error]
+        self._recent_errors[worker] = [*self._recent_errors.get(worker, [])[-1:], error]
         return fault or self._describe_oom(code, output)
 
     def is_repeated_failure(self, worker: int) -> bool:
         """Return whether the last two failures of a worker were the same exception or fault at the same step."""
-        errors = self._errors.get(worker, [])
+        errors = self._recent_errors.get(worker, [])
         return len(errors) == 2 and errors[0] == errors[1] != ""
 
     def _describe_oom(self, exit_code: int, stderr_lines: Sequence[str]) -> str:

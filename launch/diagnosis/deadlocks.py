@@ -12,8 +12,8 @@ from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.text import describe_ranks
 from gosgd.launch.diagnosis.waits import GRADIENT_ALL_REDUCE, P2P_OPERATIONS
 
-_STEPS_HINT = "all ranks need the same number of batches, and none may skip a backward pass alone"
-_ORDER_HINT = "all ranks must call the same collective operations in the same order"
+_BATCH_COUNT_HINT = "all ranks need the same number of batches, and none may skip a backward pass alone"
+_CALL_ORDER_HINT = "all ranks must call the same collective operations in the same order"
 
 
 def is_deadlock(states: Sequence[RankState]) -> bool:
@@ -49,12 +49,13 @@ def likely_cause(states: Sequence[RankState]) -> str:
     other_states = [state for state in states if state.rank in operations and state.rank not in reducing_ranks]
     if exited := [state.rank for state in states if state.activity is Activity.ENDED]:
         return (
-            f"the script has ended early on {describe_ranks(exited)}; {_STEPS_HINT if reducing_ranks else _ORDER_HINT}"
+            f"the script has ended early on {describe_ranks(exited)};"
+            f" {_BATCH_COUNT_HINT if reducing_ranks else _CALL_ORDER_HINT}"
         )
     if all(operation in P2P_OPERATIONS for operation in operations.values()):
         return "each rank waits for the other one first; let one send first and the other receive, or use isend"
     if not (reducing_ranks and other_states):
-        return f"an operation is called on some ranks only; {_ORDER_HINT}"
+        return f"an operation is called on some ranks only; {_CALL_ORDER_HINT}"
     ranks, ops = (
         describe_ranks([state.rank for state in other_states]),
         {operations[state.rank] for state in other_states},
@@ -62,5 +63,8 @@ def likely_cause(states: Sequence[RankState]) -> str:
     if min(state.epochs for state in other_states) > max(
         state.epochs for state in states if state.rank in reducing_ranks
     ):
-        return f"the epoch has had fewer steps on {ranks}; {_STEPS_HINT}"
-    return f"{' or '.join(sorted(ops))} is called on {ranks} only, or the loop has had fewer steps there; {_ORDER_HINT}"
+        return f"the epoch has had fewer steps on {ranks}; {_BATCH_COUNT_HINT}"
+    return (
+        f"{' or '.join(sorted(ops))} is called on {ranks} only, or the loop has had fewer steps there;"
+        f" {_CALL_ORDER_HINT}"
+    )

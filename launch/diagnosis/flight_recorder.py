@@ -16,16 +16,16 @@ _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 class FlightRecorder:
     def __init__(self) -> None:
         self._dump_functions = [getattr(c10d, name) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]
-        self._counters: list[Any] = []
-        self._entries: list[dict[str, Any]] = []
+        self._cached_pg_status: list[Any] = []
+        self._cached_entries: list[dict[str, Any]] = []
 
-    def unfinished(self, in_blocking_call: bool) -> tuple[Wait | None, SequenceNumbers]:
+    def pending_collective(self, in_blocking_call: bool) -> tuple[Wait | None, SequenceNumbers]:
         """Return the oldest pending collective of the last-used process group, and each group's latest sequence number.
 
         Args:
             in_blocking_call: whether the main thread is inside a blocking function of torch.distributed.
         """
-        entries = self._read()
+        entries = self._read_entries()
         if not entries or entries[-1]["retired"]:
             return None, {}
         group = entries[-1]["process_group"]
@@ -43,18 +43,18 @@ class FlightRecorder:
             operation, json.loads(description), {group_name: (oldest_entry["collective_seq_id"],)}, is_blocking
         ), sequence_numbers
 
-    def _read(self) -> list[dict[str, Any]]:
+    def _read_entries(self) -> list[dict[str, Any]]:
         """Return the recorded collectives, oldest first. The dump is large, so cache it until the counters change."""
         pg_status = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
         groups = [group for backend_status in pg_status for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):
             return []
-        if pg_status != self._counters:
+        if pg_status != self._cached_pg_status:
             entries = [
                 entry for dump in self._dump_functions for entry in json.loads(dump(True, False)).get("entries", [])
             ]
-            self._counters = pg_status
-            self._entries = sorted(
+            self._cached_pg_status = pg_status
+            self._cached_entries = sorted(
                 (entry for entry in entries if not entry["is_p2p"]), key=lambda entry: entry["time_created_ns"]
             )
-        return self._entries
+        return self._cached_entries

@@ -25,9 +25,9 @@ class HangDetector:
     """Monitors a job for hangs. A stall may be intentional, so only a confirmed deadlock ends the job."""
 
     def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: HangTimeouts) -> None:
-        self._view = JobView.open(job)
+        self._job_view = JobView.open(job)
         self._files = DiagnosisFiles(job)
-        self._stacks = stacks
+        self._stack_files = stacks
         self._timeouts = patience
         self._local_ranks = LocalRanks(self._files, patience)
         self._local_states: list[RankState] = []
@@ -35,23 +35,25 @@ class HangDetector:
         self._last_poll_time = -math.inf
         self._stall_detector = StallDetector(patience)
         self._suspected_deadlock: list[RankState] = []
-        self._deadlock_at = math.inf
+        self._deadlock_time = math.inf
         self._findings: set[Finding] = set()
         self._first_seen_at: dict[str, float] = {}
-        self._errors: list[str] = []
-        self._safeguard = Safeguard(self._errors.append)
+        self._internal_errors: list[str] = []
+        self._error_guard = Safeguard(self._internal_errors.append)
         self.deadlock: list[str] = []  # lines of the deadlock report; empty unless a deadlock is confirmed
 
     def poll(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis]) -> list[str]:
         """Check the local workers (PIDs by rank) and other hosts' diagnoses for hangs. Return messages to print."""
         now = time.monotonic()
-        if now - self._last_poll_time < min(self._timeouts.period_s, _MAX_POLL_INTERVAL_S):
+        if now - self._last_poll_time < min(self._timeouts.sample_interval_s, _MAX_POLL_INTERVAL_S):
             return []
         self._last_poll_time = now
-        with self._safeguard:
+        with self._error_guard:
             return self._diagnose(workers, elsewhere, now)
         return (
-            [f"hang detection has failed ({self._errors.pop()}); the job continues without it"] if self._errors else []
+            [f"hang detection has failed ({self._internal_errors.pop()}); the job continues without it"]
+            if self._internal_errors
+            else []
         )
 
     def _diagnose(
@@ -75,8 +77,8 @@ class HangDetector:
     def _explain_stall(self, states: Sequence[RankState]) -> list[str]:
         if self._suspected_deadlock:  # do not report a stall that is about to be reported as a deadlock
             return []
-        mean_steps = self._view.total_steps() / max(1, len(self._local_states))
-        event = self._stall_detector.look(states, mean_steps, {state.pid for state in self._local_states})
+        mean_steps = self._job_view.total_steps() / max(1, len(self._local_states))
+        event = self._stall_detector.detect_event(states, mean_steps, {state.pid for state in self._local_states})
         title = f"no step for {self._stall_detector.seconds:.0f} s"
         if event is StallEvent.COMPILATION:
             ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
@@ -84,7 +86,7 @@ class HangDetector:
         if event is StallEvent.HANG:
             return [f"{title}; the job may hang:", *self._report_locations(states, title)]
         if event is StallEvent.LONG_WORK:
-            self._local_ranks.write_stacks(self._local_states, self._stacks, title)
+            self._local_ranks.write_stacks(self._local_states, self._stack_files, title)
             running_states = [state for state in states if state.activity is not Activity.ENDED]
             return [f"{title}: {'; '.join(describe_locations(running_states, most=2))}"]
         return (
@@ -92,15 +94,16 @@ class HangDetector:
         )
 
     def _report_locations(self, states: Sequence[RankState], title: str) -> list[str]:
-        self._local_ranks.write_stacks(self._local_states, self._stacks, title)
+        self._local_ranks.write_stacks(self._local_states, self._stack_files, title)
         host_note = ", on the host of each rank" if self._remote_diagnoses else ""
         return [
-            f"  {line}" for line in (*describe_locations(states), f"whole stacks: {self._stacks.folder}{host_note}")
+            f"  {line}"
+            for line in (*describe_locations(states), f"whole stacks: {self._stack_files.folder}{host_note}")
         ]
 
     def _find_deadlock(self, states: Sequence[RankState], now: float) -> list[str]:
         if report := next((host.deadlock for host in self._remote_diagnoses if host.deadlock), None):
-            self._local_ranks.write_stacks(self._local_states, self._stacks, "deadlock")
+            self._local_ranks.write_stacks(self._local_states, self._stack_files, "deadlock")
         elif self._is_deadlock_confirmed(states):
             location_lines = self._report_locations(states, "deadlock")
             report = [
@@ -111,7 +114,7 @@ class HangDetector:
             ]
         else:
             return []
-        self.deadlock, self._deadlock_at = report, now
+        self.deadlock, self._deadlock_time = report, now
         return report
 
     def _is_deadlock_confirmed(self, states: Sequence[RankState]) -> bool:
@@ -131,11 +134,11 @@ class HangDetector:
         )
 
     @property
-    def may_end(self) -> bool:
+    def ready_to_abort(self) -> bool:
         """Whether a deadlocked job can exit: local ranks have tried to save the model, and other hosts are notified."""
         all_acknowledged = all(host.deadlock for host in self._remote_diagnoses)
         # Exiting deletes this host's deadlock report, so give the other hosts time to read it.
-        waited_s = time.monotonic() - self._deadlock_at
+        waited_s = time.monotonic() - self._deadlock_time
         hosts_notified = not self._remote_diagnoses or waited_s > (
             _PROPAGATION_DELAY_S / 3 if all_acknowledged else _PROPAGATION_DELAY_S
         )
@@ -151,7 +154,7 @@ class HangDetector:
     def _new_warnings(self, states: Sequence[RankState], now: float) -> list[str]:
         """Return each warning once, after a delay in which other ranks can report an earlier occurrence."""
         self._findings.update(finding for state in states for finding in state.findings)
-        delay_s = _PROPAGATION_DELAY_S if self._remote_diagnoses else 2 * self._timeouts.period_s
+        delay_s = _PROPAGATION_DELAY_S if self._remote_diagnoses else 2 * self._timeouts.sample_interval_s
         messages = []
         for kind, line in describe_findings(self._findings).items():
             if now - self._first_seen_at.setdefault(kind, now) > delay_s:
@@ -161,6 +164,6 @@ class HangDetector:
 
     def warnings(self) -> list[str]:
         """Return all weight corruption warnings so far, to be repeated when the job ends."""
-        with self._safeguard:
+        with self._error_guard:
             self._findings.update(finding for report in self._files.reports() for finding in report.state.findings)
         return list(describe_findings(self._findings).values())

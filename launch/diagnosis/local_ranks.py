@@ -21,7 +21,7 @@ from gosgd.launch.diagnosis.stacks import (
 )
 
 _DUMP_TIMEOUT_S = 0.5  # enough for a `faulthandler` stack dump, unless the process is stuck in the kernel
-_POLL_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 class StackFiles:
@@ -43,9 +43,9 @@ class LocalRanks:
     def __init__(self, files: DiagnosisFiles, patience: HangTimeouts) -> None:
         self._files = files
         self._timeouts = patience
-        self._folder = Path.cwd()
+        self._cwd = Path.cwd()
         self._dump_cache: dict[int, tuple[object, SourceLocation | None, str]] = {}
-        self._stacks: dict[int, str] = {}
+        self._stack_texts: dict[int, str] = {}
 
     def states(self, workers: Mapping[int, int | None]) -> list[RankState]:
         """Return the states of the ranks that are running or have finished their script.
@@ -75,43 +75,45 @@ class LocalRanks:
     def _add_observed_state(self, report: ProcessReport, is_stopped: bool) -> None:
         """Detect states that a process cannot report itself: suspended, holding the GIL, or stuck in a DataLoader."""
         state = report.state
-        self._stacks[state.rank] = report.stacks
+        self._stack_texts[state.rank] = report.stacks
         if is_stopped:
             state.activity, state.wait = Activity.STOPPED, None
-        elif time.monotonic() - state.time > self._timeouts.stall_s:
+        elif time.monotonic() - state.time > self._timeouts.stall_timeout_s:
             state.activity, state.wait = Activity.HOLDS_LOCK, None
-            state.place = self._dump_once(report, state.time)
+            state.place = self._find_stuck_location(report, state.time)
         elif state.activity is Activity.WAITS_FOR_LOADER:
             if stopped_pids := [pid for pid in child_pids(state.pid) if _read_proc_status(pid).is_stopped]:
                 state.activity, state.pid = Activity.STOPPED, stopped_pids[0]
             else:
-                state.loader = self._dump_once(report, (state.pid, state.progress, state.place))
+                state.loader = self._find_stuck_location(report, (state.pid, state.progress, state.place))
         else:
             self._dump_cache.pop(state.rank, None)
 
-    def _dump_once(self, report: ProcessReport, cache_key: object) -> SourceLocation | None:
+    def _find_stuck_location(self, report: ProcessReport, cache_key: object) -> SourceLocation | None:
         """Return where a GIL-holding process or its DataLoader worker is stuck. Dump only once per `cache_key`."""
         rank = report.state.rank
         if rank not in self._dump_cache or self._dump_cache[rank][0] != cache_key:
-            dump_stacks = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
+            dump_stacks = (
+                self._dump_main_stack if report.state.activity is Activity.HOLDS_LOCK else self._dump_loader_stacks
+            )
             self._dump_cache[rank] = cache_key, *dump_stacks(report)
-        _, location, self._stacks[rank] = self._dump_cache[rank]
+        _, location, self._stack_texts[rank] = self._dump_cache[rank]
         return location
 
-    def _dump_worker(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
+    def _dump_main_stack(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         # Send the signal to the reporter thread, because in the main thread it could interrupt a system call.
         stacks = self._dump(report.state.rank, report.thread)
-        text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
-        return find_user_location([*stacks.values()][-1], self._folder) if stacks else None, text
+        text = "".join(f"{title}\n{format_stack(stack, self._cwd)}" for title, stack in stacks.items())
+        return find_user_location([*stacks.values()][-1], self._cwd) if stacks else None, text
 
-    def _dump_loaders(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
+    def _dump_loader_stacks(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         """Find the first DataLoader worker that is running user code. Workers outside user code are assumed idle."""
         location, text = None, report.stacks
         for pid in child_pids(report.state.pid):
             for stack in self._dump(report.state.rank, pid).values() if _read_proc_status(pid).has_dump_handler else ():
-                text += f"Process {pid}:\n{format_stack(stack, self._folder)}"
+                text += f"Process {pid}:\n{format_stack(stack, self._cwd)}"
                 if (loader_stack := strip_loader_parent_frames(stack)) != stack and (
-                    location := find_user_location(loader_stack, self._folder)
+                    location := find_user_location(loader_stack, self._cwd)
                 ):
                     return location, text
         return location, text
@@ -124,7 +126,7 @@ class LocalRanks:
             os.kill(pid, DUMP_SIGNAL)
             deadline = time.monotonic() + _DUMP_TIMEOUT_S
             while time.monotonic() < deadline:
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
                 chunk = file.read()
                 if text and not chunk:
                     break
@@ -133,7 +135,7 @@ class LocalRanks:
 
     def write_stacks(self, states: list[RankState], stack_files: StackFiles, title: str) -> None:
         for state in states:
-            if stack_text := self._stacks.get(state.rank):
+            if stack_text := self._stack_texts.get(state.rank):
                 stack_files.add(state.rank, f"process {state.pid}, {title}", stack_text)
 
 

@@ -18,13 +18,13 @@ class HangTimeouts(NamedTuple):
     """How long a job may go without a training step before the supervisor reports each rank's source line."""
 
     seconds: float
-    overload: float = 1.0  # CPU oversubscription factor, which lengthens the default timeouts
+    cpu_load_factor: float = 1.0  # CPU oversubscription factor, which lengthens the default timeouts
 
     @classmethod
-    def from_environment(cls, overload: float | None = None) -> HangTimeouts:
+    def from_environment(cls, cpu_load_factor: float | None = None) -> HangTimeouts:
         """Read the timeout from `GOSGD_HANG_S`, or use the default. Raise `UserError` for an invalid value."""
-        overload = overload or float(os.environ.get(OVERLOAD_ENV, 1))
-        timeout_text = os.environ.get(HANG_TIMEOUT_ENV) or str(_DEFAULT_TIMEOUT_S * overload)
+        cpu_load_factor = cpu_load_factor or float(os.environ.get(OVERLOAD_ENV, 1))
+        timeout_text = os.environ.get(HANG_TIMEOUT_ENV) or str(_DEFAULT_TIMEOUT_S * cpu_load_factor)
         try:
             seconds = float(timeout_text)
         except ValueError:
@@ -34,14 +34,14 @@ class HangTimeouts(NamedTuple):
                 f"got {HANG_TIMEOUT_ENV}={timeout_text}, expected 1 or more seconds; unset it to use the default of"
                 f" {_DEFAULT_TIMEOUT_S:.0f} s"
             )
-        return cls(seconds, overload)
+        return cls(seconds, cpu_load_factor)
 
     @property
-    def period_s(self) -> float:
-        return min(self.seconds / 15, _SAMPLE_INTERVAL_S * self.overload)
+    def sample_interval_s(self) -> float:
+        return min(self.seconds / 15, _SAMPLE_INTERVAL_S * self.cpu_load_factor)
 
     @property
-    def stall_s(self) -> float:
+    def stall_timeout_s(self) -> float:
         """How long a thread must stay on one source line to count as stalled."""
         return self.seconds * 2 / 3
 

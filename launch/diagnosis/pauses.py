@@ -35,18 +35,18 @@ class StallDetector:
 
     def __init__(self, patience: HangTimeouts) -> None:
         self._timeouts = patience
-        self._progress: object = None
+        self._last_progress: object = None
         self._progress_at = time.monotonic()
-        self._steps = 0.0
+        self._last_step_count = 0.0
         self._step_times: deque[float] = deque([0.0], maxlen=_STEP_TIME_WINDOW)
-        self._known: dict[object, float] = {}
+        self._stall_thresholds: dict[object, float] = {}
         """For each source location already reported, the stall duration below which it is not reported again."""
         self._hang_locations: set[object] = set()
         self._reported_long_operation = False
         self._compiled_at = self._announced_at = -math.inf
         self.seconds = 0.0  # duration of the current stall, or of the stall that just ended
 
-    def look(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> StallEvent | None:
+    def detect_event(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> StallEvent | None:
         """Record the current rank states, and return the event to report, if any.
 
         Args:
@@ -59,12 +59,12 @@ class StallDetector:
         if any(state.activity is Activity.COMPILES for state in states):
             self._compiled_at = now
             # Announce the first compilation immediately, and a recompilation only if it stalls the job.
-            is_stalled = progress == self._progress and self.seconds >= self._timeouts.seconds
+            is_stalled = progress == self._last_progress and self.seconds >= self._timeouts.seconds
             if self._announced_at == -math.inf or (is_stalled and self._announced_at < self._progress_at):
                 self._announced_at = now
                 return StallEvent.COMPILATION
-        if progress != self._progress:
-            self._progress, self._progress_at = progress, now
+        if progress != self._last_progress:
+            self._last_progress, self._progress_at = progress, now
             return self._end_stall(max([steps, *(state.progress[0] for state in states if state.progress)]))
         if self.seconds < max(self._timeouts.seconds, _MIN_STALL_STEPS * statistics.median_low(self._step_times)):
             return None
@@ -79,18 +79,18 @@ class StallDetector:
         return None if any(state.catches_up for state in states) else self._record_long_operation(live_states)
 
     def _end_stall(self, steps: float) -> StallEvent | None:
-        if self._steps:  # record 0 s if several steps fit between two polls, so that a stall does not count
-            self._step_times.append(self.seconds if steps - self._steps < 2 else 0.0)
-        self._steps, self._reported_long_operation = steps, False
+        if self._last_step_count:  # record 0 s if several steps fit between two polls, so that a stall does not count
+            self._step_times.append(self.seconds if steps - self._last_step_count < 2 else 0.0)
+        self._last_step_count, self._reported_long_operation = steps, False
         hang_locations, self._hang_locations = self._hang_locations, set()
-        self._known |= dict.fromkeys(hang_locations, 2 * self.seconds)  # report again only if twice as long
+        self._stall_thresholds |= dict.fromkeys(hang_locations, 2 * self.seconds)  # report again only if twice as long
         return StallEvent.END_OF_HANG if hang_locations else None
 
     def _record_hang(self, stuck_states: Sequence[RankState]) -> StallEvent | None:
         locations: set[object] = {(state.rank, state.activity, state.place) for state in stuck_states}
-        if all(self.seconds < self._known.get(location, 0.0) for location in locations):
+        if all(self.seconds < self._stall_thresholds.get(location, 0.0) for location in locations):
             return None
-        self._known |= dict.fromkeys(locations, math.inf)
+        self._stall_thresholds |= dict.fromkeys(locations, math.inf)
         self._hang_locations |= locations
         return StallEvent.HANG
 
@@ -103,8 +103,8 @@ class StallDetector:
         busy_locations: set[object] = {state.place for state in waiting_states or busy_states}
         if not busy_states or self._hang_locations or (self._reported_long_operation and not stalled_locations):
             return None
-        if (stalled_locations or busy_locations) <= self._known.keys():
+        if (stalled_locations or busy_locations) <= self._stall_thresholds.keys():
             return None
         self._reported_long_operation = True
-        self._known |= dict.fromkeys([*busy_locations, *(state.place for state in busy_states)], math.inf)
+        self._stall_thresholds |= dict.fromkeys([*busy_locations, *(state.place for state in busy_states)], math.inf)
         return StallEvent.LONG_WORK

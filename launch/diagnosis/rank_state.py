@@ -91,7 +91,7 @@ class DiagnosisFiles:
         self._write(f"report-{report.state.rank}.json", report.model_dump_json())
 
     def reports(self) -> list[ProcessReport]:
-        texts = [_read(path) for path in self._folder.glob("report-*.json")]
+        texts = [_read_text_or_empty(path) for path in self._folder.glob("report-*.json")]
         return sorted(
             (ProcessReport.model_validate_json(text) for text in texts if text), key=lambda report: report.state.rank
         )
@@ -107,7 +107,7 @@ class DiagnosisFiles:
     def take_error(self, worker: int) -> str:
         """Return and delete the error recorded by `write_error`, or an empty string if there is none."""
         path = self._folder / f"exception-{worker}.txt"
-        error = _read(path)
+        error = _read_text_or_empty(path)
         path.unlink(missing_ok=True)
         return error
 
@@ -129,7 +129,7 @@ class DiagnosisFiles:
             write_shm_text(self._folder / name, text)
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except FileNotFoundError:

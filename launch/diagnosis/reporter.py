@@ -47,7 +47,7 @@ _STALL_SAMPLE_FRACTION = 0.9
 _SLOW_FUNCTION_PATTERN = re.compile(
     r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)"
 )
-_DCP_PATH = "/torch/distributed/checkpoint/"
+_CHECKPOINT_LIB = "/torch/distributed/checkpoint/"
 _COMPILER_FILES = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py")
 _GPU_SYNC_PATTERN = re.compile(r"""\.(item|cpu|tolist|synchronize)\(|\.to\(["']cpu""")
 _DATALOADER_FILE = "/torch/utils/data/dataloader.py"
@@ -60,15 +60,17 @@ class Reporter:
     def __init__(self, job: Job) -> None:
         index, group_size = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
         self._files = DiagnosisFiles(job.directory)
-        self._worker, self._group_size = job.rank, group_size
+        self._worker_rank, self._group_size = job.rank, group_size
         self._base_state = RankState(rank=job.rank * group_size + index, pid=os.getpid(), host=_describe_host(job))
         self._timeouts = HangTimeouts.from_environment()
-        self._folder = Path.cwd()
+        self._cwd = Path.cwd()
         self._main_thread_id = threading.get_ident()
-        self._samples: deque[Stack] = deque(maxlen=round(self._timeouts.stall_s / self._timeouts.period_s))
+        self._samples: deque[Stack] = deque(
+            maxlen=round(self._timeouts.stall_timeout_s / self._timeouts.sample_interval_s)
+        )
         self._progress: tuple[int, ...] = ()
-        self._wait: tuple[Wait | None, float] = None, 0.0
-        self._recorder = FlightRecorder()
+        self._wait_and_start_time: tuple[Wait | None, float] = None, 0.0
+        self._flight_recorder = FlightRecorder()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
         # Dump to a file, because a restarted script's stderr is redirected while it replays its steps.
@@ -101,16 +103,16 @@ class Reporter:
             sys.setprofile(None)
             faulthandler.enable(self._dump)
 
-    def note_error(self, error: BaseException, step: object) -> None:
+    def record_exception(self, error: BaseException, step: object) -> None:
         """Record this process's fatal exception, so that the supervisor can detect a repeat after a restart."""
         frames = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
         user_frames = [frame for frame in frames if code_origin(frame[0]) is CodeOrigin.USER]
-        self._files.write_error(self._worker, f"{type(error).__name__} at {user_frames} in step {step}")
+        self._files.write_error(self._worker_rank, f"{type(error).__name__} at {user_frames} in step {step}")
 
     def _run(self) -> None:
         while True:
             has_progressed = len(self._samples) == 1
-            time.sleep(self._timeouts.period_s * (2 if has_progressed else 1))
+            time.sleep(self._timeouts.sample_interval_s * (2 if has_progressed else 1))
             self.report()
 
     def report(self) -> None:
@@ -122,21 +124,21 @@ class Reporter:
             if state.progress != self._progress:
                 self._progress = state.progress
                 self._samples.clear()
-            self._samples.append(current_stacks().get(self._watched_thread(), ()))
+            self._samples.append(current_stacks().get(self._watched_thread_id(), ()))
             self._add_activity(state)
-            if state.wait is None or state.wait != self._wait[0] or len(self._samples) == 1:
-                self._wait = state.wait, state.time
-            state.is_still |= state.time - self._wait[1] >= self._timeouts.stall_s
-            self._write(state, self._all_stacks() if len(self._samples) > 2 else "")
+            if state.wait is None or state.wait != self._wait_and_start_time[0] or len(self._samples) == 1:
+                self._wait_and_start_time = state.wait, state.time
+            state.is_still |= state.time - self._wait_and_start_time[1] >= self._timeouts.stall_timeout_s
+            self._write(state, self._format_all_stacks() if len(self._samples) > 2 else "")
 
     def _write(self, state: RankState, stacks: str) -> None:
         thread_id = self._thread.native_id or 0
         report = ProcessReport(
-            state=state, worker=self._worker, group_size=self._group_size, thread=thread_id, stacks=stacks
+            state=state, worker=self._worker_rank, group_size=self._group_size, thread=thread_id, stacks=stacks
         )
         self._files.write_report(report)
 
-    def _watched_thread(self) -> int:
+    def _watched_thread_id(self) -> int:
         """Return the main thread's ID or, once it has exited, the ID of a non-daemon thread that is still running."""
         if threading.main_thread().is_alive():
             return self._main_thread_id
@@ -154,14 +156,14 @@ class Reporter:
         elif _is_in_compiler(stack):
             state.activity = Activity.COMPILES
         else:
-            if self._wait[0] is not None:  # samples from a finished collective would mimic a stall
+            if self._wait_and_start_time[0] is not None:  # samples from a finished collective would mimic a stall
                 self._samples.clear()
                 self._samples.append(stack)
             stack, sample_count = Counter(self._samples).most_common(1)[0]
             state.is_still = sample_count >= _STALL_SAMPLE_FRACTION * (self._samples.maxlen or 0)
             state.activity = self._classify_stall(stack) if state.is_still else Activity.WORKS
             stack = stack if state.is_still else typical_stack(self._samples)
-        state.place = find_user_location(stack, self._folder)
+        state.place = find_user_location(stack, self._cwd)
 
     def _add_wait(self, state: RankState, stack: Stack) -> None:
         self._add_pending_collective(state, stack)
@@ -171,14 +173,14 @@ class Reporter:
     def _add_pending_collective(self, state: RankState, stack: Stack) -> None:
         if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
-        in_blocking_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._folder)
+        in_blocking_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._cwd)
         # An async collective may be pending without blocking. Assume it blocks only in torch, gosgd or a GPU sync.
         if (
             "/torch/" in stack[-1].file
             or code_origin(stack[-1].file) is CodeOrigin.GOSGD
             or self._may_wait_for_gpu(stack)
         ):
-            state.wait, state.begun = self._recorder.unfinished(in_blocking_call)
+            state.wait, state.begun = self._flight_recorder.pending_collective(in_blocking_call)
 
     def _classify_stall(self, stack: Stack) -> Activity:
         """Classify the activity of a thread that has stayed on one source line."""
@@ -192,21 +194,21 @@ class Reporter:
         return Activity.STANDS if any(code_origin(frame.file) is CodeOrigin.USER for frame in stack) else Activity.WORKS
 
     def _is_long_operation(self, stack: Stack) -> bool:
-        return any(_SLOW_FUNCTION_PATTERN.search(frame.function) or _DCP_PATH in frame.file for frame in stack)
+        return any(_SLOW_FUNCTION_PATTERN.search(frame.function) or _CHECKPOINT_LIB in frame.file for frame in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
         """Guess from the source text whether the thread is in a GPU sync. A CUDA query could block this thread too."""
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
-        location = find_user_location(stack, self._folder)
-        source_lines = f"{location.text if location else ''}\n{source_line(stack[-1], self._folder)}"
+        location = find_user_location(stack, self._cwd)
+        source_lines = f"{location.text if location else ''}\n{source_line(stack[-1], self._cwd)}"
         return stack[-1].function == "synchronize" or bool(_GPU_SYNC_PATTERN.search(source_lines))
 
-    def _all_stacks(self) -> str:
+    def _format_all_stacks(self) -> str:
         stacks = current_stacks()
         threads = (thread for thread in threading.enumerate() if thread is not self._thread and thread.ident in stacks)
         return "".join(
-            f"Thread {thread.name}:\n{format_stack(stacks[thread.ident or 0], self._folder)}" for thread in threads
+            f"Thread {thread.name}:\n{format_stack(stacks[thread.ident or 0], self._cwd)}" for thread in threads
         )
 
 

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from gosgd.configs.user_code_location import CodeOrigin, code_origin
 
-_DUMPED_FRAME = re.compile(r'^  File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
-_DUMPED_THREAD = re.compile(r"^(?=Current thread |Thread |Stack )", re.MULTILINE)
+_FRAME_REGEX = re.compile(r'^  File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
+_THREAD_HEADER_REGEX = re.compile(r"^(?=Current thread |Thread |Stack )", re.MULTILINE)
 _MAX_SOURCE_LENGTH = 80
 _WORKER_ENTRY_POINTS = ("run_as_worker", "run_in_group")
 
@@ -66,8 +66,8 @@ def current_stacks() -> dict[int, Stack]:
 def parse_stack_dump(text: str) -> dict[str, Stack]:
     """Parse a `faulthandler` dump into stacks keyed by thread header. The main thread comes last."""
     stacks = {}
-    for section in _DUMPED_THREAD.split(text):
-        if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(section)]:
+    for section in _THREAD_HEADER_REGEX.split(text):
+        if frames := [StackFrame(file, int(line), function) for file, line, function in _FRAME_REGEX.findall(section)]:
             stacks[section.partition("\n")[0]] = _strip_launcher_frames(frames[::-1])
     return stacks
 

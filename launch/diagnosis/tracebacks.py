@@ -11,7 +11,7 @@ from traceback import FrameSummary
 from gosgd.configs.user_code_location import CodeOrigin, code_origin
 
 _FORWARDING_FUNCTIONS = ("__torch_function__", "__torch_dispatch__")
-_FORWARDING_CALL = re.compile(r"\b(original|run_path|run_module)\(")
+_FORWARDING_CALL_REGEX = re.compile(r"\b(original|run_path|run_module)\(")
 _DYNAMO_WRAPPER_FILES = ("/torch/_compile.py", "/torch/_dynamo/eval_frame.py")
 
 
@@ -25,7 +25,7 @@ def format_user_frames(error: BaseException) -> str:
     return "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames)]) if frames else ""
 
 
-def format_for_user(error: BaseException) -> str:
+def format_user_traceback(error: BaseException) -> str:
     """Format an exception chain without gosgd's frames. For a bug in gosgd, only the launcher's frames are dropped."""
     top_exception = traceback.TracebackException.from_exception(error)
     is_gosgd_bug = _is_raised_by_gosgd(top_exception.stack)
@@ -62,7 +62,7 @@ def _is_raised_by_gosgd(stack: traceback.StackSummary) -> bool:
     frames = [frame for frame in stack if _origin(frame) is not CodeOrigin.PYTHON]
     if not frames or _origin(frames[-1]) is not CodeOrigin.GOSGD:
         return False
-    return not (frames[-1].name in _FORWARDING_FUNCTIONS or _FORWARDING_CALL.search(frames[-1].line or ""))
+    return not (frames[-1].name in _FORWARDING_FUNCTIONS or _FORWARDING_CALL_REGEX.search(frames[-1].line or ""))
 
 
 def _exception_chain(error: traceback.TracebackException | None) -> Iterator[traceback.TracebackException]:

@@ -32,9 +32,9 @@ class WaitTracker:
 
     def __init__(self) -> None:
         self.begun: SequenceNumbers = {}  # sequence numbers of the most recently started operations
-        self.present: Wait | None = None
-        self._totals: Counter[str] = Counter()
-        self._thread = threading.get_ident()
+        self.current_wait: Wait | None = None
+        self._operation_counts: Counter[str] = Counter()
+        self._thread_id = threading.get_ident()
 
     def begin(self, operation: str, needs: Sequence[int], sequence: str, position: tuple[int, ...]) -> WaitContext:
         """Record the start of an operation, and return a context manager to enter while waiting for it.
@@ -42,19 +42,19 @@ class WaitTracker:
         Operations are counted both in total and per training position. Totals differ between ranks after a rank resumes
         from the script's checkpoint, and per-position counts differ if ranks accumulate different numbers of batches.
         """
-        self._totals[sequence] += 1
+        self._operation_counts[sequence] += 1
         position_key = f"{sequence} by position"
         *last_position, count = self.begun.get(position_key, (0,))
         count = count + 1 if tuple(last_position) == position else 1
-        sequence_numbers = {sequence: (self._totals[sequence],), position_key: (*position, count)}
+        sequence_numbers = {sequence: (self._operation_counts[sequence],), position_key: (*position, count)}
         self.begun.update(sequence_numbers)
-        return WaitContext(self, Wait(operation, needs, sequence_numbers, True), self._thread)
+        return WaitContext(self, Wait(operation, needs, sequence_numbers, True), self._thread_id)
 
-    def begin_message(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> WaitContext:
+    def begin_p2p(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> WaitContext:
         """Record a `send` or `recv`. A `recv` from any source depends on no specific rank and can match any `send`."""
         if peer is None:
             self.begun[f"any message to {rank}"] = ()
-            return WaitContext(self, Wait(operation), self._thread)
+            return WaitContext(self, Wait(operation), self._thread_id)
         source, destination = (rank, peer) if operation == "send" else (peer, rank)
         wait_context = self.begin(operation, [peer], f"messages from {source} to {destination}", position)
         if operation == "send":
@@ -75,14 +75,14 @@ class WaitContext:
     """Marks the process as blocked on an operation, if entered by the given thread (by any thread for None)."""
 
     def __init__(self, waits: WaitTracker, wait: Wait, thread: int | None) -> None:
-        self._waits = waits
+        self._tracker = waits
         self.wait = wait
-        self._thread = thread
+        self._thread_id = thread
 
     def __enter__(self) -> None:
-        if self._thread in (None, threading.get_ident()):
-            self._waits.present = self.wait
+        if self._thread_id in (None, threading.get_ident()):
+            self._tracker.current_wait = self.wait
 
     def __exit__(self, *exception: object) -> None:
-        if self._waits.present is self.wait:
-            self._waits.present = None
+        if self._tracker.current_wait is self.wait:
+            self._tracker.current_wait = None

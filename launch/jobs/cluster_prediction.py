@@ -16,9 +16,9 @@ from torch import nn
 
 from gosgd.gossip.communication_matrices import (
     Copy,
-    Flush,
     Mix,
     MixingOp,
+    PushAccumulator,
     Schedule,
     ServerMixing,
     SyncMixing,
@@ -41,8 +41,8 @@ from gosgd.utils.errors import UserError
 
 _ROUNDS, _MAX_STEPS = 60, 2000
 """Limits on the simulated communication rounds and steps. 60 rounds are whole periods of most dynamic topologies."""
-_PEER_SAMPLES = 2**13
-_PLACEHOLDER_SIZE = 2**24
+_NUM_SAMPLED_PUSHES = 2**13
+_DUMMY_MODEL_NUMEL = 2**24
 
 
 class Prediction(NamedTuple):
@@ -60,8 +60,8 @@ def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, fla
         UserError: the method depends on the wall clock, or the cluster does not suit the number of workers.
     """
     exchange.check_simulated_time()
-    flat = flat or FlatParameters(nn.Linear(_PLACEHOLDER_SIZE, 1, bias=False, device="meta"))
-    dry_run = _DryRun(run, exchange, cluster, flat)
+    flat = flat or FlatParameters(nn.Linear(_DUMMY_MODEL_NUMEL, 1, bias=False, device="meta"))
+    dry_run = _CommunicationDryRun(run, exchange, cluster, flat)
     schedule = exchange.with_seed(run.seed).exchanges(run.run.workers)
     if exchange.averages_gradients:
         return dry_run.predict_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
@@ -101,7 +101,7 @@ def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str |
     return f"this job sends {ratio_to_ddp:g} times as many bytes between nodes as DDP; {advice}"
 
 
-class _DryRun(SynchronousClock):
+class _CommunicationDryRun(SynchronousClock):
     """A simulated clock that replays the communication of all workers in a single process, without training."""
 
     def __init__(self, run: RunConfig, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters) -> None:
@@ -110,16 +110,16 @@ class _DryRun(SynchronousClock):
         job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
         super().__init__(options, job, run.seed, torch.device("cpu"), 1, train.grad_accum_steps, train.processes)
         self.set_model(flat.parameters, flat.vector.nbytes, exchange.averages_gradients)
-        self._flat = flat
-        self._trains = True
+        self._flat_params = flat
+        self._is_training = True
 
-    def _from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
+    def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
         return values
 
     def _mean_step_seconds(self) -> np.ndarray:
         return np.array([np.mean([self._step_seconds(rank, step) for step in range(_ROUNDS)]) for rank in self._ranks])
 
-    def _ring_bytes(self, nbytes: int, gpus: int) -> int:
+    def _all_reduce_bytes(self, nbytes: int, gpus: int) -> int:
         return all_reduce_bytes(self.simulated_bytes(nbytes), gpus) if self._cluster.nodes > 1 else 0
 
     def _bytes_by_node(self, senders: Sequence[int], receivers: Sequence[int], nbytes: int) -> np.ndarray:
@@ -128,18 +128,20 @@ class _DryRun(SynchronousClock):
 
     def predict_all_reduce(self, split: str | list[float] | None) -> Prediction:
         """Predict gradient all-reduce. `split` gives the workers' relative batch sizes, or None for plain DDP."""
-        flat = self._flat
+        flat = self._flat_params
         speeds = 1 / self._mean_step_seconds() if split == "auto" else np.ones(len(self._ranks))
         split_weights = np.array(split) if isinstance(split, list) else speeds
         for step in range(_ROUNDS):
             self.begin_step(step)
-            self.divide_step(self.step_began(), dict(enumerate(self._durations * split_weights / split_weights.mean())))
+            self.divide_step(
+                self.step_began(), dict(enumerate(self._step_durations * split_weights / split_weights.mean()))
+            )
             self.all_reduce_gradients(reversed(flat.parameters))
             self.all_reduce(flat.vector[flat.parameter_size :].nbytes)
             if split is not None:
                 self.all_gather()
         gpus = len(self._ranks) * self._cluster.processes
-        return Prediction(self._ring_bytes(flat.vector.nbytes, gpus), self.now() / _ROUNDS)
+        return Prediction(self._all_reduce_bytes(flat.vector.nbytes, gpus), self.now() / _ROUNDS)
 
     def predict_sync_mixing(self, schedule: Schedule) -> Prediction:
         rule = combine_rules(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
@@ -160,18 +162,18 @@ class _DryRun(SynchronousClock):
 
     def _record_exchange(self, op: MixingOp, sent_bytes: np.ndarray) -> None:
         """Simulate one weight exchange, and add each node's outgoing bytes to `sent_bytes`."""
-        traffic = MixingTraffic.of(op, self._flat.vector) if isinstance(op, Mix) else None
-        nbytes = self._flat.vector.nbytes if traffic is None else traffic.nbytes
+        traffic = MixingTraffic.of(op, self._flat_params.vector) if isinstance(op, Mix) else None
+        nbytes = self._flat_params.vector.nbytes if traffic is None else traffic.nbytes
         if traffic is None or traffic.is_all_reduce:
             self.all_reduce(nbytes)
-            sent_bytes += self._ring_bytes(nbytes, len(self._ranks))
+            sent_bytes += self._all_reduce_bytes(nbytes, len(self._ranks))
         else:
             self.exchange(*traffic.senders_and_receivers(), nbytes)
             sent_bytes += self._bytes_by_node(*traffic.senders_and_receivers(), nbytes)
 
     def predict_gossip(self, options: GoSGDConfig) -> Prediction:
         """Predict GoSGD. Its workers never wait: they skip the messages that the link cannot carry."""
-        nbytes = options.message_bytes(self._flat.dimension, self._flat.vector.dtype)
+        nbytes = options.message_bytes(self._flat_params.dimension, self._flat_params.vector.dtype)
         push_rate = min(options.first_rho, len(self._ranks) - 1)
         broadcast_s = push_rate * self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
         step_s = float(1 / (1 / (self._mean_step_seconds() + broadcast_s)).mean())
@@ -193,7 +195,7 @@ class _DryRun(SynchronousClock):
         generator = random.Random(0)
         for rank in self._ranks:
             choose_peer = chooser(peer_policy, options.leave_host, partial(self.same_node, rank))
-            for push_index in range(_ROUNDS * math.ceil(_PEER_SAMPLES / _ROUNDS / len(self._ranks))):
+            for push_index in range(_ROUNDS * math.ceil(_NUM_SAMPLED_PUSHES / _ROUNDS / len(self._ranks))):
                 if push_index % pushes_per_step == 0:
                     candidates = [other for other in self._ranks if other != rank]
                 peer = choose_peer(candidates, rank, push_index, generator)
@@ -204,10 +206,10 @@ class _DryRun(SynchronousClock):
     def predict_parameter_server(self, schedule: Schedule) -> Prediction:
         """Predict traffic and step time with a parameter server, whose network link is the bottleneck."""
         queue = EventQueue(len(self._ranks), self._cluster.network())
-        server, nbytes = self._cluster.server, self.simulated_bytes(self._flat.vector.nbytes)
+        server, nbytes = self._cluster.server, self.simulated_bytes(self._flat_params.vector.nbytes)
         steps = math.ceil(4 / min(rule.rate for rule in schedule))
         request_sizes = [0 if isinstance(rule.move(1), Copy) else nbytes for rule in schedule]
-        reply_sizes = [0 if isinstance(rule.move(1), Flush) else nbytes for rule in schedule]
+        reply_sizes = [0 if isinstance(rule.move(1), PushAccumulator) else nbytes for rule in schedule]
         steps_per_s = []
 
         def simulate_worker(rank: int) -> Iterator[None]:

@@ -13,16 +13,16 @@ from gosgd.configs import LoadedConfig
 from gosgd.configs.loader import flatten
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_resume import format_override
-from gosgd.launch.jobs.file_digests import PATH_KEY
+from gosgd.launch.jobs.file_digests import PATH_KEY_REGEX
 from gosgd.launch.jobs.join_handshake import JobDescription
-from gosgd.launch.jobs.load_config import read, run_folder
+from gosgd.launch.jobs.load_config import read_run_config, resolve_run_dir
 from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
-HOST_SETTINGS = (
+PER_HOST_KEYS = (
     "data.batch_size",
     "data.eval_batch_size",
     "data.loader_workers",
@@ -60,11 +60,11 @@ def plan_with_host_settings(
         config_path = str(Path(folder, "job.yaml"))
         Path(config_path).write_text(job.description)
         try:
-            job_config = read(config_path, []).config
+            job_config = read_run_config(config_path, []).config
             overrides = overrides if whole is None else _as_overrides(whole, job_config)
-            local_config = read(config_path, overrides).config
-            _reject_job_wide_overrides(_differences(local_config, job_config), job_config)
-            loaded = read(config_path, [*overrides, *_grad_accum_overrides(local_config, job_config, job)])
+            local_config = read_run_config(config_path, overrides).config
+            _reject_job_wide_overrides(_config_diff(local_config, job_config), job_config)
+            loaded = read_run_config(config_path, [*overrides, *_grad_accum_overrides(local_config, job_config, job)])
             plan = _plan_in_local_directory(loaded, job, workers)
         except UserError as error:  # hide the temporary file's path from the error message
             raise UserError(re.sub(rf"{re.escape(config_path)}(:\d+)?", "the job", str(error))) from None
@@ -82,7 +82,7 @@ def plan_with_host_settings(
 
 
 def _as_overrides(local_config: RunConfig, job_config: RunConfig) -> list[str]:
-    differences = _differences(local_config, job_config)
+    differences = _config_diff(local_config, job_config)
     differences.pop("run.workers", None)
     _reject_job_wide_overrides(differences, job_config)
     return [format_override(key, value) for key, value in differences.items()]
@@ -92,7 +92,7 @@ def _flatten_config(run: RunConfig) -> dict[str, Any]:
     return flatten(run.model_dump(mode="json"))
 
 
-def _differences(local_config: RunConfig, job_config: RunConfig) -> dict[str, Any]:
+def _config_diff(local_config: RunConfig, job_config: RunConfig) -> dict[str, Any]:
     """Return the local config values that differ from the running job's, by dotted key."""
     local_values, job_values = _flatten_config(local_config), _flatten_config(job_config)
     return {
@@ -102,7 +102,7 @@ def _differences(local_config: RunConfig, job_config: RunConfig) -> dict[str, An
 
 def _reject_job_wide_overrides(differences: dict[str, Any], job_config: RunConfig) -> None:
     for key, value in differences.items():
-        if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
+        if key not in PER_HOST_KEYS and not PATH_KEY_REGEX.fullmatch(key):
             raise UserError(
                 f"{key}: got {value!r} on this host and {_flatten_config(job_config).get(key)!r} in the running job,"
                 " expected the same; a joining host may override only per-host settings, such as paths,"
@@ -132,7 +132,7 @@ def _grad_accum_overrides(config: RunConfig, job_config: RunConfig, job: JobDesc
 
 def _plan_in_local_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
     """Plan the job on this host. The run directory must be empty or already belong to the same run."""
-    directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
+    directory = RunDirectory(resolve_run_dir(loaded, NOT_RESUMED))
     is_rejoining = job.owns_directory(directory)
     if not is_rejoining and directory.path.is_dir() and any(directory.path.iterdir()):
         raise UserError(
@@ -140,5 +140,7 @@ def _plan_in_local_directory(loaded: LoadedConfig[RunConfig], job: JobDescriptio
             " directory (run.dir=...)"
         )
     encoding = None if job.encoding is None else Encoding.from_json(job.encoding)
-    plan = make_plan(loaded, "auto" if is_rejoining else NOT_RESUMED, workers=workers, here=workers, encoding=encoding)
+    plan = make_plan(
+        loaded, "auto" if is_rejoining else NOT_RESUMED, workers=workers, local_world_size=workers, encoding=encoding
+    )
     return dataclasses.replace(plan, resume=False)

@@ -11,13 +11,13 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from gosgd.configs import ConfigError, Custom, LoadedConfig
-from gosgd.configs.error_messages import problems
+from gosgd.configs.error_messages import collect_problems
 from gosgd.configs.loader import flatten
 from gosgd.configs.references import escape_references
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions
-from gosgd.trainers.run_files.run_directory import RESOLVED
+from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.errors import KeyPath, clip, dotted
 
 _RUN_DIR_KEY = "run.dir"  # never restored on resume, because the run may have been moved or copied
@@ -48,9 +48,9 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
         config = RunConfig.model_validate_json(json.dumps(raw_config, default=str))
     except ValidationError as error:
         source = f"{given.path} with the stored settings of the run"
-        raise ConfigError(*(f"{source}: {problem.text}" for problem in problems(error, RunConfig))) from None
+        raise ConfigError(*(f"{source}: {problem.text}" for problem in collect_problems(error, RunConfig))) from None
     # Do not warn when resuming from config.resolved.yaml: it lacks only the keys that a newer release has added.
-    notices = [] if given.path.name == RESOLVED else _kept_settings_warnings(given.config, config)
+    notices = [] if given.path.name == RESOLVED_CONFIG_FILE else _kept_settings_warnings(given.config, config)
     return dataclasses.replace(given, config=config, data=raw_config, warnings=[*given.warnings, *notices])
 
 

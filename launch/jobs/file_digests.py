@@ -11,7 +11,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import FilesConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
-PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
+PATH_KEY_REGEX = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
 """Matches config keys whose values are file paths, which may differ between hosts."""
 DIGEST_SEPARATOR = ">"  # separates the successive digests of a file that changed during a run
 _IMPORT_PATH_PATTERN = re.compile(r"[\w.]+:[\w.]+")
@@ -29,7 +29,7 @@ def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
     string_settings = {key: value for key, value in settings.items() if isinstance(value, str)}
     modules = [value.partition(":")[0] for value in string_settings.values() if _IMPORT_PATH_PATTERN.fullmatch(value)]
     referenced_paths = [
-        value for key, value in string_settings.items() if PATH_KEY.fullmatch(key) or key in _OTHER_FILE_KEYS
+        value for key, value in string_settings.items() if PATH_KEY_REGEX.fullmatch(key) or key in _OTHER_FILE_KEYS
     ]
     paths = {path: path for path in referenced_paths if not output.resolve().is_relative_to(Path(path).resolve())}
     # Skip data files that are referenced only in source code, because they may be outputs.

@@ -17,7 +17,7 @@ from gosgd_old_names import OldNames
 
 _SITE_PACKAGE_DIRS = ("site-packages", "dist-packages")
 _MAX_PARSED_FILES = 50
-_GOSGD_MENTION = re.compile(rb"gosgd|gossip")
+_GOSGD_NAME_REGEX = re.compile(rb"gosgd|gossip")
 
 
 class ScriptCommand(Protocol):
@@ -99,7 +99,7 @@ def uses_gosgd(script: ScriptCommand) -> bool:
 def _is_unrelated_library(package: Path) -> bool:
     """Return whether a package is large and never mentions gosgd. Parsing diffusers, say, would take many seconds."""
     files = [file for file in package.rglob("*.py") if os.access(file, os.R_OK) and file.is_file()]
-    return len(files) > _MAX_PARSED_FILES and not any(_GOSGD_MENTION.search(file.read_bytes()) for file in files)
+    return len(files) > _MAX_PARSED_FILES and not any(_GOSGD_NAME_REGEX.search(file.read_bytes()) for file in files)
 
 
 def _parse_imports(path: Path, package: Sequence[str]) -> list[str]:

@@ -19,13 +19,13 @@ from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
 from gosgd.launch.jobs.local_files import LocalFiles
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
-from gosgd.launch.supervisor.job_spec import Fallback, JobSpec
+from gosgd.launch.supervisor.job_spec import JobSpec, RestartFallback
 from gosgd.trainers.run_data import store_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 Configuration = TypeVar("Configuration", bound=Config)
 
-_CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
+_CUDA_ERROR_PATTERN = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCUDA_ERROR_", re.IGNORECASE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,14 +104,14 @@ class JobDefinition(ABC):
         """Run this launcher's workers until they exit, and return the exit code."""
 
 
-def fallback_to_host_memory(output: Sequence[str], argument: str) -> Fallback | None:
+def fallback_to_host_memory(output: Sequence[str], argument: str) -> RestartFallback | None:
     """If a worker's log shows a CUDA error, return restart arguments that move its message buffers to CPU memory."""
-    if not _CUDA_ERROR.search("\n".join(output)):
+    if not _CUDA_ERROR_PATTERN.search("\n".join(output)):
         return None
-    return Fallback([argument], "with messages in host memory after a CUDA error")
+    return RestartFallback([argument], "with messages in host memory after a CUDA error")
 
 
-def with_directory(run: Configuration, directory: str | None) -> Configuration:
+def with_run_dir(run: Configuration, directory: str | None) -> Configuration:
     """Return a copy of the configuration with `run.dir` replaced."""
     run_options = dict(run)["run"].model_copy(update={"dir": directory})
     return run.model_copy(update={"run": run_options})

@@ -15,7 +15,7 @@ from torch import nn
 
 from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
 from gosgd.configs.loader import RECIPES, recipes
-from gosgd.configs.user_code_location import is_user_error, message
+from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.base import MethodTraits
@@ -27,7 +27,7 @@ from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import build_model, needs_forward_check
-from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory
+from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
@@ -46,7 +46,7 @@ class _ReloadableConfig(LoadedConfig[RunConfig]):
     request: _LoadRequest
 
 
-def read(
+def read_run_config(
     config: str, overrides: Sequence[str], workers: int | None = None, resume: str = NOT_RESUMED
 ) -> LoadedConfig[RunConfig]:
     """Load a configuration.
@@ -64,7 +64,7 @@ def read(
     """
     add_working_directory_to_path()
     seed_all(0)  # applying an override may import user code that draws random numbers
-    if Path(config).name == RESOLVED:
+    if Path(config).name == RESOLVED_CONFIG_FILE:
         RunDirectory(Path(config).parent).check_version()  # report a newer release, rather than its unknown keys
     recipe = config if config in recipes() and not Path(config).is_file() else None
     initial_overrides = overrides
@@ -75,10 +75,12 @@ def read(
         ]
         if any("${" in override for override in initial_overrides):
             initial_overrides = overrides
-    return _resolve_request(_LoadRequest(recipe, overrides, workers, _load(config, initial_overrides, workers)), resume)
+    return _resolve_request(
+        _LoadRequest(recipe, overrides, workers, _load_config(config, initial_overrides, workers)), resume
+    )
 
 
-def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
+def _load_config(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
     return load(source, overrides, RunConfig, known={} if workers is None else {"run.workers": workers})
 
 
@@ -119,7 +121,7 @@ def _keep_global_batch_size(loaded: _ReloadableConfig, resume: str) -> _Reloadab
     is_built_in = isinstance(run.exchange, MethodConfig)
     if not is_built_in or not get_method_traits(run).divides_batches:
         return loaded
-    directory = RunDirectory(run_folder(loaded, resume))
+    directory = RunDirectory(resolve_run_dir(loaded, resume))
     stored = stored_config(directory)
     if stored is None or stored.exchange.method != run.exchange.method or run.exchange.batch_size is not None:
         return loaded
@@ -164,15 +166,15 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
 def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
     """Load a configuration in which the keys that the user has not set have the values of the resumed run."""
     recipe, overrides, workers, requested = request
-    directory = RunDirectory(run_folder(requested, resume))
+    directory = RunDirectory(resolve_run_dir(requested, resume))
     stored = stored_config(directory)
     if recipe is not None:
         original_yaml = directory.read_original_config()
         if stored is None or _is_different_recipe(original_yaml, recipe):
-            requested = _load(recipe, overrides, workers)
+            requested = _load_config(recipe, overrides, workers)
         else:  # recipe values do not count as user-set, so the stored values take precedence
             dir_override = format_override("run.dir", str(directory.path))
-            loaded_config = _load(
+            loaded_config = _load_config(
                 directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, dir_override], workers
             )
             requested = dataclasses.replace(loaded_config, text=original_yaml or requested.text)
@@ -185,7 +187,7 @@ def _is_different_recipe(text: str, recipe: str) -> bool:
     return name_match is not None and name_match[1] != recipe and name_match[1] in recipes()
 
 
-def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
+def resolve_run_dir(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
     """Resolve the run directory from `--resume DIR`, `run.dir`, the location of a resolved config, or runs/NAME.
 
     Raises:
@@ -193,7 +195,9 @@ def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
     """
     run = loaded.config
     config_dir, run_dir = RunDirectory(loaded.path.parent), run.run.dir
-    is_in_run_dir = loaded.path.name == RESOLVED and config_dir.job_number() >= 0  # False for a copied config
+    is_in_run_dir = (
+        loaded.path.name == RESOLVED_CONFIG_FILE and config_dir.job_number() >= 0
+    )  # False for a copied config
     if resume != NOT_RESUMED and is_in_run_dir and run_dir == load(loaded.path, [], RunConfig).config.run.dir:
         if resume == "auto":
             return config_dir.path
@@ -237,11 +241,11 @@ def build_model_for_planning(run: RunConfig, data: Data) -> nn.Module:
         return build_model(run, data)
 
 
-def exchanged_weights(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
+def build_flat_parameters(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
     """Build the model, and return the flat parameters that workers exchange together with the model."""
     model = build_model_for_planning(run, data)
     regularizers = regularizer_setup.build(run, model, data)
-    return regularizer_setup.exchanged_vector(run, model, regularizers), model
+    return regularizer_setup.flatten_exchanged_weights(run, model, regularizers), model
 
 
 def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
@@ -263,7 +267,7 @@ def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -
     except Exception as error:
         if not is_user_error(error):
             raise
-        text = message(error)
+        text = format_user_error(error)
         if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # the message names its own config section
             section = key_match[1]
         prefix = [str(loaded.path)] if section is None else _error_location(loaded, section, text)

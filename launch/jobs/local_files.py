@@ -39,20 +39,20 @@ class LocalFiles(BaseModel):
     data: dict[str, str] = {}  # file and folder digests, keyed by the option or string literal that refers to them
 
     @classmethod
-    def of_script(cls, script: ScriptCommand) -> LocalFiles:
+    def from_script(cls, script: ScriptCommand) -> LocalFiles:
         """Hash a script, the sibling modules it imports, and the files referenced by its code or arguments."""
         files = cls()
         if script.is_module:
-            files._add_modules(Path.cwd(), [script.path, f"{script.path}.__main__"])
+            files._hash_modules(Path.cwd(), [script.path, f"{script.path}.__main__"])
         else:
             folder = Path(script.path).resolve().parent
-            files._add_modules(folder, files._add_source("the script", Path(script.path), package=[]))
+            files._hash_modules(folder, files._hash_source("the script", Path(script.path), package=[]))
         for previous_arg, argument in itertools.pairwise(["", *script.arguments]):
             option, separator, value = argument.partition("=")
             if separator:
-                files._add_input(option, value)
+                files._hash_if_input_path(option, value)
             else:
-                files._add_input(previous_arg if previous_arg.startswith("-") else argument, argument)
+                files._hash_if_input_path(previous_arg if previous_arg.startswith("-") else argument, argument)
         return files
 
     @classmethod
@@ -62,9 +62,9 @@ class LocalFiles(BaseModel):
         for module in modules:
             if module.partition(".")[0] != _GOSGD_PACKAGE:
                 for folder in (Path.cwd(), *user_import_roots(module)):
-                    files._add_modules(folder, [module])
+                    files._hash_modules(folder, [module])
         for key, path in paths.items():
-            files._add_data(key, sorted(map(Path, glob.glob(os.path.expanduser(path)))))  # noqa: PTH111, PTH207
+            files._hash_data_files(key, sorted(map(Path, glob.glob(os.path.expanduser(path)))))  # noqa: PTH111, PTH207
         return files
 
     def mismatched_modules(self, job_files: LocalFiles) -> list[str]:
@@ -83,15 +83,15 @@ class LocalFiles(BaseModel):
                     " all hosts train one model, so stop gosgd on this host unless the difference is intended"
                 )
 
-    def _add_modules(self, folder: Path, names: Iterable[str]) -> None:
+    def _hash_modules(self, folder: Path, names: Iterable[str]) -> None:
         """Hash the named modules in `folder`, following their imports within that folder."""
         import_queue = list(names)
         while import_queue and len(self.code) < _MAX_MODULES:
             for name, package in module_files(folder, import_queue.pop()):
                 if name not in self.code and package[:1] != [_GOSGD_PACKAGE]:
-                    import_queue += self._add_source(name, folder / name, package)
+                    import_queue += self._hash_source(name, folder / name, package)
 
-    def _add_source(self, name: str, path: Path, package: list[str]) -> list[str]:
+    def _hash_source(self, name: str, path: Path, package: list[str]) -> list[str]:
         """Hash a module and the files referenced by its string literals. Return the names that the module imports."""
         try:
             with tokenize.open(path) as file:
@@ -103,18 +103,18 @@ class LocalFiles(BaseModel):
         self.code[name] = hashlib.sha256(_without_comments(source_code).encode()).hexdigest()
         for node in ast.walk(tree):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                self._add_input(node.value, node.value)
+                self._hash_if_input_path(node.value, node.value)
         return imported_names(tree, package)
 
-    def _add_input(self, name: str, text: str) -> None:
+    def _hash_if_input_path(self, name: str, text: str) -> None:
         """If `text` is the path of an existing file or folder, hash it unless its name suggests an output."""
         may_be_path = bool(text.strip("./ ")) and "\n" not in text and not text.endswith(".py")
         if may_be_path and not _OUTPUT_NAME_PATTERN.search(f"{name} {Path(text).name}".lower()):
             with contextlib.suppress(OSError, ValueError):  # the string is not a valid path
                 if not f"{text}/".startswith(_SYSTEM_DIRS) and Path(text).exists():
-                    self._add_data(name, [Path(text)])
+                    self._hash_data_files(name, [Path(text)])
 
-    def _add_data(self, name: str, paths: list[Path]) -> None:
+    def _hash_data_files(self, name: str, paths: list[Path]) -> None:
         digest = hashlib.sha256()
         with contextlib.suppress(OSError):  # the worker reports the error when it reads the files
             files = list(itertools.islice(_walk_files(paths), _MAX_LISTED_FILES))

@@ -23,7 +23,7 @@ _NVIDIA_SMI_TIMEOUT_S = 10.0
 _GPU_COMPONENTS = ("weights", "frozen weights", "gradients", "optimizer")
 _HOST_COMPONENTS = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
 LAUNCHER_BYTES = 400 * 10**6  # memory of the launcher and fork server, including libraries shared with workers
-_FORK_BYTES, _INTERPRETER_BYTES = 40 * 10**6, 200 * 10**6
+_FORKED_PROCESS_BYTES, _SPAWNED_PROCESS_BYTES = 40 * 10**6, 200 * 10**6
 _MAX_OPTIMIZER_STATES = 4
 
 
@@ -69,7 +69,7 @@ def memory_per_worker(
 def process_memory(run: RunConfig, on_gpu: bool) -> int:
     """Return the bytes that the processes of a worker need without a model and data."""
     is_fork = not on_gpu and os.environ.get(START_METHOD_ENV) != "spawn"
-    return run.train.processes * (_FORK_BYTES if is_fork else _INTERPRETER_BYTES)
+    return run.train.processes * (_FORKED_PROCESS_BYTES if is_fork else _SPAWNED_PROCESS_BYTES)
 
 
 def add_replica_memory(components: dict[str, int], replicate: int) -> dict[str, int]:

@@ -27,7 +27,7 @@ _TORCH_COMPILE_BYTES = 2 * GIB
 _LOADER_WORKER_BYTES = GIB // 2
 _DECODING_CPUS = 4  # CPUs requested per training process for `DataLoader` workers that decode images
 _MEMORY_SAFETY_FACTOR = 1.25
-_EXAMPLE_SAMPLES = 2
+_EXAMPLE_BATCH_SIZE = 2
 _CHECKPOINTS_PER_RUN = 10
 _MIN_CHECKPOINT_INTERVAL, _MAX_CHECKPOINT_INTERVAL = 10, 1000
 _DEFAULT_CHECKPOINT_INTERVAL = 500
@@ -132,7 +132,7 @@ def _activation_bytes(run: RunConfig, components: Components) -> int:
 
     def record_output_size(layer: nn.Module, inputs: Any, output: Any) -> None:
         if isinstance(output, Tensor):
-            output_bytes.append(output.nbytes // _EXAMPLE_SAMPLES)
+            output_bytes.append(output.nbytes // _EXAMPLE_BATCH_SIZE)
 
     with contextlib.ExitStack() as hooks, eval_mode(model):
         for layer in model.modules():

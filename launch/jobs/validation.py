@@ -12,9 +12,9 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.yaml_plan import (
     build_components,
     check_settings,
-    report_components,
-    report_settings,
-    visible_gpus,
+    print_component_notices,
+    print_config_warnings,
+    visible_gpu_count,
 )
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
@@ -32,18 +32,18 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
     skip_reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
     if skip_reason is None:
         try:
-            components = build_components(_without_download(loaded), accelerators=visible_gpus(run) > 0)
+            components = build_components(_without_download(loaded), accelerators=visible_gpu_count(run) > 0)
         except ConfigError as error:
             if not isinstance(error.__cause__, MissingFilesError):
                 raise
-            skip_reason = error.__cause__.sought
+            skip_reason = error.__cause__.search_details
         else:
-            report_components(run, components)
-            report_settings(loaded, components.exchange)
+            print_component_notices(run, components)
+            print_config_warnings(loaded, components.exchange)
             _print_regularized_layers(run, components.regularizers)
             return
     _, exchange = check_settings(loaded)
-    report_settings(loaded, exchange)
+    print_config_warnings(loaded, exchange)
     print_message(f"warning: the data and the model were not checked ({skip_reason})")
 
 

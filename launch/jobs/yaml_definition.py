@@ -13,9 +13,9 @@ from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_dir
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_join import plan_with_host_settings
 from gosgd.launch.jobs.config_on_resume import format_override
-from gosgd.launch.jobs.job_definition import JobDefinition, with_directory
+from gosgd.launch.jobs.job_definition import JobDefinition, with_run_dir
 from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
-from gosgd.launch.jobs.load_config import load_method_traits, read, run_folder
+from gosgd.launch.jobs.load_config import load_method_traits, read_run_config, resolve_run_dir
 from gosgd.launch.jobs.yaml_plan import YamlPlan, hash_user_files, make_plan
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -38,31 +38,31 @@ class YamlJobDefinition(JobDefinition):
     config: str | None  # a YAML file or a recipe name; None with `--join`
     overrides: Sequence[str]
     callback: SupervisorCallback | None = None  # defaults to printing the workers' warnings
-    _printed: StderrRecorder = field(default_factory=StderrRecorder, compare=False, repr=False)
+    _stderr_recorder: StderrRecorder = field(default_factory=StderrRecorder, compare=False, repr=False)
 
     def read(self) -> LoadedConfig[RunConfig]:
         assert self.config is not None
-        with self._printed.recording():
-            return read(self.config, self.overrides, self.workers, self.resume)
+        with self._stderr_recorder.recording():
+            return read_run_config(self.config, self.overrides, self.workers, self.resume)
 
     def plan_new(self, job: Job | None = None) -> YamlPlan:
         if job is None:
             loaded = self.read()
-            with self._printed.recording():
+            with self._stderr_recorder.recording():
                 return make_plan(loaded, self.resume)
-        plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
+        plan = make_plan(self.read(), self.resume, local_world_size=len(job.local_ranks), job=job.directory)
         # Choose where shared tensors are stored now, because a torchrun job may have no supervisor to do so.
         choose_tensor_directory(plan.shared_memory, job.directory)
         return plan
 
     def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
-        loaded = read(str(directory.resolved), [format_override("run.dir", str(directory.path))])
+        loaded = read_run_config(str(directory.resolved), [format_override("run.dir", str(directory.path))])
         local_workers = len(job.ranks_in_use()) + workers
         plan = make_plan(
             loaded,
             str(directory.path),
             workers=workers,
-            here=local_workers,
+            local_world_size=local_workers,
             job=job,
             encoding=stored_encoding(directory),
         )
@@ -78,9 +78,9 @@ class YamlJobDefinition(JobDefinition):
         full_config, workers = None, self.workers or 1
         if self.config is not None:
             loaded = self.read()
-            full_config = with_directory(loaded.config, str(run_folder(loaded, self.resume)))
+            full_config = with_run_dir(loaded.config, str(resolve_run_dir(loaded, self.resume)))
             workers = full_config.run.workers
-        with self._printed.recording():
+        with self._stderr_recorder.recording():
             return plan_with_host_settings(job, self.overrides, workers, full_config), workers
 
     def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
@@ -108,7 +108,7 @@ class YamlJobDefinition(JobDefinition):
         plan = make_plan(
             _load_resolved_config(directory),
             str(directory.path),
-            here=local_workers,
+            local_world_size=local_workers,
             job=job.directory,
             encoding=encoding,
         )
@@ -129,7 +129,7 @@ class YamlJobDefinition(JobDefinition):
         return train_under_torchrun(loaded.config, directory, job, resume, plan)
 
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
-        callback = self.callback or LogEcho(everything=False, printed=self._printed.text)
+        callback = self.callback or LogEcho(echo_all=False, launcher_output=self._stderr_recorder.text)
         assert isinstance(plan, YamlPlan)
         with plan.dataset.serve() as environment:
             plan = replace(plan, environment={**plan.environment, **environment})

@@ -28,8 +28,8 @@ from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.config_on_resume import changed_settings
 from gosgd.launch.jobs.encoding_on_resume import encoding_to_resume
-from gosgd.launch.jobs.file_digests import PATH_KEY, file_digests, merge_digests, recorded_digests
-from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory, with_directory
+from gosgd.launch.jobs.file_digests import PATH_KEY_REGEX, file_digests, merge_digests, recorded_digests
+from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory, with_run_dir
 from gosgd.launch.jobs.library_shared_memory import check_library_shm, library_shm_bytes
 from gosgd.launch.jobs.load_config import (
     build_model_for_planning,
@@ -37,7 +37,7 @@ from gosgd.launch.jobs.load_config import (
     exchange_options,
     locate_errors,
     reload_for_resume,
-    run_folder,
+    resolve_run_dir,
     stored_config,
 )
 from gosgd.launch.jobs.local_files import LocalFiles
@@ -50,14 +50,14 @@ from gosgd.launch.jobs.memory_check import (
     process_memory,
 )
 from gosgd.launch.process_setup import may_use_virtual_local_rank
-from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_from_options
+from gosgd.launch.supervisor.job_spec import Command, RestartFallback, limits_from_options
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
-from gosgd.trainers.checkpoints.best_model import Criterion, read_best_model
+from gosgd.trainers.checkpoints.best_model import SelectionCriterion, read_best_model
 from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.checkpoints.personal_warm_start import personal_layer_warnings
-from gosgd.trainers.checkpoints.selection import check_size, find_common_step
+from gosgd.trainers.checkpoints.selection import check_checkpoint_numel, find_common_step
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, FilesConfig, split_options
@@ -99,7 +99,7 @@ class YamlPlan(JobPlan):
     loaded: LoadedConfig[RunConfig]
     exchange: MethodConfig
     dataset: SharedDataset
-    criterion: Criterion | None = None  # how the best model is selected, if `train.monitor` is set
+    criterion: SelectionCriterion | None = None  # how the best model is selected, if `train.monitor` is set
 
     @property
     def run(self) -> RunConfig:
@@ -114,7 +114,7 @@ class YamlPlan(JobPlan):
         previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
         super().prepare_directory()
         digests = merge_digests(previous_digests, file_digests(self.run, self.directory.path))
-        self.directory.add_to_environment(files=digests)
+        self.directory.update_env_file(files=digests)
         self.record_held_out_digest()
         for name in previous_digests:
             if digests[name] != previous_digests[name]:
@@ -125,14 +125,14 @@ class YamlPlan(JobPlan):
     def record_held_out_digest(self) -> None:
         """Store the held-out data's digest for the workers, unless another launcher has already stored it."""
         if self.criterion is not None and "held_out_digest" not in self.directory.read_environment():
-            self.directory.add_to_environment(held_out_digest=self.criterion.held_out_digest)
+            self.directory.update_env_file(held_out_digest=self.criterion.held_out_digest)
 
     def on_workers_started(self) -> None:
         """Record the files that have changed since the job began, because the new processes may have read them."""
         if old_digests := recorded_digests(self.directory):
             new_digests = file_digests(self.run, self.directory.path)
             if (digests := merge_digests(old_digests, new_digests)) != old_digests:
-                self.directory.add_to_environment(files=digests)
+                self.directory.update_env_file(files=digests)
 
     def local_files(self) -> LocalFiles:
         return hash_user_files(self.run)
@@ -141,7 +141,7 @@ class YamlPlan(JobPlan):
         arguments = [str(self.directory.resolved.absolute()), str(int(self.resume)), *extra_arguments]
         return Command("gosgd.launch.workers.yaml_main", arguments)
 
-    def fallback(self, output: Sequence[str]) -> Fallback | None:
+    def fallback(self, output: Sequence[str]) -> RestartFallback | None:
         """If a worker failed with a CUDA error, return an override that moves its message buffers to CPU memory."""
         if self.exchange.message_memory() == "host":
             return None
@@ -156,7 +156,7 @@ class YamlPlan(JobPlan):
                 f" {self.workers} workers; start all workers together, on several hosts with torchrun"
             )
 
-    def newest_common_step(self) -> int | None:
+    def latest_checkpoint_step(self) -> int | None:
         """Return the latest step for which every worker has a checkpoint, or None."""
         checkpoint = find_common_step(self.directory.checkpoints, self.workers)
         return None if checkpoint is None else checkpoint.step
@@ -196,7 +196,7 @@ def hash_user_files(run: RunConfig) -> LocalFiles:
     settings = flatten({"data": run.data.model_dump(mode="json")})
     if isinstance(run.data, FilesConfig):  # a built-in dataset's root may also hold unrelated datasets
         settings = {}
-    paths = {key: value for key, value in settings.items() if PATH_KEY.fullmatch(key) and isinstance(value, str)}
+    paths = {key: value for key, value in settings.items() if PATH_KEY_REGEX.fullmatch(key) and isinstance(value, str)}
     return LocalFiles.from_components([path.partition(":")[0] for _, path in custom_components(run)], paths)
 
 
@@ -227,7 +227,7 @@ def check_settings(
     with locate_errors(loaded, "simulate"):
         check_simulation(run)
     with locate_errors(loaded, "run"):
-        loggers.check(run.run.loggers)
+        loggers.check_logger_names(run.run.loggers)
     with locate_errors(loaded, "train"):
         _check_parallelism(run, method, exchange)
         # A run that already had conflicting `train.monitor` settings may resume, since older releases allowed them.
@@ -272,7 +272,7 @@ def build_components(
     with locate_errors(loaded, "regularizers" if run.regularizers else "model"):
         regularizers = regularizer_setup.build(run, model, data)
     with locate_errors(loaded, "exchange" if exchange.local_patterns() else "model"):
-        flat = regularizer_setup.exchanged_vector(run, model, regularizers)
+        flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
     if run.train.init_from is not None:
         with locate_errors(loaded, "train"):
             warm_start += [f"warning: train.init_from: {text}" for text in personal_layer_warnings(run, model, flat)]
@@ -286,11 +286,11 @@ def build_components(
     return Components(method, exchange, data, model, flat, steps, warm_start, regularizers, data_bytes)
 
 
-def visible_gpus(run: RunConfig) -> int:
+def visible_gpu_count(run: RunConfig) -> int:
     return torch.accelerator.device_count() if run.run.device != "cpu" else 0
 
 
-def report_settings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
+def print_config_warnings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
     """Print configuration warnings, including those of the exchange method unless `exchange` is None."""
     run = loaded.config
     with locate_errors(loaded, "exchange"):
@@ -299,7 +299,7 @@ def report_settings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | No
         print_message(f"warning: {warning}")
 
 
-def report_components(run: RunConfig, components: Components, has_checkpoint: bool = False) -> None:
+def print_component_notices(run: RunConfig, components: Components, has_checkpoint: bool = False) -> None:
     """Print the dataset summary and any warnings about the data and the model."""
     data = components.data
     if data.summary is not None:
@@ -324,7 +324,7 @@ def make_plan(
     loaded: LoadedConfig[RunConfig],
     resume: str,
     workers: int | None = None,
-    here: int | None = None,
+    local_world_size: int | None = None,
     job: ShmDirectory | None = None,
     components: Components | None = None,
     encoding: Encoding | None = None,
@@ -336,7 +336,7 @@ def make_plan(
     Args:
         resume: `never`, `auto`, or the directory of an earlier run.
         workers: number of workers to start; `run.workers` by default.
-        here: number of workers on this host; `run.workers` by default.
+        local_world_size: number of workers on this host; `run.workers` by default.
         job: shared-memory directory of the job, if it exists already.
         encoding: the job's data encoding, if the job is already running.
 
@@ -346,11 +346,11 @@ def make_plan(
     """
     loaded = reload_for_resume(loaded, resume)
     run = loaded.config
-    directory = RunDirectory(run_folder(loaded, resume))
+    directory = RunDirectory(resolve_run_dir(loaded, resume))
     if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
         raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
     directory.check(resume != NOT_RESUMED)
-    gpus = visible_gpus(run)
+    gpus = visible_gpu_count(run)
     if run.run.device == "cuda" and not gpus:  # workers do the full check, to avoid initializing CUDA here
         require_gpu()
     uses_gpus = gpus > 0
@@ -360,11 +360,11 @@ def make_plan(
         components = build_components(loaded, uses_gpus, encoding, stored_config(directory))
     method, exchange, data, model, flat, steps, *_ = components
     if resume != NOT_RESUMED:
-        check_size(directory.checkpoints, flat.dimension)
+        check_checkpoint_numel(directory.checkpoints, flat.dimension)
         _check_same_partition(run, directory)
         _check_same_clock(run, directory)
     method_traits = method.supervision(run.exchange.method, exchange)
-    local_workers = here or run.run.workers
+    local_workers = local_world_size or run.run.workers
     if local_workers < run.run.workers:
         check_one_host(run, "several hosts")
     new_workers = workers or method_traits.members_on_first_host(local_workers, run.run.workers)
@@ -378,7 +378,7 @@ def make_plan(
         _check_host_and_gpu_memory(run, components, local_workers, gpus, exact=False)
     except UserError:
         _check_host_and_gpu_memory(run, components, local_workers, gpus, exact=True)
-    open_file_limit.check(local_workers, exchange.message_slots(flat.dimension))
+    open_file_limit.check_hard_limit(local_workers, exchange.message_slots(flat.dimension))
     load_fence()  # fails early if this CPU architecture needs a memory fence library that is missing
     method_traits.check_host()
     is_resuming = resume != NOT_RESUMED
@@ -386,7 +386,7 @@ def make_plan(
         criterion = _monitor_criterion(run, data, directory)
     plan = YamlPlan(
         loaded=loaded,
-        description=dump(with_directory(run, None)),
+        description=dump(with_run_dir(run, None)),
         encoding=data.encoding().to_json(),
         exchange=exchange,
         dataset=SharedDataset(run.data, data),
@@ -407,13 +407,13 @@ def make_plan(
     if is_resuming and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
-    report_components(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
+    print_component_notices(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
     # Computing exchange warnings advances a stateful mixing schedule. Skip them under torchrun, as this process trains.
-    report_settings(loaded, exchange if job is None else None)
+    print_config_warnings(loaded, exchange if job is None else None)
     return plan
 
 
-def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> Criterion | None:
+def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> SelectionCriterion | None:
     """Return the criterion for selecting the best model, or None without `train.monitor`.
 
     Raises:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from gosgd.configs import stored_objects
-from gosgd.configs.user_code_location import is_user_error, message
+from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.launch import process_setup
 from gosgd.launch.errors import RunFailedError, concise_deprecation_warnings, convert_path_errors
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
@@ -27,21 +27,21 @@ CALLER_PID_ENV = "GOSGD_CALLER"  # PID of the process that called `gosgd.train`
 REQUEST_FILE, OUTCOME_FILE = "request.json", "outcome.json"
 
 
-class Request(NamedTuple):
+class TrainRequest(NamedTuple):
     """The arguments for `gosgd train`, and the directories to search for pickled user objects."""
 
     config: str
     overrides: list[str]
     workers: int | None
     resume: str
-    searched: list[str]
+    search_dirs: list[str]
 
 
-class Outcome(NamedTuple):
-    """The finished run's directory, or an error message (`mistake` for invalid input, `failure` for a failed run)."""
+class TrainOutcome(NamedTuple):
+    """The run directory, or an error message (`user_error` for invalid input, `failure` for a failed run)."""
 
     directory: str = ""
-    mistake: str = ""
+    user_error: str = ""
     failure: str = ""
 
 
@@ -54,7 +54,7 @@ def main(folder: Path) -> None:
     process_setup.prctl(process_setup.PR_SET_PDEATHSIG, signal.SIGTERM)
     try:
         if _is_caller_alive():
-            outcome = _run_request(Request(*json.loads((folder / REQUEST_FILE).read_text())))
+            outcome = _run_request(TrainRequest(*json.loads((folder / REQUEST_FILE).read_text())))
             (folder / OUTCOME_FILE).write_text(json.dumps(outcome))
     finally:
         if not _is_caller_alive():
@@ -65,21 +65,21 @@ def _is_caller_alive() -> bool:
     return os.getppid() == int(os.environ[CALLER_PID_ENV])
 
 
-def _run_request(request: Request) -> Outcome:
+def _run_request(request: TrainRequest) -> TrainOutcome:
     try:
         with concise_deprecation_warnings(), convert_path_errors():
-            return Outcome(directory=str(_train(request)))
+            return TrainOutcome(directory=str(_train(request)))
     except RunFailedError as error:
-        return Outcome(failure=str(error))
+        return TrainOutcome(failure=str(error))
     except Exception as error:
         if not is_user_error(error):
             raise
-        return Outcome(mistake=message(error))
+        return TrainOutcome(user_error=format_user_error(error))
 
 
-def _train(request: Request) -> Path:
+def _train(request: TrainRequest) -> Path:
     """Run the job to completion and return its run directory."""
-    for directory in request.searched:
+    for directory in request.search_dirs:
         stored_objects.add_to_search_path(Path(directory))
 
     @functools.cache
@@ -88,7 +88,7 @@ def _train(request: Request) -> Path:
 
         return RequestedRun(request.config, request.overrides, request.workers, request.resume)
 
-    launch(lambda: get_requested_run().program, LaunchTarget())
+    launch(lambda: get_requested_run().job_definition, LaunchTarget())
     return get_requested_run().finished_directory()
 
 

@@ -19,10 +19,10 @@ import tty
 from pathlib import Path
 from typing import TextIO
 
-from gosgd.launch.process_setup import python_path
+from gosgd.launch.process_setup import python_path_env
 from gosgd.launch.python_api import launcher_main
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 
 
 def run_launcher(folder: Path) -> int:
@@ -37,7 +37,7 @@ def run_launcher(folder: Path) -> int:
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
-            env=os.environ | python_path() | {launcher_main.CALLER_PID_ENV: str(os.getpid())},
+            env=os.environ | python_path_env() | {launcher_main.CALLER_PID_ENV: str(os.getpid())},
             start_new_session=True,  # so that Ctrl-C reaches the launcher only once, forwarded by this process
         )
         try:
@@ -79,7 +79,7 @@ def _forward_output(process: subprocess.Popen[bytes], selector: selectors.BaseSe
     """Forward the launcher's output until it exits."""
     while True:
         has_ended = process.poll() is not None
-        events = selector.select(0 if has_ended else _POLL_S)
+        events = selector.select(0 if has_ended else _POLL_INTERVAL_S)
         if has_ended and not events:
             return
         for key, _ in sorted(events, key=lambda event: event[0].fd):  # stderr (progress bar) before stdout (summary)

@@ -42,10 +42,10 @@ class ObjectStore:
     """Stores the Python objects referenced by a configuration in `directory`/objects."""
 
     def __init__(self, directory: Path) -> None:
-        self._folder = directory / stored_objects.FOLDER
-        self._identity = uuid.uuid4().hex
+        self._folder = directory / stored_objects.OBJECTS_DIR
+        self._store_id = uuid.uuid4().hex
 
-    def path_of(self, value: Any) -> str:
+    def import_path_for(self, value: Any) -> str:
         """Return an import path (`module:name`) for an object, pickling the object if workers cannot import it."""
         if path := _import_path(value):
             return path
@@ -57,10 +57,10 @@ class ObjectStore:
             np.save(base_path.with_suffix(".npy"), value, allow_pickle=False)
         else:
             with base_path.with_suffix(stored_objects.PICKLE_SUFFIX).open("wb") as file:
-                _CopyingPickler(file, self._identity).dump(value)
+                _CopyingPickler(file, self._store_id).dump(value)
             with contextlib.suppress(OSError, TypeError):  # Python does not keep the source of every object
                 base_path.with_suffix(".txt").write_text(inspect.getsource(unwrapped), encoding="utf-8")
-        return f"{stored_objects.MODULE}:{name}"
+        return f"{stored_objects.MODULE_NAME}:{name}"
 
 
 def digest(value: Any) -> str:
@@ -83,7 +83,7 @@ def _import_path(value: Any) -> str | None:
     return f"{module}:{name}" if target is value else None
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _ClassIdPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickler with a hook to replace the random ID that cloudpickle assigns to classes pickled by value."""
 
     def class_id(self, original_id: str) -> str:
@@ -97,7 +97,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return (constructor, (*definition, self.class_id(class_id), extra), *state)
 
 
-class _CopyingPickler(_Pickler):
+class _CopyingPickler(_ClassIdPickler):
     """Pickles classes under new IDs, so that unpickling creates a copy of each class.
 
     Otherwise `load_model()` would replace the methods of the user's class, which would then ignore later changes of the
@@ -106,13 +106,13 @@ class _CopyingPickler(_Pickler):
 
     def __init__(self, file: Any, identity: str) -> None:
         super().__init__(file)
-        self._identity = identity
+        self._store_id = identity
 
     def class_id(self, original_id: str) -> str:
-        return f"{original_id}-{self._identity}"
+        return f"{original_id}-{self._store_id}"
 
 
-class _CanonicalPickler(_Pickler):
+class _CanonicalPickler(_ClassIdPickler):
     """Deterministic pickler for hashing: equal definitions give equal bytes in any process. Output is not loadable."""
 
     def class_id(self, original_id: str) -> str:

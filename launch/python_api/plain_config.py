@@ -80,7 +80,7 @@ def _to_import_path(value: Any, key: str, store: ObjectStore) -> str:
     if has_graphs:  # copy NetworkX graphs to drop their cached views, which would change their digest
         value = [entry.copy() if is_networkx_graph(entry) else entry for entry in entries]
     try:
-        return store.path_of(value)
+        return store.import_path_for(value)
     except OSError:
         raise
     except Exception as error:  # pickling can raise any exception type

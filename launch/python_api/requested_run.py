@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.jobs.config_on_resume import changed_settings
-from gosgd.launch.jobs.load_config import run_folder, stored_config
+from gosgd.launch.jobs.load_config import resolve_run_dir, stored_config
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
@@ -17,10 +17,10 @@ class RequestedRun:
     """Records a run directory's state before launch, in order to verify the result afterwards."""
 
     def __init__(self, config: str, overrides: Sequence[str], workers: int | None, resume: str) -> None:
-        self.program = YamlJobDefinition(config=config, overrides=overrides, workers=workers, resume=resume)
-        loaded = self.program.read()
+        self.job_definition = YamlJobDefinition(config=config, overrides=overrides, workers=workers, resume=resume)
+        loaded = self.job_definition.read()
         self._config = loaded.config
-        self._directory = RunDirectory(run_folder(loaded, resume))
+        self._directory = RunDirectory(resolve_run_dir(loaded, resume))
         self._previous_job_number = self._directory.job_number()
 
     def finished_directory(self) -> Path:

@@ -16,7 +16,7 @@ from gosgd.configs.loader import dump_value
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.process_setup import is_worker
-from gosgd.launch.python_api.launcher_main import CALLER_PID_ENV, OUTCOME_FILE, REQUEST_FILE, Outcome, Request
+from gosgd.launch.python_api.launcher_main import CALLER_PID_ENV, OUTCOME_FILE, REQUEST_FILE, TrainOutcome, TrainRequest
 from gosgd.launch.python_api.launcher_process import run_launcher, translate_cli_flags
 from gosgd.launch.python_api.object_store import ObjectStore
 from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_value
@@ -58,19 +58,19 @@ def train(
     with tempfile.TemporaryDirectory(prefix="gosgd_train_") as temp_dir:
         folder = Path(temp_dir)
         store = ObjectStore(folder)
-        request = Request(
+        request = TrainRequest(
             config=_config_source(config, folder, store),
             overrides=serialize_overrides(overrides, store),
             workers=None if workers is None else int(workers),
             resume=os.fspath(resume),
-            searched=[*map(str, stored_objects.search_path), temp_dir],
+            search_dirs=[*map(str, stored_objects.search_path), temp_dir],
         )
         (folder / REQUEST_FILE).write_text(json.dumps(request))
         if exit_code := run_launcher(folder):
             raise RunFailedError(f"the launcher of the job {describe_exit(exit_code)}; see its output above")
-        outcome = Outcome(*json.loads((folder / OUTCOME_FILE).read_text()))
-    if outcome.mistake:
-        message = re.sub(rf"{re.escape(str(folder / _CONFIG_FILE))}(:\d+)?", "config", outcome.mistake)
+        outcome = TrainOutcome(*json.loads((folder / OUTCOME_FILE).read_text()))
+    if outcome.user_error:
+        message = re.sub(rf"{re.escape(str(folder / _CONFIG_FILE))}(:\d+)?", "config", outcome.user_error)
         raise UserError(translate_cli_flags(message))
     if outcome.failure:
         raise RunFailedError(translate_cli_flags(outcome.failure))

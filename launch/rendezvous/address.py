@@ -8,7 +8,7 @@ from typing import NamedTuple
 from gosgd.utils.errors import UserError
 
 _ADDRESS_PATTERN = re.compile(r"(?:\[(?P<bracketed>[\w:.%]+)\]|(?P<plain>[\w.-]+)):(?P<port>[0-9]{1,5})")
-_ALL_INTERFACES = re.compile(r"[0.:]+")
+_WILDCARD_HOST_PATTERN = re.compile(r"[0.:]+")
 
 
 class Address(NamedTuple):
@@ -24,7 +24,7 @@ class Address(NamedTuple):
                 f"{option}: got {text}, expected HOST:PORT with a port from 1 to 65535, as in 10.0.0.1:29400"
             )
         host = match["bracketed"] or match["plain"]
-        if _ALL_INTERFACES.fullmatch(host):
+        if _WILDCARD_HOST_PATTERN.fullmatch(host):
             raise UserError(
                 f"{option}: got {text}, which is a wildcard address; expected the address under which the other hosts"
                 " reach this one (ip -brief address lists them)"

@@ -16,7 +16,7 @@ from gosgd.utils.errors import UserError
 _NONCE_BYTES = 12
 
 
-def check_encryption() -> None:
+def check_cryptography_installed() -> None:
     if importlib.util.find_spec("cryptography") is None:
         raise UserError(
             "--listen and --join HOST:PORT need the package cryptography; run pip install '.[cluster]' in a clone of"

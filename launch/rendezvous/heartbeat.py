@@ -15,7 +15,7 @@ from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Ho
 from gosgd.launch.errors import print_message
 
 _HEARTBEAT_INTERVAL_S = 5.0
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _WAIT_NOTICE_DELAY_S = 60.0
 
 
@@ -39,7 +39,7 @@ def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
         thread.join()
 
 
-def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
+def wait_for_record(hosts: Hosts, name: str, writer: int) -> Any:
     """Wait for a store record for as long as the `writer` rank keeps sending heartbeats.
 
     Raises:
@@ -58,5 +58,5 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
             if now - start_time > _WAIT_NOTICE_DELAY_S and not notice_printed:
                 notice_printed = True
                 print_message(f"waiting for worker {writer}'s host, which is preparing the data and the model")
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
     return hosts.get(name, RENDEZVOUS_TIMEOUT_S)

@@ -6,7 +6,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import HostFile
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.rendezvous.relay import Relay
+from gosgd.launch.rendezvous.relay import StoreRelay
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 
@@ -16,13 +16,13 @@ class RanksLostError(RunFailedError):
 
 
 class HostMembership(JobMembership):
-    """Base class for multi-host memberships, in which workers discover remote peers through a `Relay`.
+    """Base class for multi-host memberships, in which workers discover remote peers through a `StoreRelay`.
 
     Args:
         relay: this host's connection to the rendezvous store; None in a single-host job.
     """
 
-    def __init__(self, plan: JobSpec, relay: Relay | None) -> None:
+    def __init__(self, plan: JobSpec, relay: StoreRelay | None) -> None:
         super().__init__(plan)
         self._relay = relay
 
@@ -37,7 +37,7 @@ class HostMembership(JobMembership):
         HostFile(auth_key.hex(), list(self.ranks), generations, elastic, interface).write(shm_dir)
         self._relay.start(shm_dir, self._plan.liveness_reports(shm_dir))
 
-    def news(self) -> list[str]:
+    def pending_notices(self) -> list[str]:
         """Return pending messages about hosts that joined or left.
 
         Raises:
@@ -45,18 +45,18 @@ class HostMembership(JobMembership):
         """
         if self._relay is None:
             return []
-        if self._relay.replaced:
+        if self._relay.ranks_reassigned:
             raise RanksLostError("this host was unreachable, and the job has given its ranks to another host")
-        messages = self._relay.news
+        messages = self._relay.pending_notices
         return [messages.popleft() for _ in range(len(messages))]
 
-    def other_hosts(self) -> list[HostDiagnosis]:
+    def remote_diagnoses(self) -> list[HostDiagnosis]:
         return [] if self._relay is None else self._relay.diagnoses()
 
     def leave(self) -> list[int]:
         """Leave the job, and return the ranks of the workers that are still running on any host."""
         if self._relay is None:
             return super().leave()
-        summary = None if self._job is None else self._plan.directory.read_summary()
+        summary = None if self._shm_dir is None else self._plan.directory.read_summary()
         self._relay.leave(finished=summary is not None and not summary["interrupted"])
         return [*super().leave(), *self._relay.remote_ranks()]

@@ -8,9 +8,9 @@ from pydantic import BaseModel
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.mailboxes import sent_messages
+from gosgd.gossip.communication.membership.mailboxes import count_sent_messages
 from gosgd.gossip.communication.membership.member import State, WorkerId
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
 
@@ -51,23 +51,23 @@ class WorkerStatusTracker:
 
     def __init__(self, members: JobMembers, view: JobView) -> None:
         self._members = members
-        self._view = view
+        self._job_view = view
         self._last_changes: dict[int, tuple[object, float]] = {}
 
     def statuses(self) -> list[WorkerStatus]:
-        return [self._status(worker_id) for worker_id in self._view.members()]
+        return [self._read_status(worker_id) for worker_id in self._job_view.members()]
 
-    def _status(self, worker_id: WorkerId) -> WorkerStatus:
-        status = self._view.status(worker_id)
-        is_dead = not status.gone and self._view.dead(worker_id)
-        messages = sent_messages(self._members.open(worker_id), self._members.capacity, self._members.blocks)
+    def _read_status(self, worker_id: WorkerId) -> WorkerStatus:
+        status = self._job_view.status(worker_id)
+        is_dead = not status.gone and self._job_view.dead(worker_id)
+        messages = count_sent_messages(self._members.open(worker_id), self._members.capacity, self._members.blocks)
         return WorkerStatus(
             rank=worker_id.rank,
             generation=worker_id.generation,
             state="dead" if is_dead else State(status.state).name.lower(),
             steps=status.process_steps,
             finished=status.finished,
-            mass=status.held_mass * self._members.blocks / TOTAL,
+            mass=status.held_mass * self._members.blocks / TOTAL_MASS,
             messages=messages,
             quiet_s=self._seconds_unchanged(worker_id.rank, (worker_id, status.state, status.process_steps, messages)),
             part=status.part,

@@ -22,7 +22,7 @@ class HostTable(BaseModel):
     ranks: dict[int, RankAssignment] = {}  # the latest assignment of every rank used so far
     finished: bool = False  # whether the job has completed all its steps
 
-    def ranks_of(self, host: str) -> list[int]:
+    def host_ranks(self, host: str) -> list[int]:
         """Return a host's ranks. For a host that has left, these are the ranks not yet reassigned."""
         return sorted(rank for rank, assignment in self.ranks.items() if assignment.host == host)
 

@@ -8,20 +8,20 @@ import time
 
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.communication.store.signed_records import SECRET, Records, job_key, secret_file
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV, Records, job_key, secret_file
 from gosgd.launch.jobs.join_handshake import JobDescription, check_versions
-from gosgd.launch.rendezvous.encrypted_records import EncryptedRecords, check_encryption
+from gosgd.launch.rendezvous.encrypted_records import EncryptedRecords, check_cryptography_installed
 from gosgd.launch.rendezvous.host_status import HostStatus
 from gosgd.launch.rendezvous.host_table import HostTable
-from gosgd.launch.rendezvous.relay import CHALLENGES_KEY, HOST_TABLE_KEY, status_record
+from gosgd.launch.rendezvous.relay import CHALLENGES_KEY, HOST_TABLE_KEY, host_status_key
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.utils.errors import UserError
 
-_PREFIX = "gosgd-job"
+_KEY_PREFIX = "gosgd-job"
 _JOB_KEY = "job"
 _CHALLENGE_TIMEOUT_S = 10.0  # time for a job's hosts to prove that they are alive by echoing a nonce
 _MAX_CHALLENGES = 32
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 class NoJobError(UserError):
@@ -33,11 +33,11 @@ def derive_key(purpose: str, secret: str | None = None) -> bytes:
 
     The key is independent of the rendezvous address, because hosts may refer to that address by different names.
     """
-    secret_env = {} if secret is None else {SECRET: secret}
+    secret_env = {} if secret is None else {SECRET_ENV: secret}
     return job_key({**os.environ, **secret_env, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
 
 
-class JobAddress:
+class JobRendezvous:
     """Reads and writes the encrypted job records at a rendezvous address.
 
     Args:
@@ -50,13 +50,13 @@ class JobAddress:
     def __init__(self, client: StoreClient, secret: str | None = None) -> None:
         self.client = client
         self._key = derive_key("records at the address of a job", secret)
-        check_encryption()
+        check_cryptography_installed()
 
     def announce(self, job: JobDescription) -> None:
         """Publish `job` as the current job at this address. Raise `StoreLostError` if the store is unreachable."""
         self.client.use(lambda store: self._records(store).put(_JOB_KEY, job.model_dump(mode="json")))
 
-    def records_of(self, job: JobDescription, store: Store) -> Records:
+    def open_job_records(self, job: JobDescription, store: Store) -> Records:
         """Return a view of the job's keys in the store, republishing the job description if the store restarted empty.
 
         Raises:
@@ -85,13 +85,13 @@ class JobAddress:
         while (job := self.client.use(self._read_job)) is None:
             if time.monotonic() > deadline:
                 raise self._not_started_error()
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         challenge = secrets.token_hex(8)
         deadline = time.monotonic() + _CHALLENGE_TIMEOUT_S
         while not self.client.use(lambda store: self._is_challenge_answered(self._records(store, job), challenge)):
             if time.monotonic() > deadline:
                 raise self._job_ended_error(f"has no host that answers within {_CHALLENGE_TIMEOUT_S:.0f} s")
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return job
 
     def read_hosts(self) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
@@ -109,7 +109,7 @@ class JobAddress:
             if job is None or (table_json := records.read(HOST_TABLE_KEY)) is None:
                 raise self._not_started_error()
             host_table = HostTable.model_validate(table_json)
-            statuses = {host: records.read(status_record(host)) for host in host_table.hosts}
+            statuses = {host: records.read(host_status_key(host)) for host in host_table.hosts}
             return (
                 job,
                 host_table,
@@ -119,7 +119,7 @@ class JobAddress:
         return self.client.use(read_from_store)
 
     def _records(self, store: Store, job: JobDescription | None = None) -> Records:
-        return EncryptedRecords(store, self._key, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
+        return EncryptedRecords(store, self._key, _KEY_PREFIX if job is None else f"{_KEY_PREFIX}/{job.id}")
 
     def _read_job(self, store: Store) -> JobDescription | None:
         records = self._records(store)
@@ -127,7 +127,7 @@ class JobAddress:
             return None
         job_json = records.read(_JOB_KEY)
         if job_json is None:
-            secret_source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
+            secret_source = SECRET_ENV if SECRET_ENV in os.environ else f"{secret_file()} (or set {SECRET_ENV})"
             raise UserError(
                 f"the job at {self.client.address} has a different secret than this host; put the job's secret in"
                 f" {secret_source}"
@@ -152,7 +152,7 @@ class JobAddress:
             raise self._job_ended_error("has ended")
         if not host_table.hosts:
             raise self._job_ended_error("has been stopped on all hosts")
-        statuses = [status for host in host_table.hosts if (status := records.read(status_record(host)))]
+        statuses = [status for host in host_table.hosts if (status := records.read(host_status_key(host)))]
         live_statuses = [status for status in statuses if challenge in status["answers"]]
         if any(status["ending"] for status in live_statuses):
             raise UserError(

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 class LaunchTarget(NamedTuple):
     """Where to launch workers. The defaults start a new job on this host."""
 
-    running_in: str | None = None  # the run directory of a job on this host to add workers to
+    join_run_dir: str | None = None  # the run directory of a job on this host to add workers to
     address: Address | None = None  # the rendezvous address of an elastic job
     listens: bool = False  # `--listen`: start the job at `address` if it is not running yet
     torchrun: bool = False  # whether torchrun, or a launcher that sets the same variables, started this process
@@ -47,7 +47,7 @@ def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) ->
         if place.address is not None:
             listen_or_join = open_job.listen if place.listens else open_job.join
             return listen_or_join(place.address, definition, fork_server)
-        plan, membership = plan_on_this_host(definition, place.running_in)
+        plan, membership = plan_on_this_host(definition, place.join_run_dir)
         if finished_message := plan.describe_if_finished():
             print(finished_message)
             return DONE

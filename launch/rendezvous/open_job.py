@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.store.rendezvous import interface
-from gosgd.gossip.communication.store.signed_records import SECRET, secret_file
+from gosgd.gossip.communication.store.rendezvous import interface_for_address
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV, secret_file
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, print_message
@@ -19,8 +19,8 @@ from gosgd.launch.jobs.join_handshake import JobDescription, local_versions, pre
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_membership import HostMembership, RanksLostError
 from gosgd.launch.rendezvous.host_table import HostTable
-from gosgd.launch.rendezvous.job_address import JobAddress, NoJobError, derive_key
-from gosgd.launch.rendezvous.relay import Relay
+from gosgd.launch.rendezvous.job_address import JobRendezvous, NoJobError, derive_key
+from gosgd.launch.rendezvous.relay import StoreRelay
 from gosgd.launch.rendezvous.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -28,7 +28,7 @@ from gosgd.launch.supervisor.job_membership import Placement
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.errors import UserError
 
-_STORE_RECOVERY_S = 3.0
+_STORE_RECOVERY_TIMEOUT_S = 3.0
 """Time allowed for a running job's hosts to notice a restarted store and repopulate it."""
 
 
@@ -48,7 +48,7 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
         except AddressTakenError as error:
             bind_error = error
         try:
-            running_job = rendezvous.find_job(_STORE_RECOVERY_S)
+            running_job = rendezvous.find_job(_STORE_RECOVERY_TIMEOUT_S)
         except NoJobError:
             running_job = None
         except StoreLostError as error:
@@ -82,14 +82,14 @@ def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> i
     return _join_and_supervise(rendezvous, _find_job(rendezvous), program, fork_server)
 
 
-def _open_rendezvous(address: Address) -> JobAddress:
+def _open_rendezvous(address: Address) -> JobRendezvous:
     check_installed()
-    return JobAddress(StoreClient(address))
+    return JobRendezvous(StoreClient(address))
 
 
-def _find_job(rendezvous: JobAddress) -> JobDescription:
+def _find_job(rendezvous: JobRendezvous) -> JobDescription:
     try:
-        return rendezvous.find_job(_STORE_RECOVERY_S)
+        return rendezvous.find_job(_STORE_RECOVERY_TIMEOUT_S)
     except StoreLostError as error:
         raise _unreachable_error(rendezvous.client.address, error) from None
 
@@ -118,7 +118,7 @@ def _make_job_description(plan: JobPlan, command: str) -> JobDescription:
 
 
 def _join_and_supervise(
-    rendezvous: JobAddress, job: JobDescription, definition: JobDefinition, fork_server: ForkServer
+    rendezvous: JobRendezvous, job: JobDescription, definition: JobDefinition, fork_server: ForkServer
 ) -> int:
     """Run workers in an existing job, and rejoin if their ranks are reassigned during a network partition."""
     while True:
@@ -143,11 +143,11 @@ class ElasticMembership(HostMembership):
         joining_workers: number of workers that this host adds, or 0 if it starts the job with the initial workers.
     """
 
-    def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining_workers: int = 0) -> None:
-        self._host_relay = Relay(place.client, partial(place.records_of, job), plan.known_steps)
+    def __init__(self, plan: JobSpec, place: JobRendezvous, job: JobDescription, joining_workers: int = 0) -> None:
+        self._host_relay = StoreRelay(place.client, partial(place.open_job_records, job), plan.planned_steps)
         super().__init__(plan, self._host_relay)
         self._rendezvous = place
-        self._record = job
+        self._job_description = job
         self._joining_workers = joining_workers
 
     def enter(self) -> ShmDirectory:
@@ -156,42 +156,44 @@ class ElasticMembership(HostMembership):
         Raises:
             UserError: the run directory is unusable, the job is full, or the rendezvous store is unreachable.
         """
-        plan, job_info, relay = self._plan, self._record, self._host_relay
+        plan, job_info, relay = self._plan, self._job_description, self._host_relay
         address = self._rendezvous.client.address
-        interface_name = _interface(address)
+        interface_name = _find_network_interface(address)
         earlier_host = previous_membership(plan.directory).get("host")
         plan.prepare_directory()  # also locks the directory, which proves that its previous launcher has exited
         try:
-            self._job = ShmDirectory.create(job_info.capacity, job_info.workers)
+            self._shm_dir = ShmDirectory.create(job_info.capacity, job_info.workers)
             if not self._joining_workers:
                 self._rendezvous.announce(job_info)
             self.ranks = relay.claim(lambda host_table: self._choose_ranks(host_table, earlier_host))
         except (UserError, StoreLostError) as error:
             plan.directory.discard()
             raise _unreachable_error(address, error) if isinstance(error, StoreLostError) else error from None
-        plan.directory.add_to_environment(hosts={"address": str(address), "run": job_info.run, "host": relay.host})
-        plan.directory.write_job_file(self._job)
+        plan.directory.update_env_file(hosts={"address": str(address), "run": job_info.run, "host": relay.host})
+        plan.directory.write_job_file(self._shm_dir)
         if self._joining_workers:
-            relay.news.append(f"joining the job at {address} with {describe_ranks(self.ranks)}")
+            relay.pending_notices.append(f"joining the job at {address} with {describe_ranks(self.ranks)}")
         else:
-            secret_hint = f"the same {SECRET}" if SECRET in os.environ else f"a copy of {secret_file()}"
-            relay.news.append(
+            secret_hint = f"the same {SECRET_ENV}" if SECRET_ENV in os.environ else f"a copy of {secret_file()}"
+            relay.pending_notices.append(
                 f"other hosts need {secret_hint}, and join with: gosgd {job_info.command} --join {address}"
             )
-        self._connect(self._job, derive_key(f"workers of job {job_info.id}"), elastic=True, interface=interface_name)
-        return self._job
+        self._connect(
+            self._shm_dir, derive_key(f"workers of job {job_info.id}"), elastic=True, interface=interface_name
+        )
+        return self._shm_dir
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
         """Return the initial ranks, or when joining the lowest free ranks. A rejoining host prefers its old ranks."""
         if not self._joining_workers:
-            return range(self._record.workers)
+            return range(self._job_description.workers)
         if host_table.finished:
             raise UserError(f"cannot join {self._rendezvous.client.address}: the job has just ended")
         previous_ranks = []
         if earlier_host is not None:
-            previous_ranks = host_table.ranks_of(earlier_host)
+            previous_ranks = host_table.host_ranks(earlier_host)
             host_table.remove(earlier_host)
-        capacity = self._record.capacity
+        capacity = self._job_description.capacity
         free_ranks = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in previous_ranks)
         if len(free_ranks) < self._joining_workers:
             raise UserError(
@@ -205,9 +207,9 @@ class ElasticMembership(HostMembership):
         return Placement({"LOCAL_RANK": str(self.ranks.index(rank)), "LOCAL_WORLD_SIZE": str(len(self.ranks))})
 
 
-def _interface(address: Address) -> str | None:
+def _find_network_interface(address: Address) -> str | None:
     """Return the network interface that routes to the rendezvous address. Weights are sent only over this interface."""
-    interface_name = interface(address.host)
+    interface_name = interface_for_address(address.host)
     if interface_name is None and "UCX_NET_DEVICES" not in os.environ:
         raise UserError(
             f"cannot find the network interface that leads to {address}; set the environment variable UCX_NET_DEVICES"

@@ -40,11 +40,11 @@ _LEAVE_TIMEOUT_S = 3.0
 _UNRESPONSIVE_AFTER_S = 8.0  # time without a status update after which hang reports show a host as unresponsive
 
 
-def status_record(host: str) -> str:
+def host_status_key(host: str) -> str:
     return f"status/{host}"
 
 
-def _relayed_record(host: str) -> str:
+def _worker_records_key(host: str) -> str:
     return f"records/{host}"
 
 
@@ -60,7 +60,7 @@ class _RemoteHost:
     records: dict[str, str] = field(default_factory=dict)  # key-value pairs published by the host's workers
 
 
-class Relay:
+class StoreRelay:
     """Synchronizes one host with the job's rendezvous store.
 
     Args:
@@ -75,19 +75,19 @@ class Relay:
         self._get_planned_steps = length
         self._open_records = open_records
         self.host = secrets.token_hex(8)  # this host's ID
-        self._name = socket.gethostname()
+        self._hostname = socket.gethostname()
         self.host_table = HostTable()
-        self.news: deque[str] = deque()
-        self.replaced = False
+        self.pending_notices: deque[str] = deque()
+        self.ranks_reassigned = False
         self._ranks: Sequence[int] = ()
-        self._others: dict[str, _RemoteHost] = {}
+        self._remote_hosts: dict[str, _RemoteHost] = {}
         self._local_records: dict[str, str] = {}
         self._generations: dict[int, int] = {}
-        self._version = 0
+        self._records_version = 0
         self._heartbeat_count = 0
         self._store_unreachable = False
-        self._finished = False
-        self._leaving = threading.Event()
+        self._job_finished = False
+        self._leave_event = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gosgd-relay", daemon=True)
 
     def claim(self, choose_ranks: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
@@ -101,19 +101,19 @@ class Relay:
         """
 
         def add_host(host_table: HostTable) -> None:
-            host_table.add(self.host, self._name, choose_ranks(host_table))
+            host_table.add(self.host, self._hostname, choose_ranks(host_table))
 
         self.host_table = self._client.use(lambda store: self._update_host_table(self._open_records(store), add_host))
-        self._ranks = self.host_table.ranks_of(self.host)
+        self._ranks = self.host_table.host_ranks(self.host)
         return self._ranks
 
     def start(self, directory: ShmDirectory, liveness: LivenessReports | None = None) -> None:
         """Start the thread that syncs the local workers' shared-memory directory with the rendezvous store."""
-        self._directory = directory
+        self._shm_dir = directory
         self._members = JobMembers(directory)
-        self._view = JobView(self._members, directory)
-        self._status_tracker = WorkerStatusTracker(self._members, self._view)
-        self._files = RelayedStore(directory)
+        self._job_view = JobView(self._members, directory)
+        self._status_tracker = WorkerStatusTracker(self._members, self._job_view)
+        self._relayed_store = RelayedStore(directory)
         self._liveness = liveness
         self._thread.start()
 
@@ -122,7 +122,7 @@ class Relay:
         host_table = self.host_table
         if host_table.finished:
             return []
-        return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.ranks_of(host))
+        return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.host_ranks(host))
 
     def diagnoses(self) -> list[HostDiagnosis]:
         """Return each remote host's rank states for hang detection."""
@@ -131,20 +131,20 @@ class Relay:
             remote_host.status.diagnosis
             if now - remote_host.read_at < _UNRESPONSIVE_AFTER_S
             else remote_host.status.diagnosis.as_unresponsive()
-            for remote_host in [*self._others.values()]
+            for remote_host in [*self._remote_hosts.values()]
             if remote_host.status is not None
         ]
 
     def leave(self, finished: bool) -> None:
         """Release this host's ranks, and record whether the job finished. Times out if the store is unreachable."""
-        self._finished = finished
-        self._leaving.set()
+        self._job_finished = finished
+        self._leave_event.set()
         if self._thread.is_alive():
             self._thread.join(_LEAVE_TIMEOUT_S)
 
     def _run(self) -> None:
         interval_s = 0.0
-        while not self._leaving.wait(interval_s) and not self.replaced:
+        while not self._leave_event.wait(interval_s) and not self.ranks_reassigned:
             self._sync_once()
             interval_s = max(_MIN_SYNC_INTERVAL_S, _SYNC_INTERVAL_PER_HOST_S * len(self.host_table.hosts))
         with contextlib.suppress(StoreLostError):
@@ -155,26 +155,26 @@ class Relay:
         self._client.use(lambda store: callback(self._open_records(store)))
 
     def _sync_once(self) -> None:
-        status = self._status()
+        status = self._build_host_status()
         try:
             self._with_records(lambda records: self._exchange(records, status))
         except StoreLostError as error:
-            if not (self._store_unreachable or status.ending or self._leaving.is_set()):
-                self.news.append(
+            if not (self._store_unreachable or status.ending or self._leave_event.is_set()):
+                self.pending_notices.append(
                     f"the rendezvous store at {self._client.address} is lost ({error}): training continues, and no"
                     " host can join until it is back"
                 )
                 self._store_unreachable = True
-            for host in [*self._others.values()]:  # evict no hosts: the outage may be on this host's side
+            for host in [*self._remote_hosts.values()]:  # evict no hosts: the outage may be on this host's side
                 host.lease_renewed_at = time.monotonic()
             return
         if self._store_unreachable:
-            self.news.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
+            self.pending_notices.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
             self._store_unreachable = False
-        remote_hosts = [*self._others.values()]
-        self._files.deliver({key: value for host in remote_hosts for key, value in host.records.items()})
+        remote_hosts = [*self._remote_hosts.values()]
+        self._relayed_store.deliver({key: value for host in remote_hosts for key, value in host.records.items()})
         if self._liveness is not None:
-            self._liveness.write_remote(
+            self._liveness.record_remote_liveness(
                 {name: remote.read_at for remote in remote_hosts if remote.status for name in remote.status.running}
             )
         with contextlib.suppress(FileNotFoundError):  # the shared-memory directory is deleted when the job ends
@@ -184,48 +184,48 @@ class Relay:
     def _apply_remote_status(self, status: HostStatus) -> None:
         """Tell the local workers when a remote host started training, and which of its ranks will never start."""
         for rank in status.given_up:
-            self._directory.give_up(rank)
+            self._shm_dir.abandon_rank(rank)
         if status.training_s:
-            self._directory.record_start_time(time.time() - status.training_s)
+            self._shm_dir.record_start_time(time.time() - status.training_s)
 
-    def _status(self) -> HostStatus:
-        local_records = self._files.local_records()
+    def _build_host_status(self) -> HostStatus:
+        local_records = self._relayed_store.local_records()
         if local_records != self._local_records:
             self._local_records = local_records
-            self._version += 1
+            self._records_version += 1
         self._heartbeat_count += 1
-        history = JobHistory.read(self._directory)
+        history = JobHistory.read(self._shm_dir)
         # Track the restart counts of remote workers too: a restart during a store outage may be known only to peers.
         self._generations = history.generations()
-        start_time = self._directory.began_at()
+        start_time = self._shm_dir.began_at()
         return HostStatus(
             beat=self._heartbeat_count,
             time=time.time(),
-            edition=self._version,
+            edition=self._records_version,
             answers=[],
-            job_steps=self._view.position(),
+            job_steps=self._job_view.position(),
             length=self._get_planned_steps(),
             training_s=0.0 if start_time is None else time.time() - start_time,
-            given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
-            ending=self._view.is_ending(),
+            given_up=[rank for rank in self._ranks if self._shm_dir.given_up(rank)],
+            ending=self._job_view.is_ending(),
             workers=self._status_tracker.statuses(),
-            diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
-            running=[] if self._liveness is None else self._liveness.find_local(),
+            diagnosis=DiagnosisFiles(self._shm_dir).diagnoses().get(min(self._ranks), HostDiagnosis()),
+            running=[] if self._liveness is None else self._liveness.list_local_processes(),
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:
         """Publish this host's status and records, and fetch the remote hosts' records."""
         previous_table = self.host_table
         self.host_table = self._update_host_table(records, lambda host_table: self._renew_lease(host_table, status))
-        if self.host_table.ranks_of(self.host) != self._ranks:
-            self.replaced = True
+        if self.host_table.host_ranks(self.host) != self._ranks:
+            self.ranks_reassigned = True
             return
-        raw_status = records.read(status_record(self.host))
+        raw_status = records.read(host_status_key(self.host))
         if raw_status is None or raw_status["edition"] != status.edition:
-            records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._local_records})
+            records.put(_worker_records_key(self.host), {"edition": status.edition, "records": self._local_records})
         status.answers = records.read(CHALLENGES_KEY) or []
-        records.put(status_record(self.host), status.model_dump(mode="json"))
-        for host in self._others.keys() - self.host_table.hosts.keys():
+        records.put(host_status_key(self.host), status.model_dump(mode="json"))
+        for host in self._remote_hosts.keys() - self.host_table.hosts.keys():
             self._remove_remote_host(records, host, quietly=status.ending)
         for host in self.host_table.hosts.keys() - {self.host}:
             self._read_remote_host(records, host, is_new=host not in previous_table.hosts)
@@ -247,54 +247,54 @@ class Relay:
         owners = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
         if owners - {self.host}:
             return
-        host_table.add(self.host, self._name, self._ranks)
+        host_table.add(self.host, self._hostname, self._ranks)
         host_table.update_generations(self._generations)
         host_table.update_generations({worker.rank: worker.generation + 1 for worker in status.workers})
-        for host, remote_host in self._others.items():
+        for host, remote_host in self._remote_hosts.items():
             if time.monotonic() - remote_host.lease_renewed_at > LEASE_S:
                 host_table.remove(host)
 
     def _read_remote_host(self, records: Records, host: str, is_new: bool) -> None:
-        if host not in self._others:
-            description = f"{self.host_table.hosts[host]} ({describe_ranks(self.host_table.ranks_of(host))})"
-            self._others[host] = _RemoteHost(description, time.monotonic())
+        if host not in self._remote_hosts:
+            description = f"{self.host_table.hosts[host]} ({describe_ranks(self.host_table.host_ranks(host))})"
+            self._remote_hosts[host] = _RemoteHost(description, time.monotonic())
             if is_new:
-                self.news.append(f"host {description} has joined")
-        remote_host = self._others[host]
-        raw_status = records.read(status_record(host))
+                self.pending_notices.append(f"host {description} has joined")
+        remote_host = self._remote_hosts[host]
+        raw_status = records.read(host_status_key(host))
         if raw_status is None:
             return
         status = HostStatus.model_validate(raw_status)
         if remote_host.status is None or status.beat > remote_host.status.beat:
             remote_host.status = status
             remote_host.lease_renewed_at = remote_host.read_at = time.monotonic()
-        if status.edition > remote_host.edition and (payload := records.read(_relayed_record(host))):
+        if status.edition > remote_host.edition and (payload := records.read(_worker_records_key(host))):
             remote_host.edition = payload["edition"]
             remote_host.records = payload["records"]
 
     def _remove_remote_host(self, records: Records, host: str, quietly: bool) -> None:
-        remote = self._others.pop(host)
+        remote = self._remote_hosts.pop(host)
         silent_s = time.monotonic() - remote.lease_renewed_at
         if silent_s > LEASE_S:
-            self.news.append(
+            self.pending_notices.append(
                 f"host {remote.description} has not responded for {silent_s:.0f} s; its ranks can be reassigned"
             )
         elif not quietly:
-            self.news.append(f"host {remote.description} has left")
+            self.pending_notices.append(f"host {remote.description} has left")
         _delete_records(records, host)
 
     def _deregister(self, records: Records) -> None:
-        generations = {worker_id.rank: worker_id.generation + 1 for worker_id in self._view.members()}
+        generations = {worker_id.rank: worker_id.generation + 1 for worker_id in self._job_view.members()}
 
         def remove_host(host_table: HostTable) -> None:
             host_table.update_generations(generations)
             host_table.remove(self.host)
-            host_table.finished |= self._finished
+            host_table.finished |= self._job_finished
 
         self.host_table = self._update_host_table(records, remove_host)
         _delete_records(records, self.host)
 
 
 def _delete_records(records: Records, host: str) -> None:
-    records.delete(status_record(host))
-    records.delete(_relayed_record(host))
+    records.delete(host_status_key(host))
+    records.delete(_worker_records_key(host))

@@ -11,19 +11,19 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, RunningJobPaths
 from gosgd.utils.errors import UserError
 
 
-def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[JobPlan, JobMembership]:
-    """Plan a new job, or additional workers for the job whose run directory is `running_in`.
+def plan_on_this_host(program: JobDefinition, join_run_dir: str | None) -> tuple[JobPlan, JobMembership]:
+    """Plan a new job, or additional workers for the job whose run directory is `join_run_dir`.
 
     Additional workers start in the job's original working directory, so that relative paths stay valid.
 
     Raises:
         UserError: the job cannot start, or there is no job to join.
     """
-    if running_in is None:
+    if join_run_dir is None:
         plan = program.plan_new()
         return plan, JobMembership(plan)
-    running_job = _find_running_job(running_in)
-    directory = RunDirectory(Path(running_in).absolute())
+    running_job = _find_running_job(join_run_dir)
+    directory = RunDirectory(Path(join_run_dir).absolute())
     if running_job.folder.is_dir():
         os.chdir(running_job.folder)
     workers = program.workers or 1

@@ -58,7 +58,7 @@ def serve(address: Address) -> Iterator[None]:
             raise AddressTakenError(
                 f"got {address}, expected an address of this host (`ip -brief address` lists them)"
             ) from None
-        raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
+        raise UserError(f"got {address}, at which this host cannot listen ({_describe_socket_error(error)})") from None
     bound_ip = str(sockaddr[0])
     if ipaddress.ip_address(bound_ip).is_loopback and address.host not in (bound_ip, "localhost"):
         listener.close()
@@ -93,7 +93,7 @@ class StoreClient:
             StoreLostError: there is no connection, or no answer in time.
         """
         connection, self._store = self._store, None
-        host = self._probe() if connection is None else self.address.host
+        host = self._probe_connection() if connection is None else self.address.host
         dns_time_s = self._dns_allowance_s or 0.0
 
         def connect_and_call() -> tuple[Store, Result]:
@@ -111,13 +111,13 @@ class StoreClient:
             raise StoreLostError("the connection has failed") from error
         return result
 
-    def _probe(self) -> str:
+    def _probe_connection(self) -> str:
         """Test the connection and return the store's IP. `TCPStore` itself would retry without reporting the cause."""
         try:
             with socket.create_connection(self.address, CONNECT_TIMEOUT_S) as probe:
                 peer_address, local_address = probe.getpeername(), probe.getsockname()
         except (OSError, UnicodeError) as error:
-            raise StoreLostError(_reason(error)) from None
+            raise StoreLostError(_describe_socket_error(error)) from None
         if self._dns_allowance_s is None:
             self._dns_allowance_s = _MAX_DNS_LOOKUPS * max(
                 _time_reverse_dns(peer_address), _time_reverse_dns(local_address)
@@ -133,7 +133,7 @@ def _time_reverse_dns(sockaddr: tuple[str, int]) -> float:
     return time.monotonic() - start_time
 
 
-def _reason(error: Exception) -> str:
+def _describe_socket_error(error: Exception) -> str:
     return str(getattr(error, "strerror", None) or error).partition(" (while")[0].lower()
 
 

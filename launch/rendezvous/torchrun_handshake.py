@@ -20,22 +20,22 @@ from gosgd.configs import dump
 from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, print_message, report
+from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, print_message, report_error
 from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
 from gosgd.launch.jobs.join_handshake import TorchrunJobInfo, check_versions, local_versions
 from gosgd.launch.process_setup import is_child_of_torchrun, log_to_stderr
-from gosgd.launch.rendezvous.heartbeat import get_while_alive, heartbeat
+from gosgd.launch.rendezvous.heartbeat import heartbeat, wait_for_record
 from gosgd.launch.rendezvous.torchrun_node import is_local_rank_zero, supervise_node, wait_for_supervisor
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-_PROPOSAL_KEY = "proposal"  # store key for rank 0's `TorchrunJobInfo`, or its error message if planning failed
+_JOB_INFO_KEY = "proposal"  # store key for rank 0's `TorchrunJobInfo`, or its error message if planning failed
 _REJECTION_KEY = "objection"  # store key for the first error from any host; holds "" if all hosts accept the job
 _RESULT_FILE = "verdict.json"
 _EXIT_BARRIER_TIMEOUT_S = 10.0
-_POLL_S = 0.01
+_POLL_INTERVAL_S = 0.01
 
 
 class _HandshakeResult(BaseModel):
@@ -88,7 +88,7 @@ def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | N
         with convert_path_errors():
             plan = plan or definition.plan_from_directory(directory, handshake.resume, job)
     except UserError as error:
-        return report(error)
+        return report_error(error)
     return supervise_node(plan, job, partial(definition.supervise, plan, fork_server))
 
 
@@ -99,13 +99,13 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
         while not result_path.exists():
             if not job.directory.path.exists():
                 return None, None
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return None, _HandshakeResult.model_validate_json(result_path.read_text())
     plan = None
     try:
         with heartbeat(job.hosts, job.rank):
             if job.hosts is not None and job.rank != 0:
-                directory, resume = _reply_to_proposal(definition, job.hosts, job.rank)
+                directory, resume = _accept_or_reject_job(definition, job.hosts, job.rank)
             else:
                 plan = _plan_as_rank_0(definition, job)
                 directory, resume = plan.directory, plan.resume
@@ -122,7 +122,7 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
     hosts = job.hosts
     if hosts is not None and hosts.has(_REJECTION_KEY) and not hosts.get(_REJECTION_KEY, RENDEZVOUS_TIMEOUT_S):
         # The handshake already succeeded, so this host was restarted while the other hosts kept training.
-        directory = RunDirectory(hosts.get(_PROPOSAL_KEY, RENDEZVOUS_TIMEOUT_S)["directory"])
+        directory = RunDirectory(hosts.get(_JOB_INFO_KEY, RENDEZVOUS_TIMEOUT_S)["directory"])
         with convert_path_errors():
             plan = definition.plan_from_directory(directory, True, job)
             plan.directory.lock_for_this_job()
@@ -135,16 +135,16 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
             plan.prepare_directory()
     except BaseException as error:  # publish any error, even from user code, or the other hosts wait for minutes
         if hosts is not None:
-            hosts.put(_PROPOSAL_KEY, str(error) if isinstance(error, UserError) else "the job has not started")
+            hosts.put(_JOB_INFO_KEY, str(error) if isinstance(error, UserError) else "the job has not started")
         raise
     _write_restart_marker(plan.directory)
-    if hosts is not None and (rejection := _publish_proposal(plan, hosts)):
+    if hosts is not None and (rejection := _publish_job_info(plan, hosts)):
         plan.directory.discard()
         raise UserError(rejection)
     return plan
 
 
-def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
+def _publish_job_info(plan: JobPlan, hosts: Hosts) -> str:
     """Publish the job to the other hosts. Return the first error they report, or "" if all accept it."""
     job_info = TorchrunJobInfo(
         config=dump(plan.loaded.config),
@@ -155,11 +155,11 @@ def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
         files=plan.local_files(),
         encoding=plan.encoding,
     )
-    hosts.put(_PROPOSAL_KEY, job_info.model_dump())
+    hosts.put(_JOB_INFO_KEY, job_info.model_dump())
     host_errors: list[str] = []
-    for leader_rank in hosts.leaders()[1:]:
+    for leader_rank in hosts.lowest_ranks()[1:]:
         try:
-            host_errors.append(get_while_alive(hosts, f"answer/{leader_rank}", leader_rank))
+            host_errors.append(wait_for_record(hosts, f"answer/{leader_rank}", leader_rank))
         except TimeoutError as error:
             host_errors.append(str(error))
     rejection = next(filter(None, host_errors), "")
@@ -167,14 +167,14 @@ def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
     return rejection
 
 
-def _reply_to_proposal(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
+def _accept_or_reject_job(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
     """Accept or reject the job that rank 0 published. Return the local run directory and whether workers resume.
 
     Raises:
         UserError: any host rejects the job.
         TimeoutError: rank 0 stopped sending heartbeats.
     """
-    raw_job_info = get_while_alive(hosts, _PROPOSAL_KEY, writer=0)
+    raw_job_info = wait_for_record(hosts, _JOB_INFO_KEY, writer=0)
     if isinstance(raw_job_info, str):
         raise UserError(f"on the node of rank 0: {raw_job_info}")
     try:
@@ -186,7 +186,7 @@ def _reply_to_proposal(definition: JobDefinition, hosts: Hosts, rank: int) -> tu
         hosts.put(f"answer/{rank}", str(error))
         raise UserError(str(error)) from None
     hosts.put(f"answer/{rank}", "")
-    if rejection := get_while_alive(hosts, _REJECTION_KEY, writer=0):
+    if rejection := wait_for_record(hosts, _REJECTION_KEY, writer=0):
         directory.discard()
         raise UserError(f"on another node: {rejection}")
     return directory, job_info.resume
@@ -201,7 +201,7 @@ def _exit_barrier(job: Job) -> None:
     deadline = time.monotonic() + _EXIT_BARRIER_TIMEOUT_S
     for rank in other_ranks:
         while not (job.directory.path / f"refused-{rank}").exists() and time.monotonic() < deadline:
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _restart_marker_path() -> Path | None:

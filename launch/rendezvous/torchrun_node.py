@@ -22,11 +22,11 @@ from typing import TextIO
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.errors import FAILED, RunFailedError, report
-from gosgd.launch.process_setup import SIGNALS, may_use_virtual_local_rank
+from gosgd.launch.errors import FAILED, RunFailedError, report_error
+from gosgd.launch.process_setup import LAUNCHER_SIGNALS, may_use_virtual_local_rank
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_membership import HostMembership
-from gosgd.launch.rendezvous.relay import Relay
+from gosgd.launch.rendezvous.relay import StoreRelay
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.job_membership import JobMembership, Placement
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -34,7 +34,7 @@ from gosgd.utils.atomic_files import write_atomically
 
 _PER_RANK_ENV_VARS = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
 """Environment variables that torchrun may set differently for each process on a node."""
-_POLL_S = 0.01
+_POLL_INTERVAL_S = 0.01
 _PROCESS_START_TIMEOUT_S = 300.0
 
 
@@ -71,10 +71,12 @@ class TorchrunMembership(HostMembership):
         relay = None
         if job.hosts is not None:
             client = StoreClient(Address(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
-            relay = Relay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
+            relay = StoreRelay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
         super().__init__(plan, relay)
         self._torchrun_job = job
-        self._running = job.directory  # treat the job as already running, since another local torchrun may share it
+        self._existing_shm_dir = (
+            job.directory
+        )  # treat the job as already running, since another local torchrun may share it
         self.ranks = node_ranks()
         self._placements: dict[int, Placement] = {}
 
@@ -85,7 +87,7 @@ class TorchrunMembership(HostMembership):
             RunFailedError: a local process did not start, or torchrun's store is unreachable.
         """
         job = self._torchrun_job
-        self._job = job.directory
+        self._shm_dir = job.directory
         self._placements = {rank: self._wait_for_placement(rank) for rank in self.ranks[1:]}
         self._placements[job.rank] = _current_placement()
         if job.hosts is not None and self._relay is not None:
@@ -107,7 +109,7 @@ class TorchrunMembership(HostMembership):
                 raise RunFailedError(
                     f"torchrun's process with rank {rank} has not started within {_PROCESS_START_TIMEOUT_S:.0f} s"
                 )
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return Placement(*json.loads(path.read_text()))
 
     def placement(self, rank: int) -> Placement:
@@ -143,7 +145,7 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
         try:
             exit_code = supervise(TorchrunMembership(plan, job))
         except Exception as error:
-            exit_code = report(error)
+            exit_code = report_error(error)
         print(exit_code, file=file, flush=True)
     return exit_code
 
@@ -154,7 +156,7 @@ def wait_for_supervisor(job: Job) -> int:
     while not path.exists():  # no timeout needed: if local rank 0 fails, torchrun kills this process
         if not job.directory.path.exists():
             return FAILED
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     with path.open() as file:  # an open file stays readable after the shared-memory directory is removed
         _forward_signals_to(int(file.readline()))
         placement = json.dumps(_current_placement())
@@ -168,11 +170,13 @@ def wait_for_supervisor(job: Job) -> int:
 
 def _forward_signals_to(supervisor_pid: int) -> None:
     def forward_signal(signum: int, frame: FrameType | None) -> None:
-        for stop_signal in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
+        for (
+            stop_signal
+        ) in LAUNCHER_SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
             signal.signal(stop_signal, signal.SIG_IGN)
         with contextlib.suppress(ProcessLookupError):
             os.kill(supervisor_pid, signum)
 
-    for signum in SIGNALS:
+    for signum in LAUNCHER_SIGNALS:
         if signal.getsignal(signum) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
             signal.signal(signum, forward_signal)

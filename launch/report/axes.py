@@ -17,8 +17,8 @@ Figure = Any
 STEPS_LABEL = "global step"
 TIME_LABEL = "seconds of training"
 SIMULATED_TIME_LABEL = "simulated seconds"
-_FIGURE_WIDTH = 11
-_COLUMN_WIDTH = 3.25
+_FIGURE_WIDTH_INCHES = 11
+_PAPER_COLUMN_INCHES = 3.25
 _LOG_SCALE_MIN_RATIO = 20
 """An axis is logarithmic if the ratio of its largest to its smallest positive value exceeds this."""
 _LEGEND_ROWS = 11
@@ -27,13 +27,13 @@ _MAX_TICKS = 6
 
 def subplot_grid(rows: int, columns: int, height: float, **options: Any) -> tuple[Figure, Any]:
     """Return a figure and its grid of axes, shape [rows, columns]. `height` is per row, in inches."""
-    figure = matplotlib.figure.Figure(figsize=(_FIGURE_WIDTH, 0.5 + rows * height))
+    figure = matplotlib.figure.Figure(figsize=(_FIGURE_WIDTH_INCHES, 0.5 + rows * height))
     return figure, figure.subplots(rows, columns, squeeze=False, **options)
 
 
 def single_panel(height: float = 2.1) -> tuple[Figure, Axes]:
     """Return a figure with a single subplot, sized to fit one column of a paper."""
-    figure = matplotlib.figure.Figure(figsize=(_COLUMN_WIDTH, height))
+    figure = matplotlib.figure.Figure(figsize=(_PAPER_COLUMN_INCHES, height))
     return figure, figure.subplots()
 
 

@@ -75,7 +75,7 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
 
 def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
     """Return the time and the bytes sent per worker to reach the target metric, or None if it was not reached."""
-    evaluation = None if run.target is None else run.target.first_reaching(run.all_evaluations)
+    evaluation = None if run.target is None else run.target.first_eval_reaching(run.all_evaluations)
     if evaluation is None:
         return None
     (sent_bytes,) = cumulative_sent_bytes(run, np.array([evaluation["step"]], float))

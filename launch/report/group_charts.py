@@ -25,7 +25,7 @@ _MARKERS = "os^vDP<>X*"
 _MAX_MARKERS = 30
 
 
-class _Column(NamedTuple):
+class _PlotColumn(NamedTuple):
     """A column of subplots, defined by the `Curve` field on the x-axis and the indices of the groups to plot."""
 
     field: str
@@ -33,20 +33,20 @@ class _Column(NamedTuple):
     groups: set[int]
 
 
-def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_Column]:
+def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_PlotColumn]:
     """Return one column per x-axis: steps, time, then bytes. Simulated and wall-clock time get separate columns."""
     all_ids = {group.number for group in groups}
     simulated_ids = {group.number for group in groups if group.is_simulated}
     columns = [
-        _Column("steps", axes.STEPS_LABEL, all_ids),
-        _Column("seconds", axes.SIMULATED_TIME_LABEL, simulated_ids),
-        _Column("seconds", "wall-clock seconds" if simulated_ids else axes.TIME_LABEL, all_ids - simulated_ids),
-        _Column("sent_bytes", "bytes sent per worker", all_ids),
+        _PlotColumn("steps", axes.STEPS_LABEL, all_ids),
+        _PlotColumn("seconds", axes.SIMULATED_TIME_LABEL, simulated_ids),
+        _PlotColumn("seconds", "wall-clock seconds" if simulated_ids else axes.TIME_LABEL, all_ids - simulated_ids),
+        _PlotColumn("sent_bytes", "bytes sent per worker", all_ids),
     ]
     return [column for column in columns if column.groups]
 
 
-class _Row(NamedTuple):
+class _PlotRow(NamedTuple):
     """A row of subplots for one metric. `bands` maps a group's index to its mean curve and error band."""
 
     key: str
@@ -80,7 +80,7 @@ def plot_losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
         figure, ((axis,),) = axes.subplot_grid(1, 1, 3.5)
         _draw_losses(axis, rows, shown_groups)
         axes.add_side_legend(axis)
-        _legend_below(figure, shown_groups)
+        _add_legend_below(figure, shown_groups)
         yield figure
 
 
@@ -112,7 +112,7 @@ def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
         figure, axis = axes.single_panel(2.4)
         _draw_losses(axis, rows, shown_groups)
         axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1))
-        _legend_below(figure, shown_groups)
+        _add_legend_below(figure, shown_groups)
         yield "losses", figure
     rows = [
         *_held_out_rows(groups, "", tables.CONSENSUS_MODEL),
@@ -124,7 +124,7 @@ def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
                 figure, axis = axes.single_panel()
                 _draw_row([axis], [column], row, shown_groups)
                 _label_column(axis, column, [row])
-                _legend_below(figure, shown_groups)
+                _add_legend_below(figure, shown_groups)
                 yield f"{row.title} by {column.title}", figure
 
 
@@ -157,7 +157,7 @@ def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], 
     axis.set_ylim(len(groups) - 0.4, -0.6)
 
 
-def _draw_losses(axis: Axes, rows: Sequence[_Row], shown_groups: Sequence[SeedGroup]) -> None:
+def _draw_losses(axis: Axes, rows: Sequence[_PlotRow], shown_groups: Sequence[SeedGroup]) -> None:
     for row, linestyle in zip(rows, ("-", "--"), strict=True):
         axis.plot([], [], color="#5b6675", label=row.title, linestyle=linestyle)
         for group in shown_groups:
@@ -182,26 +182,26 @@ def _wrap_title(title: str) -> str:
     return title.replace(": ", ":\n")
 
 
-def _held_out_rows(groups: Sequence[SeedGroup], prefix: str, model: str) -> list[_Row]:
+def _held_out_rows(groups: Sequence[SeedGroup], prefix: str, model: str) -> list[_PlotRow]:
     names = dict.fromkeys(["accuracy", "mae", "loss", *tables.metric_names(groups, 2)])
     split = evaluation_split(groups)
     return [_metric_row(groups, f"{model}: {split} {name}", evaluation_curve, f"test_{prefix}{name}") for name in names]
 
 
-def _loss_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
+def _loss_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
     return [
         _metric_row(groups, f"{tables.CONSENSUS_MODEL}: {evaluation_split(groups)}", evaluation_curve, "test_loss"),
         _metric_row(groups, f"{tables.LOCAL_MODELS}: training", worker_curve, "loss"),
     ]
 
 
-def _training_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
+def _training_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
     return [
         _metric_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")
     ]
 
 
-def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
+def _error_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
     def get_curve(run: RunData, key: str) -> Curve | None:
         return metric_curve(run, [line for line in run.evaluations if line["step"]], key)
 
@@ -214,19 +214,19 @@ def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
 
 def _metric_row(
     groups: Sequence[SeedGroup], title: str, get_curve: Callable[[RunData, str], Curve | None], key: str
-) -> _Row:
+) -> _PlotRow:
     bands = {}
     has_results = any(group.finished for group in groups)
     for group in groups:
         # Leave out diverged runs, whose huge values would squash all other curves.
-        runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
+        runs = [run for run in group.plotted_runs if not (has_results and run.state == "diverged")]
         if curves := [curve for run in runs if (curve := get_curve(run, key)) is not None]:
             bands[group.number] = average_curves(curves, are_complete=bool(group.finished))
     target = groups[0].runs[0].target
-    return _Row(key, title, bands, target.value if target and target.key == key else None)
+    return _PlotRow(key, title, bands, target.value if target and target.key == key else None)
 
 
-def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
+def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iterator[Figure]:
     """Yield figures that each highlight up to ten configurations and show the rest in grey."""
     rows = [row for row in rows if row.bands]
     columns = _columns_with_data(groups, rows)
@@ -236,23 +236,23 @@ def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator
             _draw_row(panels, columns, row, shown_groups)
         for axis, column in zip(grid[-1], columns, strict=True):
             _label_column(axis, column, rows)
-        _legend_below(figure, shown_groups)
+        _add_legend_below(figure, shown_groups)
         yield figure
 
 
-def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
+def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iterator[list[SeedGroup]]:
     """Split the groups that have data into chunks of at most ten, so that colours are unique within a chunk."""
     groups_with_data = [group for group in groups if any(group.number in row.bands for row in rows)]
     for _, shown_groups in itertools.groupby(groups_with_data, lambda group: group.number // PALETTE_SIZE):
         yield list(shown_groups)
 
 
-def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> list[_Column]:
+def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> list[_PlotColumn]:
     has_bytes = any((band.mean.sent_bytes > 0).any() for row in rows for band in row.bands.values())
     return _x_axis_columns(groups) if has_bytes else _x_axis_columns(groups)[:-1]
 
 
-def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
+def _label_column(axis: Axes, column: _PlotColumn, rows: Sequence[_PlotRow]) -> None:
     axis.set_xlabel(column.title)
     if column.field == "sent_bytes":
         sent_bytes = [band.mean.sent_bytes for row in rows for band in row.bands.values()]
@@ -261,7 +261,9 @@ def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
         axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
 
-def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown_groups: Sequence[SeedGroup]) -> None:
+def _draw_row(
+    panels: Sequence[Axes], columns: Sequence[_PlotColumn], row: _PlotRow, shown_groups: Sequence[SeedGroup]
+) -> None:
     shown_indices = {group.number for group in shown_groups}
     opacity = min(0.18, 0.7 / len(shown_groups))  # bands that overlap must not hide the curves
     for axis, column in zip(panels, columns, strict=True):
@@ -283,20 +285,20 @@ def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, sho
             axis.text(0.01, row.target, "target", transform=axis.get_yaxis_transform(), va="bottom", fontsize=8)
         for group in shown_groups:
             if column.field == "seconds" and group.number in column.groups:
-                for run in group.plotted:
+                for run in group.plotted_runs:
                     axes.mark_failures(axis, run, group_color(group.number))
     panels[0].set_ylabel(_wrap_title(row.title))
     axes.set_y_scale(panels[0], row.title, [band.mean.values for band in row.bands.values()])
 
 
-def _draw_workers(panels: Sequence[Axes], columns: Sequence[_Column], run: RunData, key: str) -> None:
+def _draw_workers(panels: Sequence[Axes], columns: Sequence[_PlotColumn], run: RunData, key: str) -> None:
     for lines in run.workers.values():
         if (curve := metric_curve(run, lines, key)) is not None:
             for axis, column in zip(panels, columns, strict=False):
                 axis.plot(getattr(curve, column.field), curve.values, color=group_color(0), alpha=0.25, linewidth=0.8)
 
 
-def _legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
+def _add_legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
     max_chars = int(figure.get_figwidth() * 72 / (_CHAR_WIDTH_EM * matplotlib.rcParams["legend.fontsize"]))
     labels = [axes.wrap_label(_legend_label(group), min(60, max_chars - 8)) for group in groups]
     handles = [Line2D([], [], **_line_style(group.number) | {"markersize": 5}) for group in groups]
@@ -314,4 +316,4 @@ def _legend_label(group: SeedGroup) -> str:
         return group.label
     if group.finished:
         return f"{group.label} ({len(group.finished)} of {len(group.runs)} runs)"
-    return f"{group.label} ({', '.join(dict.fromkeys(run.state for run in group.plotted))})"
+    return f"{group.label} ({', '.join(dict.fromkeys(run.state for run in group.plotted_runs))})"

@@ -38,7 +38,7 @@ class SeedGroup:
         return [run for run in self.runs if run.state == FINISHED]
 
     @property
-    def plotted(self) -> list[RunData]:
+    def plotted_runs(self) -> list[RunData]:
         """The finished runs or, if there are none, all runs that have logged metrics."""
         return self.finished or [run for run in self.runs if run.workers]
 
@@ -58,7 +58,7 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     if len(first_runs) == len(runs) and runs[0].planned is None:  # outside a sweep, the user chose the run names
         labels = [run.name for run in runs]
     else:
-        labels = _labels(first_runs, settings)
+        labels = _make_labels(first_runs, settings)
     if len({run.split for run in first_runs}) > 1:  # the evaluation split differs, so show it in each label
         labels = [f"{label} ({run.split})" for label, run in zip(labels, first_runs, strict=True)]
     return list(map(SeedGroup, range(len(first_runs)), labels, settings, runs_by_group.values()))
@@ -74,7 +74,7 @@ def differing_keys(runs: Sequence[RunData]) -> list[str]:
     """Return the configuration keys that differ between runs. An option that only one method has does not count."""
     configs = list(map(_shared_config, runs))
     keys = dict.fromkeys(key for config in configs for key in config)
-    return [key for key in keys if _differs(key, configs)]
+    return [key for key in keys if _key_differs(key, configs)]
 
 
 def format_value(value: Any) -> str:
@@ -87,7 +87,7 @@ def _shared_config(run: RunData) -> Config:
     return {key: value for key, value in run.config.items() if key not in _PER_RUN_KEYS and value is not None}
 
 
-def _differs(key: str, configs: Sequence[Config]) -> bool:
+def _key_differs(key: str, configs: Sequence[Config]) -> bool:
     values = {format_value(config[key]) for config in configs if key in config}
     if len(values) > 1:
         return True
@@ -118,7 +118,7 @@ def _distinguishing_settings(first_runs: Sequence[RunData]) -> list[Config]:
     return settings
 
 
-def _labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[str]:
+def _make_labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[str]:
     """Label each group with only the settings that are needed to distinguish it from the other groups."""
     if len(first_runs) == 1:
         return [first_runs[0].variant or first_runs[0].method]
@@ -141,5 +141,5 @@ def _format_setting(key: str, value: Any, is_ambiguous: bool) -> str:
     if value is None:
         return f"no {section.removesuffix('.0') if leaf_key in _COMPONENT_NAME_KEYS else key}"
     if leaf_key in _VALUE_ONLY_LABEL_KEYS:
-        return format_value(value).removeprefix(f"{stored_objects.MODULE}:")
+        return format_value(value).removeprefix(f"{stored_objects.MODULE_NAME}:")
     return f"{key if is_ambiguous else leaf_key}={format_value(value)}"

@@ -13,12 +13,12 @@ from gosgd.launch.report.notes import notes
 _MAX_COLUMNS = 7
 """Number of columns that fit on a page. A wider table keeps only the first metric and the target metric."""
 # pdfLaTeX cannot typeset Greek letters in text, and names such as "ρ=0.1" are common.
-_GREEK = {
+_GREEK_NAMES = {
     letter: unicodedata.name(letter).split()[-1].replace("LAMDA", "LAMBDA")
     for letter in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΦΨΩ"
 }
 _ESCAPES = {
-    **{letter: rf"$\{name.lower() if letter.islower() else name.title()}$" for letter, name in _GREEK.items()},
+    **{letter: rf"$\{name.lower() if letter.islower() else name.title()}$" for letter, name in _GREEK_NAMES.items()},
     **{character: rf"\{character}" for character in "&%$#_{}"},
     **{character: f"{{{character}}}" for character in "[]*"},  # or LaTeX reads them as options of a preceding \\
     **{character: f"${character}$" for character in "<>|"},

@@ -20,7 +20,7 @@ class LocalEvaluations(NamedTuple):
 
     lines: Sequence[MetricsLine] = ()  # per evaluation: the step, the slowest worker's time and `test_local_*` metrics
     final: MetricsLine | None = None  # metrics before the final weight averaging; None unless all workers have them
-    incomplete: int = 0  # evaluations that were skipped because a worker's result is missing
+    num_incomplete: int = 0  # evaluations that were skipped because a worker's result is missing
 
 
 def average_local_models(

@@ -62,5 +62,5 @@ def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
     for key, description in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
         if incomplete_runs := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
             yield f"warning: the final results lack the {description} of some workers: {name_list(incomplete_runs)}"
-    if skip_counts := [f"{run.local.incomplete} in {run.name}" for run in runs if run.local.incomplete]:
+    if skip_counts := [f"{run.local.num_incomplete} in {run.name}" for run in runs if run.local.num_incomplete]:
         yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(skip_counts)}"

@@ -21,7 +21,7 @@ from gosgd.configs.loader import flatten
 from gosgd.launch.report.local_models import LOCAL_PREFIX, LocalEvaluations, average_local_models
 from gosgd.launch.report.target import Target
 from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix, read_confusion_matrix
-from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_json_object, read_lines
+from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory, read_json_object, read_lines
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
 
@@ -205,12 +205,13 @@ def _find_runs(folder: Path) -> list[Path]:
     run_dirs = []
     for path, subdirs, files in os.walk(folder):
         subdirs[:] = sorted((name for name in subdirs if not name.startswith(".")), key=_natural_order)
-        if RESOLVED in files:
+        if RESOLVED_CONFIG_FILE in files:
             run_dirs.append(Path(path))
             subdirs.clear()
     if not run_dirs:
         raise UserError(
-            f"got {folder}, which contains no {RESOLVED}; expected a run directory or a folder of run directories"
+            f"got {folder}, which contains no {RESOLVED_CONFIG_FILE}; expected a run directory or a folder of run"
+            " directories"
         )
     return run_dirs
 

@@ -45,15 +45,15 @@ _SECONDS_COLUMN = Column("seconds_of_all_jobs", "seconds", "{:,.1f}".format)
 _BYTES_COLUMN = Column("sent_bytes_per_worker", "sent/worker", size)
 _THROUGHPUT_COLUMN = Column("samples_per_second", "samples/s", lambda rate: f"{rate:,.0f}" if rate else "-")
 _SIMULATED_TIME_COLUMN = Column(SIMULATED_TIME_KEY, "simulated seconds", "{:,.2f}".format)
-_TIME_TO_TARGET = {
+_TIME_TO_TARGET_COLUMNS = {
     False: Column("seconds_to_target", "to target: wall-clock seconds", "{:,.1f}".format),
     True: Column("simulated_seconds_to_target", "to target: simulated seconds", "{:,.2f}".format),
 }
 """Keyed by `is_simulated`, because simulated and wall-clock times must not share a column."""
-_BYTES_TO_TARGET = Column("bytes_to_target", "to target: sent/worker", size)
+_BYTES_TO_TARGET_COLUMN = Column("bytes_to_target", "to target: sent/worker", size)
 _NOT_REACHED = "not reached"
 _LOST_MASS_COLUMN = Column("mass_lost", "mass lost", "{:.4g}".format)
-_BEST_STEP = Column("best_step", "best model: step", "{:,.0f}".format)
+_BEST_STEP_COLUMN = Column("best_step", "best model: step", "{:,.0f}".format)
 
 
 def run_results(run: RunData) -> dict[str, Any]:
@@ -63,24 +63,24 @@ def run_results(run: RunData) -> dict[str, Any]:
     return (
         run.summary
         | {_SECONDS_COLUMN.key: seconds, _BYTES_COLUMN.key: run.sent_bytes}
-        | _best_results(run)
+        | _best_model_results(run)
         | _target_results(run)
     )
 
 
-def _best_results(run: RunData) -> dict[str, Any]:
+def _best_model_results(run: RunData) -> dict[str, Any]:
     if not run.best:
         return {}
     test_metrics = run.planned.best_on_test if run.planned else {}
     metrics = run.best["metrics"] | {f"test_{name}": value for name, value in test_metrics.items()}
-    return {f"best_{name}": value for name, value in metrics.items()} | {_BEST_STEP.key: run.best["step"]}
+    return {f"best_{name}": value for name, value in metrics.items()} | {_BEST_STEP_COLUMN.key: run.best["step"]}
 
 
 def _target_results(run: RunData) -> dict[str, float | str | None]:
     if run.target is None or not any(run.target.key in line for line in run.all_evaluations):
         return {}
     seconds, sent_bytes = cost_to_target(run) or (_NOT_REACHED, _NOT_REACHED)
-    return {_TIME_TO_TARGET[run.is_simulated].key: seconds, _BYTES_TO_TARGET.key: sent_bytes}
+    return {_TIME_TO_TARGET_COLUMNS[run.is_simulated].key: seconds, _BYTES_TO_TARGET_COLUMN.key: sent_bytes}
 
 
 def metric_values(group: SeedGroup, key: str) -> list[float]:
@@ -127,7 +127,7 @@ def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
     return Column(prefix + name, f"{model}: {split} {name.replace('_', ' ')}", f"{{:{metric_format(name)}}}".format)
 
 
-def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
+def _best_model_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
     """Return the table columns for each run's best checkpoint, as selected by `train.monitor`."""
     best_models = [run.best for group in groups for run in group.runs if run.best]
     names = dict.fromkeys(
@@ -137,11 +137,11 @@ def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> 
     for name in dict.fromkeys([*metric_names(groups, 2), *names]):
         if any(metric_values(group, f"best_test_{name}") for group in groups):
             columns.append(_metric_column("best_test_", name, "best model", "test"))
-    return [*columns, _BEST_STEP] if best_models else []
+    return [*columns, _BEST_STEP_COLUMN] if best_models else []
 
 
 def _model_columns(groups: Sequence[SeedGroup]) -> list[Column]:
-    return [*task_columns(groups), *_best_columns(groups)]
+    return [*task_columns(groups), *_best_model_columns(groups)]
 
 
 def _time_columns(groups: Sequence[SeedGroup]) -> list[Column]:
@@ -153,7 +153,7 @@ def _time_columns(groups: Sequence[SeedGroup]) -> list[Column]:
 def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     if groups[0].runs[0].target is None:
         return []
-    return [*dict.fromkeys(_TIME_TO_TARGET[group.is_simulated] for group in groups), _BYTES_TO_TARGET]
+    return [*dict.fromkeys(_TIME_TO_TARGET_COLUMNS[group.is_simulated] for group in groups), _BYTES_TO_TARGET_COLUMN]
 
 
 # ---- Human-readable tables
@@ -175,7 +175,7 @@ def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return the main results: a row of shared headings, a row of titles, and a row for each group."""
     time_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
-    best_columns = _best_columns(groups, only_monitored=True)
+    best_columns = _best_model_columns(groups, only_monitored=True)
     columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or time_columns)]
     tuned_keys = _tuned_keys(groups)
     leaf_names = [key.rpartition(".")[2] for key in tuned_keys]
@@ -191,7 +191,7 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
 
 def terminal_table(groups: Sequence[SeedGroup]) -> str:
     """Format the summary table for the terminal, followed by the footnotes and the best groups."""
-    return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_best_groups(groups)])])
+    return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_describe_winners(groups)])])
 
 
 def _tuned_keys(groups: Sequence[SeedGroup]) -> list[str]:
@@ -205,7 +205,7 @@ def _tuned_cell(group: SeedGroup, key: str) -> str:
     return "-" if run.config.get(key) is None else f"{format_value(run.config[key])} (fixed)"
 
 
-def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
+def _describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield one line each that names the configuration with the highest accuracy and with the lowest loss."""
     if len({group.runs[0].split for group in groups}) > 1:
         return

@@ -56,7 +56,7 @@ class Target(NamedTuple):
         """The metric's key in an evaluation record."""
         return f"test_{self.metric}"
 
-    def first_reaching(self, evaluations: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+    def first_eval_reaching(self, evaluations: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
         """Return the first evaluation that is at least as good as the target."""
         return next(filter(self._is_reached, evaluations), None)
 

@@ -23,7 +23,7 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
 
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 class DetachCallback(SupervisorCallback):
@@ -32,9 +32,9 @@ class DetachCallback(SupervisorCallback):
     def __init__(self) -> None:
         # Buffer output in a temporary file, because the run directory does not exist yet.
         self._early_output = tempfile.TemporaryFile("w+", errors="backslashreplace")  # noqa: SIM115
-        read_fd, self._writer = os.pipe()
-        self._announced = False
-        _flush()
+        read_fd, self._write_fd = os.pipe()
+        self._has_detached = False
+        _flush_std_streams()
         if launcher_pid := os.fork():
             sys.exit(_wait_for_start(launcher_pid, read_fd, self._early_output))
         os.close(read_fd)
@@ -43,7 +43,7 @@ class DetachCallback(SupervisorCallback):
             os.dup2(devnull.fileno(), 0)
         _redirect_output(self._early_output)
 
-    def follow(self, plan: JobSpec) -> None:
+    def attach_to_job(self, plan: JobSpec) -> None:
         self._directory = plan.directory
         if plan.method_traits.survives_any_loss:
             os.environ[DETACHED_ENV] = str(os.getpid())
@@ -53,9 +53,9 @@ class DetachCallback(SupervisorCallback):
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         """After the job's first step, redirect output to the run directory and let the foreground process exit."""
-        if self._announced or not self._members.total_steps():
+        if self._has_detached or not self._members.total_steps():
             return
-        self._announced = True
+        self._has_detached = True
         path = self._directory.logs.absolute() / "launcher.log"
         with path.open("a") as log:
             log.write(_read_all(self._early_output))
@@ -67,14 +67,14 @@ class DetachCallback(SupervisorCallback):
             f"stop it        kill {os.getpid()}\n"
         )
         with contextlib.suppress(BrokenPipeError):  # the foreground process was killed
-            os.write(self._writer, os.fsencode(instructions))
+            os.write(self._write_fd, os.fsencode(instructions))
 
 
 def _wait_for_start(launcher_pid: int, read_fd: int, early_output: IO[str]) -> int:
     """Wait for the launcher to start training or exit, print its instructions or output, and return an exit code."""
     for signum in (signal.SIGINT, signal.SIGTERM):  # forward signals, so that Ctrl-C also stops the job
         signal.signal(signum, lambda signum, frame: os.kill(launcher_pid, signum))
-    while not select.select([read_fd], [], [], _POLL_S)[0]:
+    while not select.select([read_fd], [], [], _POLL_INTERVAL_S)[0]:
         exited_pid, status = os.waitpid(launcher_pid, os.WNOHANG)
         if exited_pid:
             print(_read_all(early_output), end="", file=sys.stderr)
@@ -85,7 +85,7 @@ def _wait_for_start(launcher_pid: int, read_fd: int, early_output: IO[str]) -> i
 
 
 def _read_all(file: IO[str]) -> str:
-    _flush()
+    _flush_std_streams()
     file.seek(0)
     return file.read()
 
@@ -95,6 +95,6 @@ def _redirect_output(file: IO[str]) -> None:
         os.dup2(file.fileno(), descriptor)
 
 
-def _flush() -> None:
+def _flush_std_streams() -> None:
     sys.stdout.flush()
     sys.stderr.flush()

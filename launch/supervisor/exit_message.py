@@ -33,7 +33,7 @@ def _exit_code_for_signal(signum: int) -> int:
     return DONE if signum in _PREEMPTION_SIGNALS else 128 + signum
 
 
-def report_end(
+def report_job_end(
     plan: JobSpec, step: int, others: Sequence[int], interrupted: int, checkpoint_errors: Sequence[str]
 ) -> int:
     """Print how the job ended, and return the exit code.
@@ -60,7 +60,7 @@ def report_end(
         print(f"done; {other_workers} will write {directory.summary}")
         return DONE
     if summary is None:
-        was_interrupted = not plan.method_traits.ends_with_final_model(complete=step >= plan.known_steps())
+        was_interrupted = not plan.method_traits.ends_with_final_model(complete=step >= plan.planned_steps())
     else:
         was_interrupted = summary["interrupted"]
     if was_interrupted:

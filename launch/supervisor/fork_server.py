@@ -41,7 +41,7 @@ import numpy as np
 import torch
 from typing_extensions import Self
 
-from gosgd.launch.process_setup import PR_SET_PDEATHSIG, SIGNALS, prctl, python_path
+from gosgd.launch.process_setup import LAUNCHER_SIGNALS, PR_SET_PDEATHSIG, prctl, python_path_env
 from gosgd.utils.errors import UserError
 
 START_METHOD_ENV = "GOSGD_START_METHOD"  # set to `spawn` to start all workers in fresh interpreters
@@ -80,7 +80,7 @@ def spawn(spec: ProcessSpec) -> int:
     return os.posix_spawn(
         sys.executable,
         [sys.executable, "-m", spec.module, *spec.arguments],
-        {**os.environ, **spec.environment, **python_path()},
+        {**os.environ, **spec.environment, **python_path_env()},
         file_actions=[
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
             (os.POSIX_SPAWN_OPEN, 1, str(spec.stdout), flags, 0o666),
@@ -104,11 +104,11 @@ class ForkServer:
         launcher_socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
         sys.stderr.flush()
-        _adopt_orphans(True)  # before Linux 4.11, the subreaper flag only covers processes forked after it is set
+        _set_child_subreaper(True)  # before Linux 4.11, the subreaper flag only covers processes forked after it is set
         pid = _fork()
         if not pid:
-            _serve(server_socket)
-        _adopt_orphans(False)
+            _serve_fork_requests(server_socket)
+        _set_child_subreaper(False)
         server_socket.close()
         launcher_socket.settimeout(_RESPONSE_TIMEOUT_S)
         self.pid, self._socket = pid, launcher_socket
@@ -126,7 +126,7 @@ class ForkServer:
 
     def start(self, spec: ProcessSpec) -> int:
         """Start a child process and return its PID."""
-        pid = None if self.pid is None else self._request(spec)
+        pid = None if self.pid is None else self._request_fork(spec)
         if pid is None:
             self.close()  # the fork server is disabled, dead or hung, so spawn instead
             try:
@@ -147,13 +147,13 @@ class ForkServer:
                 os.waitpid(self.pid, 0)
             self.pid = None
 
-    def _request(self, spec: ProcessSpec) -> int | None:
+    def _request_fork(self, spec: ProcessSpec) -> int | None:
         """Ask the server to fork a process. Return its PID, or None if the server does not respond."""
         if not self._imports_done and self._answer() is None:
             return None
         self._imports_done = True
         launcher_state = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
-        _adopt_orphans(True)
+        _set_child_subreaper(True)
         try:
             self._socket.send(json.dumps(dataclasses.asdict(spec) | launcher_state, default=str).encode())
             pid = self._answer()
@@ -163,7 +163,7 @@ class ForkServer:
         except OSError:
             return None
         finally:
-            _adopt_orphans(False)
+            _set_child_subreaper(False)
         return None if pid is None else int(pid)
 
     def _answer(self) -> Any:
@@ -187,19 +187,19 @@ def _fork() -> int:
         return os.fork()
 
 
-def _adopt_orphans(enabled: bool) -> None:
+def _set_child_subreaper(enabled: bool) -> None:
     """Set whether orphaned descendants are reparented to this process."""
     prctl(_PR_SET_CHILD_SUBREAPER, int(enabled))
 
 
-def _serve(sock: socket.socket) -> NoReturn:
+def _serve_fork_requests(sock: socket.socket) -> NoReturn:
     """Preload modules, then serve fork requests until the launcher closes the socket."""
     launcher_pid = os.getppid()
     try:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         prctl(_PR_SET_NAME, b"gosgd-forks")
         os.setsid()
-        for signum in SIGNALS:  # ignored signals, as under nohup, stay ignored
+        for signum in LAUNCHER_SIGNALS:  # ignored signals, as under nohup, stay ignored
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, signal.SIG_DFL)
         open_fds = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
@@ -208,7 +208,7 @@ def _serve(sock: socket.socket) -> NoReturn:
                 with contextlib.suppress(OSError):  # the list includes iterdir()'s own, now closed, descriptor
                     os.close(descriptor)
         for descriptor in range(3):
-            _redirect(descriptor, os.devnull, os.O_RDWR)
+            _redirect_fd(descriptor, os.devnull, os.O_RDWR)
         gc.disable()  # garbage collection would trigger copy-on-write of pages shared with the launcher
         for name in _PRELOADED_MODULES:
             importlib.import_module(name)
@@ -256,8 +256,8 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
     os.environ.update(request["environment"])
     _reset_interpreter()
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
-    _redirect(1, request["stdout"], flags)
-    _redirect(2, request["stderr"], flags)
+    _redirect_fd(1, request["stdout"], flags)
+    _redirect_fd(2, request["stderr"], flags)
     sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", buffering=1, closefd=False, errors="backslashreplace")  # noqa: SIM115
     prctl(_PR_SET_NAME, request["name"].encode())
@@ -286,7 +286,7 @@ def _reset_interpreter() -> None:
         torch.set_num_threads(int(threads))
 
 
-def _redirect(target_fd: int, path: str, flags: int) -> None:
+def _redirect_fd(target_fd: int, path: str, flags: int) -> None:
     descriptor = os.open(path, flags, 0o666)
     os.dup2(descriptor, target_fd)
     os.close(descriptor)

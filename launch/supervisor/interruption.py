@@ -9,23 +9,23 @@ from typing import Any
 
 from typing_extensions import Self
 
-from gosgd.launch.process_setup import SIGNALS
+from gosgd.launch.process_setup import LAUNCHER_SIGNALS
 
 _SIGNAL_DEBOUNCE_S = 1.0
 """Signals within this window count as one stop request, because shells and systemd send two signals at once."""
 
 
-class Interruption:
+class StopSignalRecorder:
     """Context manager that records stop signals instead of letting them terminate the process."""
 
     def __init__(self) -> None:
         self.signal = 0  # the first signal received, or 0
-        self.repeated = 0  # number of stop requests after the first
+        self.repeat_count = 0  # number of stop requests after the first
         self._first_signal_time = 0.0
         self._previous_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Self:
-        self._previous_handlers = {signum: signal.getsignal(signum) for signum in SIGNALS}
+        self._previous_handlers = {signum: signal.getsignal(signum) for signum in LAUNCHER_SIGNALS}
         for signum, handler in self._previous_handlers.items():
             if handler is not signal.SIG_IGN:  # ignored signals, as under nohup, stay ignored
                 signal.signal(signum, self.record)
@@ -43,6 +43,6 @@ class Interruption:
         elif number == signal.SIGUSR2:
             return  # not a second request: the SLURM scripts resend SIGUSR2 until all workers have saved
         elif now - self._first_signal_time > _SIGNAL_DEBOUNCE_S:
-            self.repeated += 1
+            self.repeat_count += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
             self.signal = number  # prefer SIGTERM to a simultaneous SIGHUP, which Python delivers first

@@ -15,7 +15,7 @@ class Placement(NamedTuple):
     """A worker's device assignment and CPU affinity."""
 
     environment: Mapping[str, str]  # `LOCAL_RANK` and other variables that select the worker's devices
-    processors: Sequence[int] = ()  # if empty, the worker inherits the supervisor's CPU affinity
+    cpu_affinity: Sequence[int] = ()  # if empty, the worker inherits the supervisor's CPU affinity
 
 
 class JobMembership:
@@ -32,9 +32,9 @@ class JobMembership:
 
     def __init__(self, plan: JobSpec, running: ShmDirectory | None = None, added: int = 0) -> None:
         self._plan = plan
-        self._running = running
+        self._existing_shm_dir = running
         self._workers_to_add = added
-        self._job: ShmDirectory | None = None
+        self._shm_dir: ShmDirectory | None = None
         self.ranks: Sequence[int] = range(plan.workers) if running is None else []
         self.servers = plan.method_traits.servers if running is None else 0
 
@@ -45,16 +45,16 @@ class JobMembership:
             UserError: the run directory cannot be used, the running job has too few free ranks, or it has just ended.
         """
         plan = self._plan
-        if self._running is not None:
-            self._job = self._running
-            self.ranks = self._reserve(self._running)
+        if self._existing_shm_dir is not None:
+            self._shm_dir = self._existing_shm_dir
+            self.ranks = self._reserve_ranks(self._existing_shm_dir)
         else:
-            self._job = ShmDirectory.create(plan.limits.max_workers, plan.workers)
+            self._shm_dir = ShmDirectory.create(plan.limits.max_workers, plan.workers)
             plan.prepare_directory()
-            plan.directory.write_job_file(self._job)
-        return self._job
+            plan.directory.write_job_file(self._shm_dir)
+        return self._shm_dir
 
-    def _reserve(self, shm_dir: ShmDirectory) -> list[int]:
+    def _reserve_ranks(self, shm_dir: ShmDirectory) -> list[int]:
         """Lock free ranks, so that launchers which join at the same time get different ranks."""
         ranks: list[int] = []
         try:
@@ -77,16 +77,16 @@ class JobMembership:
     @property
     def is_whole_job(self) -> bool:
         """Whether this launcher started the job alone, and can therefore restart the whole job."""
-        return self._running is None
+        return self._existing_shm_dir is None
 
     def placement(self, rank: int) -> Placement:
         return Placement({"LOCAL_RANK": str(rank)})
 
-    def news(self) -> list[str]:
+    def pending_notices(self) -> list[str]:
         """Return new messages about hosts that joined or left. A single-host job has none."""
         return []
 
-    def other_hosts(self) -> list[HostDiagnosis]:
+    def remote_diagnoses(self) -> list[HostDiagnosis]:
         """Return each remote host's rank states for hang detection. A single-host job has none."""
         return []
 
@@ -96,12 +96,12 @@ class JobMembership:
         Returns:
             Ranks of other launchers' workers that are still running.
         """
-        if self._job is None:
+        if self._shm_dir is None:
             return []
-        other_ranks = sorted(self._job.ranks_in_use() - set(self.ranks))
-        if other_ranks or self._running is not None:
-            self._job.release()
+        other_ranks = sorted(self._shm_dir.ranks_in_use() - set(self.ranks))
+        if other_ranks or self._existing_shm_dir is not None:
+            self._shm_dir.release()
         else:  # remove the shared memory even if one of this launcher's workers could not be killed
-            self._job.remove()
-        self._plan.directory.remove_job_file(self._job)
+            self._shm_dir.remove()
+        self._plan.directory.remove_job_file(self._shm_dir)
         return other_ranks

@@ -19,14 +19,14 @@ class Command(NamedTuple):
     arguments: Sequence[str]
 
 
-class Fallback(NamedTuple):
+class RestartFallback(NamedTuple):
     """Extra arguments for restarting a failed worker, intended to avoid the same failure."""
 
     arguments: Sequence[str]  # appended to the worker's command on all later starts
     description: str  # appended to the restart message
 
 
-class Limits(NamedTuple):
+class ProcessLimits(NamedTuple):
     """Limits for the processes of a job."""
 
     max_workers: int
@@ -48,16 +48,16 @@ class _RunOptions(Protocol):
     def grace_s(self) -> float: ...
 
 
-def limits_from_options(options: _RunOptions, threads: int) -> Limits:
-    return Limits(max(options.workers, options.max_workers), options.restarts, options.grace_s, threads)
+def limits_from_options(options: _RunOptions, threads: int) -> ProcessLimits:
+    return ProcessLimits(max(options.workers, options.max_workers), options.restarts, options.grace_s, threads)
 
 
 class LivenessReports(Protocol):
     """Lists this host's live processes, and records when remote processes were last reported alive."""
 
-    def find_local(self) -> list[str]: ...
+    def list_local_processes(self) -> list[str]: ...
 
-    def write_remote(self, reported_at: Mapping[str, float]) -> None: ...
+    def record_remote_liveness(self, reported_at: Mapping[str, float]) -> None: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class JobSpec(ABC):
 
     directory: RunDirectory
     method_traits: MethodTraits  # how the processes of the exchange method are started and restarted
-    limits: Limits
+    limits: ProcessLimits
     workers: int  # initial world size
     resume: bool = False
     accelerators: bool = False  # whether the workers may use GPUs, in which case they cannot be forked
@@ -80,17 +80,17 @@ class JobSpec(ABC):
         """Return the tracker through which hosts share which processes are alive. The default, None, disables it."""
         return None
 
-    def known_steps(self) -> int:
+    def planned_steps(self) -> int:
         """Return the steps per worker as reported by the workers, falling back to `steps`."""
         return int(self.directory.read_environment().get("steps", self.steps))
 
-    def known_samples(self) -> float:
+    def samples_per_local_step(self) -> float:
         """Return the samples per local step as reported by the workers, falling back to `samples`."""
         return float(self.directory.read_environment().get("samples_per_step", self.samples))
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the user-facing option name of a `Limits` field or `checkpoint_every`, for use in messages."""
+        """Return the user-facing option name of a `ProcessLimits` field or `checkpoint_every`, for use in messages."""
 
     @abstractmethod
     def prepare_directory(self) -> None:
@@ -103,10 +103,10 @@ class JobSpec(ABC):
     def on_workers_started(self) -> None:  # noqa: B027 (overriding is optional)
         """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
-    def fallback(self, output: Sequence[str]) -> Fallback | None:
+    def fallback(self, output: Sequence[str]) -> RestartFallback | None:
         """Choose extra restart arguments from a failed worker's log. The default, None, restarts it unchanged."""
         return None
 
-    def newest_common_step(self) -> int | None:
+    def latest_checkpoint_step(self) -> int | None:
         """Return the latest step at which every worker has a checkpoint. The default, None, means no such step."""
         return None

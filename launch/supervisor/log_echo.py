@@ -17,7 +17,7 @@ from gosgd.utils.errors import one_line
 
 _LOG_LINE_PATTERN = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ ")
 _LOG_WARNING_PATTERN = re.compile(r"[\d-]+ [\d:,]+ (?P<level>WARNING|ERROR|CRITICAL) (?P<text>.*)")
-_PYTHON_WARNING = re.compile(r"\S.*?:\d+: \w*(?P<level>Warning): (?P<text>.*)")
+_PYTHON_WARNING_PATTERN = re.compile(r"\S.*?:\d+: \w*(?P<level>Warning): (?P<text>.*)")
 _WORKER_PREFIX = re.compile(r"^worker \d+: ")
 _PATH_OR_NUMBER = re.compile(r"\S*/\S*|\d+")
 _MAX_SIMILAR_WARNINGS = 5
@@ -50,16 +50,16 @@ class LogEcho(SupervisorCallback):
     """Prints each distinct warning from the workers and their `DataLoader` workers once.
 
     Args:
-        everything: whether to also echo stdout and all other log lines.
-        printed: output of the launcher, whose warnings are not shown again.
+        echo_all: whether to also echo stdout and all other log lines.
+        launcher_output: output of the launcher, whose warnings are not shown again.
     """
 
-    def __init__(self, everything: bool, printed: str = "") -> None:
-        self._echo_all = everything
-        self._launcher_output = printed
+    def __init__(self, echo_all: bool, launcher_output: str = "") -> None:
+        self._echo_all = echo_all
+        self._launcher_output = launcher_output
         self._workers: Sequence[WorkerProcess] = ()
-        self._logs: dict[Path, LogTailer] = {}
-        self._shown: set[str] = set()
+        self._log_tailers: dict[Path, LogTailer] = {}
+        self._shown_warnings: set[str] = set()
         self._similar_counts: Counter[str] = Counter()
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
@@ -77,26 +77,26 @@ class LogEcho(SupervisorCallback):
                 show_lines(self._new_lines(worker.logs.stdout), sys.stdout)
 
     def _new_lines(self, log_path: Path) -> list[str]:
-        return self._logs.setdefault(log_path, LogTailer(log_path)).new_lines()
+        return self._log_tailers.setdefault(log_path, LogTailer(log_path)).new_lines()
 
     def select(self, lines: Iterable[str], log: Path) -> Iterator[str]:
         """Filter and format a worker's new stderr lines for the terminal."""
         for line in lines:
             if self._echo_all and _LOG_LINE_PATTERN.match(line):
                 yield line
-            elif warning := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING.match(line):
+            elif warning := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING_PATTERN.match(line):
                 yield from self._deduplicate(warning["level"].lower(), warning["text"] or f"see {log}", log)
 
     def _deduplicate(self, level: str, text: str, log: Path) -> Iterator[str]:
         message = _WORKER_PREFIX.sub("", text)
         template = _PATH_OR_NUMBER.sub("", message)
         if (
-            message in self._shown
+            message in self._shown_warnings
             or f"{message}\n" in self._launcher_output
             or self._similar_counts[template] > _MAX_SIMILAR_WARNINGS
         ):
             return
-        self._shown.add(message)
+        self._shown_warnings.add(message)
         self._similar_counts[template] += 1
         suffix = (
             f" (similar messages go only to the logs, such as {log})"

@@ -21,26 +21,26 @@ class MetricsTailer:
     def __init__(self, directory: RunDirectory, workers: int) -> None:
         self._directory = directory
         existing_files = [path for path in (directory.metrics, *self._worker_metrics_files()) if path.exists()]
-        self._logs = {path: LogTailer(path, path.stat().st_size) for path in existing_files}
-        self._losses: deque[float] = deque(maxlen=workers)
+        self._tailers = {path: LogTailer(path, path.stat().st_size) for path in existing_files}
+        self._recent_losses: deque[float] = deque(maxlen=workers)
 
     def evaluations(self) -> list[dict[str, Any]]:
         """Return the evaluations since the last call."""
-        return self._new_lines(self._directory.metrics)
+        return self._new_records(self._directory.metrics)
 
     def training_loss(self) -> float | None:
         """Return the mean loss over the last `workers` records, or None if there are no records yet.
 
         Averaging each worker's last record instead would include stale losses from failed workers.
         """
-        lines = [line for path in self._worker_metrics_files() for line in self._new_lines(path) if "loss" in line]
+        lines = [line for path in self._worker_metrics_files() for line in self._new_records(path) if "loss" in line]
         for line in sorted(lines, key=lambda line: line["time"]):
-            self._losses.append(math.nan if line["loss"] is None else line["loss"])
-        return sum(self._losses) / len(self._losses) if self._losses else None
+            self._recent_losses.append(math.nan if line["loss"] is None else line["loss"])
+        return sum(self._recent_losses) / len(self._recent_losses) if self._recent_losses else None
 
     def _worker_metrics_files(self) -> list[Path]:
         return list(self._directory.path.glob("workers/*/metrics.jsonl"))
 
-    def _new_lines(self, path: Path) -> list[dict[str, Any]]:
-        lines = self._logs.setdefault(path, LogTailer(path)).new_lines()
+    def _new_records(self, path: Path) -> list[dict[str, Any]]:
+        lines = self._tailers.setdefault(path, LogTailer(path)).new_lines()
         return list(parse_timestamped_records("\n".join(lines)))

@@ -25,10 +25,10 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.output import metric_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import MetricsTailer
-from gosgd.launch.supervisor.shard_results import format_shards
+from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
-from gosgd.trainers.run_files.run_summary import Coverage, task_metrics
+from gosgd.trainers.run_files.run_summary import WorkerCoverage, task_metrics
 from gosgd.utils.errors import clip
 
 _REFRESH_INTERVAL_S = 0.5
@@ -48,28 +48,28 @@ class ProgressBar:
         self._plan = plan
         self._workers = workers or plan.workers
         self._host_suffix = "" if self._workers == plan.workers else " on this host"
-        self._total = self._workers * plan.known_steps()
-        self._view = JobView.open(job)
+        self._total_steps = self._workers * plan.planned_steps()
+        self._job_view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
         if sys.stderr.isatty():
             self._bar = tqdm(bar_format="starting", ncols=_terminal_width(), nrows=20)
-        self._created = time.monotonic()
-        self._first_progress: tuple[float, int] | None = None
-        self._last_drawn = time.monotonic()
-        self._history: deque[tuple[float, int]] = deque()
-        self._metrics = MetricsTailer(plan.directory, self._workers)
+        self._start_time = time.monotonic()
+        self._eta_baseline: tuple[float, int] | None = None
+        self._last_draw_time = time.monotonic()
+        self._step_history: deque[tuple[float, int]] = deque()
+        self._metrics_tailer = MetricsTailer(plan.directory, self._workers)
         self._evaluation: dict[str, Any] = {}
         # When joining a running job, do not repeat the device summary and notices that were printed earlier.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
         self._shown_notices = plan.directory.notices()
-        self._last_read = 0.0
-        self._stop = threading.Event()
+        self._last_read_time = 0.0
+        self._stop_event = threading.Event()
         self._thread: threading.Thread | None = None
 
-    def follow(self, job: ShmDirectory) -> None:
+    def attach_to_job(self, job: ShmDirectory) -> None:
         """Switch to a new shared-memory directory after all workers restart."""
-        self._view = JobView.open(job)
-        self._history.clear()
+        self._job_view = JobView.open(job)
+        self._step_history.clear()
 
     def step(self) -> int:
         """Return the global step, which is the mean step count over the workers."""
@@ -78,64 +78,69 @@ class ProgressBar:
     def update(self) -> None:
         """Redraw the display if the refresh interval has elapsed."""
         now = time.monotonic()
-        if now - self._last_read >= _REFRESH_INTERVAL_S:
+        if now - self._last_read_time >= _REFRESH_INTERVAL_S:
             self._show_updates()
-        if now - self._last_drawn >= (_STATUS_LINE_INTERVAL_S if self._bar is None else _REFRESH_INTERVAL_S):
-            self._last_drawn = now
+        if now - self._last_draw_time >= (_STATUS_LINE_INTERVAL_S if self._bar is None else _REFRESH_INTERVAL_S):
+            self._last_draw_time = now
             with contextlib.suppress(OSError):  # the terminal may have been closed
                 self._draw(now, self._position())
 
     def _show_updates(self) -> None:
         """Print the workers' accelerator setup and any new notices, and read new evaluation results."""
-        self._last_read = time.monotonic()
-        self._total = self._workers * self._plan.known_steps()  # a script reports its step count only after starting
+        self._last_read_time = time.monotonic()
+        self._total_steps = (
+            self._workers * self._plan.planned_steps()
+        )  # a script reports its step count only after starting
         environment = self._plan.directory.read_environment()
         has_accelerators = environment.get("devices") or environment.get("unusable_devices")
         if has_accelerators and environment.get("setup") and not self._has_shown_setup:
             self._has_shown_setup = True
-            self.say(environment["setup"])
+            self.print_line(environment["setup"])
         notices = self._plan.directory.notices()
         for written_at, text in notices:
             if (written_at, text) not in self._shown_notices:
-                self.say(text)
+                self.print_line(text)
         self._shown_notices = notices
-        for record in self._metrics.evaluations():
+        for record in self._metrics_tailer.evaluations():
             if record.get("step") == 0:  # print the untrained model's metrics above the bar, so they stay visible
-                self.say(f"before the first step: {format_evaluation(record)}")
+                self.print_line(f"before the first step: {format_evaluation(record)}")
             else:
                 self._evaluation = record
 
     def _position(self) -> int:
-        steps_done = self._plan.method_traits.completed_steps(self._view, self._workers, self._plan.workers)
-        return min(steps_done, self._total) if self._total else steps_done
+        steps_done = self._plan.method_traits.completed_steps(self._job_view, self._workers, self._plan.workers)
+        return min(steps_done, self._total_steps) if self._total_steps else steps_done
 
     def _samples_per_second(self, now: float) -> float:
-        total_steps = self._view.position()
+        total_steps = self._job_view.position()
         # Reset the window if the counter jumps: up from 0 when this host joins, or backward after all workers fail.
-        if self._history and not 0 < self._history[-1][1] <= total_steps:
-            self._history.clear()
-        self._history.append((now, total_steps))
-        while now - self._history[0][0] > _THROUGHPUT_WINDOW_S and len(self._history) > 2:
-            self._history.popleft()
-        start_time, start_steps = self._history[0]
-        _, end_steps = self._history[-1]
-        return (end_steps - start_steps) * self._plan.known_samples() / (now - start_time) if now > start_time else 0.0
+        if self._step_history and not 0 < self._step_history[-1][1] <= total_steps:
+            self._step_history.clear()
+        self._step_history.append((now, total_steps))
+        while now - self._step_history[0][0] > _THROUGHPUT_WINDOW_S and len(self._step_history) > 2:
+            self._step_history.popleft()
+        start_time, start_steps = self._step_history[0]
+        _, end_steps = self._step_history[-1]
+        return (
+            (end_steps - start_steps) * self._plan.samples_per_local_step() / (now - start_time)
+            if now > start_time
+            else 0.0
+        )
 
     def _describe_time(self, now: float, steps_done: int) -> str:
         """Return the remaining time if it is known, and otherwise the elapsed time."""
         # Measure speed from the first observed step, excluding startup time and steps taken before a resume.
-        if self._first_progress is None or not 0 < self._first_progress[1] <= steps_done:
-            self._first_progress = now, steps_done
-        start, start_steps = self._first_progress
-        if start_steps < steps_done < self._total:
-            return (
-                f"{tqdm.format_interval((now - start) * (self._total - steps_done) / (steps_done - start_steps))} left"
-            )
-        return f"in {tqdm.format_interval(now - self._created)}"
+        if self._eta_baseline is None or not 0 < self._eta_baseline[1] <= steps_done:
+            self._eta_baseline = now, steps_done
+        start, start_steps = self._eta_baseline
+        if start_steps < steps_done < self._total_steps:
+            remaining_s = (now - start) * (self._total_steps - steps_done) / (steps_done - start_steps)
+            return f"{tqdm.format_interval(remaining_s)} left"
+        return f"in {tqdm.format_interval(now - self._start_time)}"
 
     def _draw(self, now: float, steps_done: int) -> None:
-        step, steps = steps_done // self._workers, self._total // self._workers
-        loss = _format_loss(self._metrics.training_loss())
+        step, steps = steps_done // self._workers, self._total_steps // self._workers
+        loss = _format_loss(self._metrics_tailer.training_loss())
         samples_per_s = self._samples_per_second(now)
         speed_text = f"{samples_per_s:,.0f} samples/s" if samples_per_s else ""
         evaluated_at = self._evaluation.get("step", 0)
@@ -152,9 +157,9 @@ class ProgressBar:
                 evaluation,
                 eval_note,
             ]
-            self.say(", ".join(filter(None, parts)))
+            self.print_line(", ".join(filter(None, parts)))
             return
-        test_texts = [f"test {metric}" for metric in _test_metrics(last_eval)]
+        test_texts = [f"test {metric}" for metric in _format_test_metrics(last_eval)]
         job_label = f"{self._plan.method_traits.method} x{self._workers}{self._host_suffix}"
         parts = [
             self._describe_time(now, steps_done),
@@ -171,24 +176,24 @@ class ProgressBar:
         self._bar.n = step
         self._bar.refresh()
 
-    def say(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Print a line above the bar."""
         with contextlib.suppress(OSError):
             tqdm.write(text, file=sys.stderr)
 
-    def in_background(self) -> Self:
+    def start_refresh_thread(self) -> Self:
         """Start a background thread that refreshes the progress bar."""
         self._thread = threading.Thread(target=self._refresh_loop, name="gosgd-progress", daemon=True)
         self._thread.start()
         return self
 
     def _refresh_loop(self) -> None:
-        while not self._stop.wait(_REFRESH_INTERVAL_S):
+        while not self._stop_event.wait(_REFRESH_INTERVAL_S):
             self.update()
 
     def close(self) -> None:
         """Draw the final state and stop the thread."""
-        self._stop.set()
+        self._stop_event.set()
         if self._thread is not None:
             self._thread.join()
         self._show_updates()
@@ -196,8 +201,10 @@ class ProgressBar:
             return
         with contextlib.suppress(OSError):
             summary = self._plan.directory.read_summary()
-            is_complete = summary is not None and not summary["interrupted"] and self._total
-            final_steps = summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total
+            is_complete = summary is not None and not summary["interrupted"] and self._total_steps
+            final_steps = (
+                summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total_steps
+            )
             # The step counters may already have been deleted with the shared-memory directory.
             self._draw(time.monotonic(), final_steps if is_complete else self._position())
             self._bar.close()
@@ -235,10 +242,10 @@ def _format_loss(loss: float | None) -> str:
 
 def format_evaluation(record: dict[str, Any]) -> str:
     """Format one line of `metrics.jsonl`."""
-    return f"test {', '.join(_test_metrics(record))}"
+    return f"test {', '.join(_format_test_metrics(record))}"
 
 
-def _test_metrics(record: dict[str, Any]) -> list[str]:
+def _format_test_metrics(record: dict[str, Any]) -> list[str]:
     metrics = {name.removeprefix("test_"): value for name, value in record.items() if name.startswith("test_")}
     return [
         f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, metric_format(name))}"
@@ -256,7 +263,7 @@ def _time_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     return rows
 
 
-def _monitor_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def _early_stopping_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     rows = []
     if best := summary.get("best"):
         name = best["metric"]
@@ -270,7 +277,7 @@ def _monitor_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     return rows
 
 
-def _mass_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
+def _push_sum_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     """Return summary rows about GoSGD's push-sum weights, if any were lost in failures or they do not sum to 1."""
     rows = []
     if lost_fraction := summary.get("mass_lost"):
@@ -284,7 +291,7 @@ def _format_metrics(metrics: dict[str, Any]) -> dict[str, str]:
     return {name.replace("_", " "): number(value, metric_format(name)) for name, value in metrics.items()}
 
 
-def _format_coverage(coverage: Coverage) -> str:
+def _format_worker_count(coverage: WorkerCoverage) -> str:
     workers, missing_ranks = coverage["workers"], coverage["missing"]
     if not missing_ranks:
         return pluralize(workers, "worker")
@@ -310,10 +317,10 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("workers", str(summary["workers"])),
         ("steps/worker", f"{summary['steps']:,}"),
         *metric_rows.items(),
-        *_monitor_rows(summary),
+        *_early_stopping_rows(summary),
         ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
         *_time_rows(summary),
-        *_mass_rows(summary),
+        *_push_sum_rows(summary),
         ("consensus error", number(summary["consensus_error"], ".3e")),
         ("after the exchange", number(post_exchange_error, ".3e")),
         ("run directory", str(where)),
@@ -321,16 +328,16 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
     if summary["method"] == "none" and not summary["steps"]:  # a user script whose steps were not tracked
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
     rows = [row for row in rows if row[1] != "-" or row[0] in metric_rows]  # hide rows without a value, except metrics
-    layers_note = " with the local layers of worker 0" if directory.local_layers.is_dir() else ""
+    layers_note = " with the local layers of worker 0" if directory.personal_layers_dir.is_dir() else ""
     split_label = f"{summary.get('held_out', 'held-out')} data"
     title = f"consensus model{layers_note} on {split_label}" if metric_rows else "result"
     if "pooled_sets" in summary:
-        title += f", pooled over {_format_coverage(summary['pooled_sets'])}"
+        title += f", pooled over {_format_worker_count(summary['pooled_sets'])}"
         split_label = f"their own {split_label}"
-    text = format_shards(directory, split_label)
+    text = format_shard_results(directory, split_label)
     if "eval_local" in summary:
         mean_label = "sample-weighted mean" if "pooled_sets" in summary else "mean"
-        text += f"local models on {split_label}, {mean_label} of {_format_coverage(summary['eval_local'])}\n"
+        text += f"local models on {split_label}, {mean_label} of {_format_worker_count(summary['eval_local'])}\n"
         local_rows = [(f"local {name}", value) for name, value in _format_metrics(local_metrics).items()]
         text += textwrap.indent(table(local_rows, left=2), "  ") + "\n" if local_rows else ""
     return f"{text}{title}\n" + textwrap.indent(table(rows, left=2), "  ")

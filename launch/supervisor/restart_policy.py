@@ -16,7 +16,7 @@ class RestartPolicy:
 
     def __init__(self, restarts: int) -> None:
         self._restarts = restarts
-        self._failures = 0
+        self._failure_count = 0
         self._started = 0.0
         self._max_failure_step = -1
 
@@ -35,16 +35,16 @@ class RestartPolicy:
             Seconds until the restart: 0 at first, then 1, 2, 4, 8, 8 ...; None if no restart is left.
         """
         if now - self._started >= STABLE_UPTIME_S and step > self._max_failure_step:
-            self._failures = 0
+            self._failure_count = 0
         self._max_failure_step = max(self._max_failure_step, step)
-        self._failures += 1
-        if self._failures > self._restarts:
+        self._failure_count += 1
+        if self._failure_count > self._restarts:
             return None
-        if self._failures == 1 or killed_in_training:
+        if self._failure_count == 1 or killed_in_training:
             return 0.0
-        return min(_MAX_BACKOFF_S, 2.0 ** min(self._failures - 2, 10))
+        return min(_MAX_BACKOFF_S, 2.0 ** min(self._failure_count - 2, 10))
 
     @property
-    def used(self) -> str:
+    def restart_label(self) -> str:
         """The restart count for messages, such as `restart 1 of 3`."""
-        return f"restart {self._failures} of {self._restarts}"
+        return f"restart {self._failure_count} of {self._restarts}"

@@ -7,15 +7,15 @@ from statistics import median
 
 from gosgd.launch.output import metric_format, number, table
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.run_files.shard_records import read_results
+from gosgd.trainers.run_files.shard_records import read_shard_results
 
 _MAX_STEP_IMBALANCE = 1.5  # warn if one data shard gets more than this many times the steps of another
 _MAX_ROWS = 8
 
 
-def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
+def format_shard_results(directory: RunDirectory, split: str = "held-out data") -> str:
     """Format each data shard's size, fraction of steps and local model metrics. Empty if data is not partitioned."""
-    results = read_results(directory)
+    results = read_shard_results(directory)
     if not results:
         return ""
     metric_names = list(dict.fromkeys(name for result in results for name in result.metrics))

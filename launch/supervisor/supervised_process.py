@@ -9,11 +9,11 @@ import time
 from pathlib import Path
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import JOB
+from gosgd.gossip.runtime.job import SHM_DIR_ENV
 from gosgd.launch.process_setup import GRACE_PERIOD_ENV, SUPERVISOR_ENV
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.job_membership import Placement
-from gosgd.launch.supervisor.job_spec import Command, Fallback, JobSpec
+from gosgd.launch.supervisor.job_spec import Command, JobSpec, RestartFallback
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 from gosgd.utils.atomic_files import write_atomically
 
@@ -23,7 +23,7 @@ _LOG_TAIL_BYTES = 1 << 20  # only the end of a log is read, because the whole lo
 ATTEMPT_ENV = "GOSGD_ATTEMPT"  # the number of times that the supervisor has restarted the worker
 
 
-class Logs:
+class ProcessLogs:
     """The log files of one process attempt: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
 
     Output goes to the null device if the files cannot be created.
@@ -73,7 +73,7 @@ class WorkerProcess:
         self.rank = rank
         self._placement = placement or Placement({})
         self._plan = plan
-        self._job = job
+        self._shm_dir = job
         self._fork_server = fork_server
         self.restart_policy = RestartPolicy(plan.limits.restarts)
         self.name = "the server" if rank is None else f"worker {rank}"
@@ -81,10 +81,10 @@ class WorkerProcess:
         self.due = 0.0  # monotonic time of the next scheduled start
         self.done = False  # True once the process will not be started again
         self.began = 0.0  # Unix timestamp of the last start
-        self.logs: Logs | None = None
+        self.logs: ProcessLogs | None = None
         self.pid: int | None = None  # None unless the process is running
-        self.fallback: Fallback | None = None  # extra arguments added after an earlier failure
-        self.cause = ""  # appended to the message about the last failure; empty if unknown
+        self.fallback: RestartFallback | None = None  # extra arguments added after an earlier failure
+        self.failure_cause = ""  # appended to the message about the last failure; empty if unknown
 
     @property
     def running(self) -> bool:
@@ -94,7 +94,7 @@ class WorkerProcess:
     def reassign(self, plan: JobSpec, job: ShmDirectory, start_time: float) -> None:
         """Forget the previous process, and schedule a start in a new job at time `start_time`."""
         self._plan = plan
-        self._job = job
+        self._shm_dir = job
         self.due = start_time
         self.done = False
         self.pid = None
@@ -105,21 +105,23 @@ class WorkerProcess:
         name = "server" if self.rank is None else f"worker-{self.rank}"
         self.attempt += 1
         self.began = time.time()
-        self.logs = Logs(directory.logs, name)
-        module, arguments = self._command()
+        self.logs = ProcessLogs(directory.logs, name)
+        module, arguments = self._build_command()
         spec = ProcessSpec(f"gosgd-{name}", module, arguments, self._environment(), self.logs.stdout, self.logs.stderr)
         self.pid = self._fork_server.start(spec)
-        if self._placement.processors:
+        if self._placement.cpu_affinity:
             with contextlib.suppress(ProcessLookupError):
-                os.sched_setaffinity(self.pid, self._placement.processors)
+                os.sched_setaffinity(self.pid, self._placement.cpu_affinity)
         self.restart_policy.started(time.monotonic())
         with contextlib.suppress(OSError):  # a full disk must not stop training
             path = directory.pid_file(self.rank)
             write_atomically(path, lambda temp_path: temp_path.write_text(f"{self.pid}\n"), flush=False)
 
-    def _command(self) -> Command:
+    def _build_command(self) -> Command:
         if self.rank is None:
-            return Command("gosgd.launch.workers.server_main", [str(self._plan.directory.path), str(self._job.path)])
+            return Command(
+                "gosgd.launch.workers.server_main", [str(self._plan.directory.path), str(self._shm_dir.path)]
+            )
         return self._plan.worker_command([] if self.fallback is None else self.fallback.arguments)
 
     def _environment(self) -> dict[str, str]:
@@ -127,7 +129,7 @@ class WorkerProcess:
         environment = {
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(limits.threads)),
             "MKL_NUM_THREADS": os.environ.get("MKL_NUM_THREADS", str(limits.threads)),
-            JOB: str(self._job.path),
+            SHM_DIR_ENV: str(self._shm_dir.path),
             SUPERVISOR_ENV: str(os.getpid()),
             GRACE_PERIOD_ENV: str(limits.grace_s),
             ATTEMPT_ENV: str(self.attempt),

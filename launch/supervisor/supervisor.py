@@ -28,11 +28,18 @@ from gosgd.launch.diagnosis.crashes import CrashAnalyzer
 from gosgd.launch.diagnosis.hang_watch import HangDetector
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.patience import OVERLOAD_ENV, HangTimeouts
-from gosgd.launch.errors import CHECKPOINT_FAILED, DONE, INVALID_INPUT, RunDivergedError, RunFailedError, last_message
+from gosgd.launch.errors import (
+    CHECKPOINT_FAILED,
+    DONE,
+    INVALID_INPUT,
+    RunDivergedError,
+    RunFailedError,
+    last_logged_message,
+)
 from gosgd.launch.process_setup import reap_orphans
-from gosgd.launch.supervisor.exit_message import describe_exit, report_end, report_interrupted_start
+from gosgd.launch.supervisor.exit_message import describe_exit, report_interrupted_start, report_job_end
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.supervisor.interruption import Interruption
+from gosgd.launch.supervisor.interruption import StopSignalRecorder
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar
@@ -41,7 +48,7 @@ from gosgd.utils.atomic_files import append_line
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import oversubscription_factor
 
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _STOP_NOTICE_DELAY_S = 5.0  # during shutdown, delay before listing the processes that are still checkpointing
 _STOP_TIMEOUT_S = 10.0  # time for processes to exit after a job error, before they are killed
 _FINAL_SAVE_TIMEOUT_S = 600.0
@@ -59,13 +66,13 @@ class ProcessExit(NamedTuple):
     code: int
 
     def __str__(self) -> str:
-        return f"{self.process.name} {describe_exit(self.code)}{self.process.cause}"
+        return f"{self.process.name} {describe_exit(self.code)}{self.process.failure_cause}"
 
 
 class SupervisorCallback:
     """Hooks called by the supervisor, for example to inject faults. The default implementations do nothing."""
 
-    def follow(self, plan: JobSpec) -> None:
+    def attach_to_job(self, plan: JobSpec) -> None:
         """Called with the job's plan before its directories are created."""
 
     def prepare(self, job: ShmDirectory) -> None:
@@ -96,20 +103,20 @@ class Supervisor:
         self._fork_server = fork_server
         self._callback = callback or SupervisorCallback()
         self._membership = JobMembership(plan) if membership is None else membership
-        self._interruption = Interruption()
-        self._not_restarted: list[WorkerProcess] = []
+        self._stop_signals = StopSignalRecorder()
+        self._postponed_workers: list[WorkerProcess] = []
         self._failed_worker_ids: set[WorkerId] = set()
         self._checkpoint_failures: list[str] = []
         self._discard_run_dir = False
         self._hang_timeouts = HangTimeouts.from_environment()
-        self._stacks = StackFiles(plan.directory.path)
-        self._crash_analyzer = CrashAnalyzer(self._stacks)
+        self._stack_files = StackFiles(plan.directory.path)
+        self._crash_analyzer = CrashAnalyzer(self._stack_files)
         self._warnings: list[str] = []
 
     @property
     def interrupted(self) -> int:
         """The first signal received, or 0."""
-        return self._interruption.signal
+        return self._stop_signals.signal
 
     def run(self) -> int:
         """Start the processes, restart those that fail, and clean up at the end.
@@ -122,8 +129,8 @@ class Supervisor:
             UserError: a worker reported invalid input.
             RunFailedError: the job cannot continue.
         """
-        self._callback.follow(self.plan)
-        with self._interruption:
+        self._callback.attach_to_job(self.plan)
+        with self._stop_signals:
             try:
                 self._wait_for_fork_server()
                 if self.interrupted:
@@ -134,10 +141,10 @@ class Supervisor:
                 if self._discard_run_dir:
                     self.plan.directory.discard()
                 self.plan.directory.release()
-        code = report_end(self.plan, step, other_ranks, self.interrupted, self._checkpoint_failures)
+        code = report_job_end(self.plan, step, other_ranks, self.interrupted, self._checkpoint_failures)
         sys.stdout.flush()  # keep the summary ahead of the warnings when stdout and stderr share a file
         for warning in self._warnings:
-            self._progress.say(warning)
+            self._progress.print_line(warning)
         return code
 
     def _wait_for_fork_server(self) -> None:
@@ -149,49 +156,49 @@ class Supervisor:
                 gc.collect()
                 torch.cuda.empty_cache()
         while not (self._fork_server.ready or self.interrupted):
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _enter_job(self) -> None:
-        self._job = self._membership.enter()
+        self._shm_dir = self._membership.enter()
         if self.plan.shared_memory:  # 0 means that the required size is unknown
-            choose_tensor_directory(self.plan.shared_memory, self._job)
-        self._view = JobView.open(self._job)
+            choose_tensor_directory(self.plan.shared_memory, self._shm_dir)
+        self._view = JobView.open(self._shm_dir)
         self._started: list[WorkerId] = []
         self._hang_timeouts = HangTimeouts.from_environment(oversubscription_factor(len(self._membership.ranks)))
-        self._hang_detector = HangDetector(self._job, self._stacks, self._hang_timeouts)
+        self._hang_detector = HangDetector(self._shm_dir, self._stack_files, self._hang_timeouts)
 
     def _run_processes(self) -> int:
         """Create or join the job, run its processes until all have exited, and return the global step."""
         self._enter_job()
-        environment = {**self.plan.environment, OVERLOAD_ENV: str(self._hang_timeouts.overload)}
+        environment = {**self.plan.environment, OVERLOAD_ENV: str(self._hang_timeouts.cpu_load_factor)}
         self.plan = dataclasses.replace(self.plan, environment=environment)
-        self._workers = [self._process(rank) for rank in self._membership.ranks]
-        servers = [self._process(None) for _ in range(self._membership.servers)]
+        self._workers = [self._create_process(rank) for rank in self._membership.ranks]
+        servers = [self._create_process(None) for _ in range(self._membership.servers)]
         # Poll parameter servers last, so that a server crash is detected no later than the worker crashes it causes.
         self._processes = [*self._workers, *servers]
-        self._callback.prepare(self._job)
-        with ProgressBar(self.plan, self._job) as self._progress:
+        self._callback.prepare(self._shm_dir)
+        with ProgressBar(self.plan, self._shm_dir) as self._progress:
             try:
-                self._watch()
+                self._monitor_processes()
             except Exception:
-                self._stop(_STOP_TIMEOUT_S)
+                self._stop_processes(_STOP_TIMEOUT_S)
                 for warning in self._hang_detector.warnings():  # these warnings may explain the failure
-                    self._progress.say(warning)
+                    self._progress.print_line(warning)
                 raise
             finally:
                 self._callback.finish()
-                self._stop(0.0)
+                self._stop_processes(0.0)
             self._warnings = self._hang_detector.warnings()
             return self._progress.step()
 
-    def _process(self, rank: int | None) -> WorkerProcess:
+    def _create_process(self, rank: int | None) -> WorkerProcess:
         placement = None if rank is None else self._membership.placement(rank)
-        return WorkerProcess(rank, self.plan, self._job, self._fork_server, placement)
+        return WorkerProcess(rank, self.plan, self._shm_dir, self._fork_server, placement)
 
-    def _watch(self) -> None:
+    def _monitor_processes(self) -> None:
         while not self._has_ended():
-            for line in self._membership.news():
-                self._progress.say(line)
+            for line in self._membership.pending_notices():
+                self._progress.print_line(line)
             self._start_due_processes()
             if self.interrupted:
                 self._shut_down_gracefully()
@@ -201,12 +208,12 @@ class Supervisor:
                 self._handle_failures(failures)
             self._notify_workers_started()
             self._progress.update()
-            self._look_for_hangs()
+            self._check_for_hangs()
             if self._hang_detector.deadlock:
                 self._abort_on_deadlock()
             self._callback.poll(self._workers)
-            time.sleep(_POLL_S * self._hang_timeouts.overload)
-        self._stop(_FINAL_SAVE_TIMEOUT_S)  # the parameter server saves and exits once all workers have left
+            time.sleep(_POLL_INTERVAL_S * self._hang_timeouts.cpu_load_factor)
+        self._stop_processes(_FINAL_SAVE_TIMEOUT_S)  # the parameter server saves and exits once all workers have left
 
     def _notify_workers_started(self) -> None:
         worker_ids = self._view.members()
@@ -214,21 +221,21 @@ class Supervisor:
             self._started = worker_ids
             self.plan.on_workers_started()
 
-    def _look_for_hangs(self) -> None:
+    def _check_for_hangs(self) -> None:
         pids = {worker.rank: worker.pid for worker in self._workers if worker.rank is not None}
-        for line in self._hang_detector.poll(pids, self._membership.other_hosts()):
-            self._progress.say(line)
+        for line in self._hang_detector.poll(pids, self._membership.remote_diagnoses()):
+            self._progress.print_line(line)
 
     def _abort_on_deadlock(self) -> NoReturn:
         """Wait for deadlocked workers to save the model, then kill them. They cannot respond to a stop signal."""
         self._log_event("deadlock", self._workers[0])
         deadline = time.monotonic() + _FINAL_SAVE_TIMEOUT_S
-        while not (self._hang_detector.may_end or self.interrupted) and time.monotonic() < deadline:
-            time.sleep(_POLL_S)
+        while not (self._hang_detector.ready_to_abort or self.interrupted) and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
             for worker in self._workers:
                 worker.poll()
-            self._look_for_hangs()
-        self._stop(0.0)
+            self._check_for_hangs()
+        self._stop_processes(0.0)
         save_status = (
             f"the model is saved in {self._hang_detector.saved}"
             if self._hang_detector.saved
@@ -252,27 +259,29 @@ class Supervisor:
         for process, code in exits:
             process.done = code in (DONE, CHECKPOINT_FAILED)
             if code == CHECKPOINT_FAILED:
-                self._progress.say(f"{process.name} could not write its last checkpoint; see its log")
+                self._progress.print_line(f"{process.name} could not write its last checkpoint; see its log")
             if process.done and process.rank is not None:
-                self._check_departure(process, process.rank)
+                self._handle_clean_exit(process, process.rank)
             elif process.rank is not None:
                 step = self._progress.step()
-                process.cause = self._crash_analyzer.explain(self._job, process.rank, code, step, process.output())
+                process.failure_cause = self._crash_analyzer.explain(
+                    self._shm_dir, process.rank, code, step, process.output()
+                )
         return [process_exit for process_exit in exits if not process_exit.process.done]
 
-    def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
+    def _handle_clean_exit(self, worker: WorkerProcess, rank: int) -> None:
         """If a cleanly exited worker was stopped by a signal before training ended, log that it left the job."""
         has_joined = self._view.has_joined(rank)
         if has_joined and not self._view.left_early(rank):
             return
         self._log_event("leave", worker)
-        self._progress.say(f"{worker.name} left")
+        self._progress.print_line(f"{worker.name} left")
         if not has_joined:
             self._continue_without_initial_worker(rank)
 
     def _continue_without_initial_worker(self, rank: int) -> None:
-        if not self.plan.method_traits.continue_without_founder(self._job, rank):
-            self._interruption.record(signal.SIGTERM)
+        if not self.plan.method_traits.continue_without_founder(self._shm_dir, rank):
+            self._stop_signals.record(signal.SIGTERM)
 
     def _has_final_model(self) -> bool:
         return self.plan.directory.read_summary() is not None
@@ -281,11 +290,11 @@ class Supervisor:
         """Return whether all workers are done. If the final model is missing, restart a failed worker to write it."""
         if not all(worker.done for worker in self._workers):
             return False
-        if self._not_restarted and not self._has_final_model():
-            worker = self._not_restarted.pop()
+        if self._postponed_workers and not self._has_final_model():
+            worker = self._postponed_workers.pop()
             worker.done = False
             worker.due = time.monotonic()
-            self._progress.say(f"no worker has written the final model; restarting {worker.name} to write it")
+            self._progress.print_line(f"no worker has written the final model; restarting {worker.name} to write it")
             return False
         return True
 
@@ -295,11 +304,11 @@ class Supervisor:
             exit_details = {"signal": -code} if code < 0 else {"exit_code": code}
             self._log_event("failure", process, **exit_details)
         self._raise_on_invalid_input(failures)
-        if divergence := reported_divergence(self._job):  # a restart would diverge again
+        if divergence := reported_divergence(self._shm_dir):  # a restart would diverge again
             raise RunDivergedError(divergence)
         for failure in failures:
             if failure.process.rank is not None and self._crash_analyzer.is_repeated_failure(failure.process.rank):
-                raise self._run_failed(
+                raise self._make_run_error(
                     failure, "the same error occurred again at the same step, so no restart can help"
                 )
         root_cause = min(failures, key=_root_cause_sort_key)
@@ -313,9 +322,9 @@ class Supervisor:
         try:
             reaction = self.plan.method_traits.react(failure_context)
         except JobCannotContinueError as error:
-            raise self._run_failed(server_failures[0] if server_failures else root_cause, str(error)) from None
+            raise self._make_run_error(server_failures[0] if server_failures else root_cause, str(error)) from None
         if reaction is Reaction.FINISH:
-            self._finish(root_cause)
+            self._end_job_after_late_failure(root_cause)
         elif reaction is Reaction.RESTART_ALL:
             self._restart_all(root_cause)
         elif reaction is Reaction.CONTINUE:
@@ -329,20 +338,20 @@ class Supervisor:
         """Raise a `UserError` if a process reported invalid input on its first attempt."""
         for process, code in failures:
             if code == INVALID_INPUT and process.attempt == 0:  # a restarted process already passed validation once
-                reason = last_message("\n".join(process.output()))
+                reason = last_logged_message("\n".join(process.output()))
                 self._discard_run_dir = bool(reason) and not self._progress.step()  # free the run directory for a retry
                 raise UserError(reason or f"{process.name} failed to start")
 
-    def _finish(self, failure: ProcessExit) -> None:
-        self._progress.say(f"{failure} after the end of training; the final model has already been saved")
-        self._stop(_STOP_TIMEOUT_S)
+    def _end_job_after_late_failure(self, failure: ProcessExit) -> None:
+        self._progress.print_line(f"{failure} after the end of training; the final model has already been saved")
+        self._stop_processes(_STOP_TIMEOUT_S)
         for process in self._processes:
             process.done = True
 
     def _postpone_restart(self, failure: ProcessExit) -> None:
         failure.process.done = True
-        self._not_restarted.append(failure.process)
-        self._progress.say(f"{failure} while the job was ending; it is not restarted")
+        self._postponed_workers.append(failure.process)
+        self._progress.print_line(f"{failure} while the job was ending; it is not restarted")
 
     def _restart_all(self, failure: ProcessExit) -> None:
         """Restart all workers from their latest common checkpoint, or from scratch if there is none."""
@@ -351,16 +360,18 @@ class Supervisor:
         reason = f"a {self.plan.method_traits.method} job cannot continue without it"
         delay_s = policy.failed(now, self._progress.step())
         if delay_s is None:
-            raise self._run_failed(failure, f"{reason}, and {self._restart_limit_message()}")
-        step = self.plan.newest_common_step()
+            raise self._make_run_error(failure, f"{reason}, and {self._restart_limit_message()}")
+        step = self.plan.latest_checkpoint_step()
         if step is None and time.time() - self._workers[0].began > _RESTART_FROM_SCRATCH_LIMIT_S:
-            raise self._run_failed(
+            raise self._make_run_error(
                 failure, f"{reason}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
             )
         self._log_event("restart_all", failure.process)
         resume_text = "from the beginning" if step is None else f"from step {step}"
-        self._progress.say(f"{failure}; all workers restart {resume_text}, {policy.used}{_describe_delay(delay_s)}")
-        self._stop(0.0)
+        self._progress.print_line(
+            f"{failure}; all workers restart {resume_text}, {policy.restart_label}{_describe_delay(delay_s)}"
+        )
+        self._stop_processes(0.0)
         self._begin_new_job(now + delay_s)
 
     def _begin_new_job(self, start_time: float) -> None:
@@ -369,9 +380,9 @@ class Supervisor:
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)
         for worker in self._workers:
-            worker.reassign(self.plan, self._job, start_time)
-        self._progress.follow(self._job)
-        self._callback.prepare(self._job)
+            worker.reassign(self.plan, self._shm_dir, start_time)
+        self._progress.attach_to_job(self._shm_dir)
+        self._callback.prepare(self._shm_dir)
 
     def _restart(self, failure: ProcessExit) -> None:
         """Schedule the restart of one process, unless it has failed too often."""
@@ -379,17 +390,17 @@ class Supervisor:
         now = time.monotonic()
         delay_s = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
         if delay_s is None and self._can_continue_without(failure):
-            self._give_up(failure)
+            self._abandon_worker(failure)
             return
         if delay_s is None:
-            raise self._run_failed(failure, self._restart_limit_message())
+            raise self._make_run_error(failure, self._restart_limit_message())
         process.due = now + delay_s
-        message = f"{failure}; {process.restart_policy.used}{_describe_delay(delay_s)}"
+        message = f"{failure}; {process.restart_policy.restart_label}{_describe_delay(delay_s)}"
         if process.fallback is None:
             process.fallback = self.plan.fallback(process.output())
             if process.fallback is not None:
                 message += f", {process.fallback.description}"
-        self._progress.say(message)
+        self._progress.print_line(message)
 
     def _was_killed_in_training(self, failure: ProcessExit) -> bool:
         """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""
@@ -414,24 +425,26 @@ class Supervisor:
         others_training = any(not other.done for other in self._workers if other is not process)
         return others_training or self._has_final_model()
 
-    def _give_up(self, failure: ProcessExit) -> None:
+    def _abandon_worker(self, failure: ProcessExit) -> None:
         """Continue training without a worker that has used up its restarts."""
         worker = failure.process
         worker.done = True
         if worker.rank is not None and not self._view.has_joined(worker.rank):
             self._continue_without_initial_worker(worker.rank)
         if failure.code != INVALID_INPUT:
-            self._progress.say(f"{failure}; {self._restart_limit_message()}, so the other workers continue without it")
+            self._progress.print_line(
+                f"{failure}; {self._restart_limit_message()}, so the other workers continue without it"
+            )
             return
-        reason = " ".join(last_message("\n".join(worker.output())).split())
-        self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {reason}")
+        reason = " ".join(last_logged_message("\n".join(worker.output())).split())
+        self._progress.print_line(f"{worker.name} failed to start, and the other workers continue without it: {reason}")
 
-    def _run_failed(self, failure: ProcessExit, reason: str) -> RunFailedError:
+    def _make_run_error(self, failure: ProcessExit, reason: str) -> RunFailedError:
         """Show the end of a process's log, and return the error that ends the job."""
         process = failure.process
         assert process.logs is not None
         for line in process.output()[-_SHOWN_LOG_LINES:]:
-            self._progress.say(f"{process.name} | {line}")
+            self._progress.print_line(f"{process.name} | {line}")
         message = f"{failure}; {reason}; its log: {process.logs.stderr}"
         free_bytes = self.plan.directory.free_bytes()
         if free_bytes is not None and free_bytes < 4 * self.plan.parameters + _DISK_OVERHEAD_BYTES:
@@ -444,12 +457,12 @@ class Supervisor:
         try:
             append_line(self.plan.directory.path / "events.jsonl", json.dumps(record | details))
         except OSError as error:  # a full disk must not stop training
-            self._progress.say(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
+            self._progress.print_line(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
 
     def _shut_down_gracefully(self) -> None:
         """Shut down gracefully after a signal, and record which processes failed to save a checkpoint."""
         grace_s = self.plan.limits.grace_s
-        exit_codes = self._stop(grace_s)
+        exit_codes = self._stop_processes(grace_s)
         killed_names = ", ".join(process.name for process, code in exit_codes.items() if code is None)
         if killed_names:
             limit_text = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
@@ -465,7 +478,7 @@ class Supervisor:
                     f"{ProcessExit(process, code)} before it had saved a checkpoint, see its log"
                 )
 
-    def _stop(self, timeout_s: float) -> dict[WorkerProcess, int | None]:
+    def _stop_processes(self, timeout_s: float) -> dict[WorkerProcess, int | None]:
         """Send SIGTERM to all processes, then SIGKILL to those still running after the timeout or a second signal.
 
         Returns:
@@ -476,9 +489,13 @@ class Supervisor:
         for process in live_processes:
             process.terminate()
         start_time = time.monotonic()
-        repeated = self._interruption.repeated
+        repeat_count = self._stop_signals.repeat_count
         notice_shown = False
-        while live_processes and time.monotonic() - start_time < timeout_s and self._interruption.repeated == repeated:
+        while (
+            live_processes
+            and time.monotonic() - start_time < timeout_s
+            and self._stop_signals.repeat_count == repeat_count
+        ):
             time.sleep(0.02)
             exit_codes |= {process: process.poll() for process in live_processes}
             live_processes = [process for process in live_processes if exit_codes[process] is None]
@@ -490,7 +507,7 @@ class Supervisor:
             ):
                 notice_shown = True
                 names = ", ".join(process.name for process in live_processes)
-                self._progress.say(
+                self._progress.print_line(
                     f"{names}: shutting down, with up to {timeout_s:.0f} s to save a checkpoint; a second Ctrl-C or"
                     " SIGTERM kills the remaining processes immediately"
                 )

@@ -13,14 +13,14 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.launch.errors import DONE, FAILED, RunDivergedError, RunFailedError, report
+from gosgd.launch.errors import DONE, FAILED, RunDivergedError, RunFailedError, report_error
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.launch.sweep.runs import State, SweepRun, file_lock
 from gosgd.utils.errors import UserError
 
-_POLL_S = 0.1
+_POLL_INTERVAL_S = 0.1
 _EXIT_CODES = {State.FINISHED: DONE, State.DIVERGED: FAILED, State.FAILED: FAILED}
 
 
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
         _append_output_to(run.log)
     with file_lock(run.lock):
         while run.directory.locked() or run.directory.running() is not None:  # still running from an earlier sweep
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         if not run.state().is_final:
             _train(run)
     state = run.state()
@@ -56,7 +56,7 @@ def _train(run: SweepRun) -> None:
             LaunchTarget(),
         )
     except Exception as error:
-        report(error)
+        report_error(error)
         reason = str(error) if isinstance(error, UserError | RunFailedError) else repr(error)
         run.record_failure(reason, diverged=isinstance(error, RunDivergedError))
 

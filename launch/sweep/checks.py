@@ -23,7 +23,7 @@ class CheckedRun(NamedTuple):
     """A validated run that still needs training, with its resource requirements."""
 
     run: SweepRun
-    needs: Resources
+    resources: Resources
 
 
 def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from gosgd.configs.inheritance import merge_settings as merge_settings
 from gosgd.configs.loader import LoadedConfig, bundled_sweeps, dump_value, flatten, read_document, validate
-from gosgd.configs.overrides import override
+from gosgd.configs.overrides import apply_override
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.report.local_models import LOCAL_PREFIX
@@ -33,11 +33,11 @@ from gosgd.utils.errors import ConfigError, KeyPath, UserError, describe, dotted
 Settings = dict[str, Any]
 _GridPoint = list[tuple[Axis, str]]
 
-_VARIANT = "variant"
-_TUNE = "tune"
-_SEED = "seed"
+_VARIANT_KEY = "variant"
+_TUNE_KEY = "tune"
+_SEED_KEY = "seed"
 _SPLIT_KEY = "data.held_out"
-_SWEEP_KEYS = ("base", "variants", "sweep", "target", _TUNE)
+_SWEEP_KEYS = ("base", "variants", "sweep", "target", _TUNE_KEY)
 _MAX_NAME_PART_LENGTH = 40
 _MAX_NAME_LENGTH = 120
 
@@ -90,9 +90,9 @@ def combinations(config: str, overrides: Sequence[str], target: Target | None = 
     axes_by_key = file.axes() | _parse_axes(overrides)
     if "run.dir" in axes_by_key:
         raise UserError("run.dir cannot be set in a sweep; use --out DIR, in which each run gets its own directory")
-    variants = file.variants(axes_by_key.pop(_VARIANT, None))
+    variants = file.variants(axes_by_key.pop(_VARIANT_KEY, None))
     axes = sorted(axes_by_key.values(), key=lambda axis: axis.place is None)
-    grids = {variant: file.grid(variant, axes_by_key) for variant in variants}
+    grids = {variant: file.tune_grid(variant, axes_by_key) for variant in variants}
     num_runs = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
     if num_runs > MAX_RUNS:
         raise UserError(
@@ -108,20 +108,20 @@ def _grid_points(axes: Sequence[Axis]) -> list[_GridPoint]:
 
 
 def _swept_values(point: _GridPoint) -> Settings:
-    return {axis.key: parse(value, str).data for axis, value in point if axis.swept}
+    return {axis.key: parse(value, str).data for axis, value in point if axis.is_swept}
 
 
 def _variant_combinations(
-    file: _SweepFile, variant: str | None, axes: Sequence[Axis], grid: Sequence[Axis]
+    file: _SweepFile, variant: str | None, axes: Sequence[Axis], tune_grid: Sequence[Axis]
 ) -> Iterator[Combination]:
-    tuned_axes = [axis for axis in grid if axis.key != _SEED]
-    seeds = _grid_points([axis for axis in grid if axis.key == _SEED])
+    tuned_axes = [axis for axis in tune_grid if axis.key != _SEED_KEY]
+    seeds = _grid_points([axis for axis in tune_grid if axis.key == _SEED_KEY])
     searches: dict[str, GridSearch] = {}
     for point in _grid_points(axes):
         if not tuned_axes:
             yield file.combination(variant, point)
             continue
-        base_point = [(axis, value) for axis, value in point if axis.key != _SEED]
+        base_point = [(axis, value) for axis, value in point if axis.key != _SEED_KEY]
         if repr(base_point) not in searches:
             candidates = []
             for tuned_point in _grid_points(tuned_axes):
@@ -132,7 +132,7 @@ def _variant_combinations(
                 candidates.append(Candidate(_swept_values(tuned_point), trials))
             _check_distinct([trial for candidate in candidates for trial in candidate.trials])
             searches[repr(base_point)] = GridSearch(_run_name(variant, _swept_values(base_point)), candidates)
-        tuned_points = _grid_points([axis._replace(swept=False) for axis in tuned_axes])
+        tuned_points = _grid_points([axis._replace(is_swept=False) for axis in tuned_axes])
         runs = [file.combination(variant, _merge_tuned_values(point, tuned_point)) for tuned_point in tuned_points]
         yield replace(runs[0], search=searches[repr(base_point)], alternatives=[run.loaded for run in runs])
 
@@ -167,7 +167,7 @@ def _parse_axes(overrides: Sequence[str]) -> dict[str, Axis]:
     axes: dict[str, Axis] = {}
     for axis in map(parse_axis, overrides):
         previous_axis = axes.pop(axis.key, None)
-        if previous_axis is not None and previous_axis.swept:
+        if previous_axis is not None and previous_axis.is_swept:
             raise UserError(f"got {axis.key} twice, expected all its values in one list: {axis.key}=a,b,c")
         axes[axis.key] = axis
     return axes
@@ -180,47 +180,47 @@ class _SweepFile:
         file = source if Path(source).is_file() else bundled_sweeps().get(source, source)
         self._path, self._text, self._document = read_document(file, RunConfig)
         self._target = target or self._read_target()
-        self._job = self._load_base()
+        self._base_config = self._load_base()
         job_settings = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
         for key in job_settings:
             if key.partition(".")[0] not in RunConfig.model_fields:
                 known_keys = [*_SWEEP_KEYS, *RunConfig.model_fields]
                 hint = suggestion(key, known_keys) or f", expected one of {', '.join(known_keys)}"
                 raise ConfigError(f"{self._source_location((key,))}: {key}: got an unknown key{hint}")
-        self._apply_overrides(self._job, job_settings, ())
-        self._has_tuning = any(self.grid(variant, {}) for variant in self.variants(None))
+        self._apply_overrides(self._base_config, job_settings, ())
+        self._has_tuning = any(self.tune_grid(variant, {}) for variant in self.variants(None))
 
     def axes(self) -> dict[str, Axis]:
         """Return the swept keys and values of the `sweep` section."""
         value_lists = self._get_mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
-        return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in value_lists.items()}
+        return {key: self._make_axis(("sweep",), key, values, "seed: [0, 1]") for key, values in value_lists.items()}
 
-    def grid(self, variant: str | None, sweep_axes: dict[str, Axis]) -> list[Axis]:
+    def tune_grid(self, variant: str | None, sweep_axes: dict[str, Axis]) -> list[Axis]:
         """Return the hyperparameter grid of a variant's `tune` section, without keys set on the command line."""
         example = "optimizer.lr: [0.03, 0.1]"
-        sections: list[KeyPath] = [(_TUNE,)]
-        if variant is not None and _TUNE in self._variant(variant):
-            sections.append(("variants", variant, _TUNE))
+        sections: list[KeyPath] = [(_TUNE_KEY,)]
+        if variant is not None and _TUNE_KEY in self._variant_settings(variant):
+            sections.append(("variants", variant, _TUNE_KEY))
         axes: dict[str, Axis] = {}
         for section in sections:
             for key, values in self._get_mapping(section, f"a list for each key, as in {example}").items():
                 if values is None and key in axes:
                     del axes[key]
                 else:
-                    axes[key] = self._axis(section, key, values, example)
+                    axes[key] = self._make_axis(section, key, values, example)
         for key, axis in axes.items():
             if key in (_SPLIT_KEY, "run.dir", "train.monitor", "train.monitor.metric", "train.monitor.mode"):
                 raise ConfigError(f"{axis.place}: tune: got {key}, expected a hyperparameter; remove it from tune")
-            if key != _SEED and key in sweep_axes and sweep_axes[key].place is not None:
+            if key != _SEED_KEY and key in sweep_axes and sweep_axes[key].place is not None:
                 raise ConfigError(f"{axis.place}: got {key} in both tune and sweep, expected it in one of them")
-        return [axis for key, axis in axes.items() if key == _SEED or key not in sweep_axes]
+        return [axis for key, axis in axes.items() if key == _SEED_KEY or key not in sweep_axes]
 
-    def _axis(self, section: KeyPath, key: str, values: Any, example: str) -> Axis:
+    def _make_axis(self, section: KeyPath, key: str, values: Any, example: str) -> Axis:
         if not isinstance(values, list) or not values:
-            raise self._error((*section, key), values, f"a list of values, as in {example}")
+            raise self._value_error((*section, key), values, f"a list of values, as in {example}")
         return Axis(key, [dump_value(value) for value in values], place=self._source_location((*section, key)))
 
-    def _variant(self, name: str) -> Settings:
+    def _variant_settings(self, name: str) -> Settings:
         return self._get_mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
 
     def variants(self, chosen: Axis | None) -> Sequence[str | None]:
@@ -234,14 +234,14 @@ class _SweepFile:
         for name in requested_names:
             if name not in names:
                 expected = f"one of {', '.join(names)}" if names else "a file with `variants`"
-                raise ConfigError(f"{_VARIANT}: got {describe(name)}, expected {expected}")
+                raise ConfigError(f"{_VARIANT_KEY}: got {describe(name)}, expected {expected}")
         return requested_names
 
     def combination(self, variant: str | None, values: _GridPoint, is_trial: bool = False) -> Combination:
         """Build one run's configuration by applying the variant's overrides and then the swept values."""
-        document = _copy(self._job)
+        document = _copy_document(self._base_config)
         if variant is not None:
-            overrides = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
+            overrides = {key: value for key, value in self._variant_settings(variant).items() if key != _TUNE_KEY}
             self._apply_overrides(document, overrides, ("variants", variant))
         for axis, value in values:
             _apply_override(document, axis.key, value, axis.place)
@@ -286,7 +286,7 @@ class _SweepFile:
         if base is None:
             return Document({})
         if not isinstance(base, str):
-            raise self._error(("base",), base, "a YAML file or the name of a recipe")
+            raise self._value_error(("base",), base, "a YAML file or the name of a recipe")
         sibling_path = self._path.parent / base
         try:
             return read_document(sibling_path if sibling_path.is_file() else base, RunConfig)[2]
@@ -309,17 +309,17 @@ class _SweepFile:
         for key in path:
             value = value.get(key)
         if value is not None and not isinstance(value, dict):
-            raise self._error(path, value, expected)
+            raise self._value_error(path, value, expected)
         return value or {}
 
     def _source_location(self, path: KeyPath) -> str:
         return self._document.place(path)[1]
 
-    def _error(self, path: KeyPath, value: Any, expected: str) -> ConfigError:
+    def _value_error(self, path: KeyPath, value: Any, expected: str) -> ConfigError:
         return ConfigError(f"{self._source_location(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
 
 
-def _copy(document: Document) -> Document:
+def _copy_document(document: Document) -> Document:
     document_copy = Document(copy.deepcopy(document.data))
     for path, location in document.places.items():
         document_copy.set_location(path, location)
@@ -329,7 +329,7 @@ def _copy(document: Document) -> Document:
 def _apply_override(document: Document, key: str, value: str, place: str | None) -> None:
     """Apply an override, and record its source location for error messages."""
     old_locations = dict(document.places)
-    override(document, f"{key}={value}", RunConfig)
+    apply_override(document, f"{key}={value}", RunConfig)
     if place is not None:
         for path, _ in document.places.items() - old_locations.items():
             document.set_location(path, place)

@@ -31,7 +31,7 @@ def run_locally(args: Namespace) -> int:
     """Run the sweep on this machine, skipping runs that already have a result. Return the exit code."""
     with ForkServer() as fork_server:
         folder, planned_runs = plan(args)
-        machine = Machine.here()
+        machine = Machine.detect()
         gpus = args.gpus_per_run or len(machine.gpus)
         if gpus > len(machine.gpus):
             raise UserError(
@@ -72,7 +72,7 @@ def run_sweep(
             print(f"after these trials: {runs_text}")
             return DONE
         folder.create()
-        with tuning_folder.prepared(entries):
+        with tuning_folder.lock_and_prepare(entries):
             signum = train(tuning_folder, entries, runs) if runs else 0
             if signum is None:
                 print_message(
@@ -102,7 +102,7 @@ def _train_and_compare(
     if dry_run:
         return list_runs(folder, entries)
     runs_to_test = [entry.run for entry in entries if entry.combination.tests_best_model]
-    with folder.prepared(entries):
+    with folder.lock_and_prepare(entries):
         signum = train_fn(folder, entries, runs) if runs else 0
         if signum is None:
             if runs_to_test:

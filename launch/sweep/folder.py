@@ -20,7 +20,7 @@ from typing import NamedTuple
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.file_digests import file_digests
-from gosgd.launch.jobs.job_definition import with_directory
+from gosgd.launch.jobs.job_definition import with_run_dir
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, Tuning
 from gosgd.launch.report.target import Target
@@ -29,7 +29,7 @@ from gosgd.launch.sweep.evaluations import with_default_eval_interval
 from gosgd.launch.sweep.runs import JOBS_DIR, SweepRun, config_key, file_lock, write_text
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list, pluralize
-from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_json_object
+from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory, read_json_object
 from gosgd.utils import format_versions
 from gosgd.utils.atomic_files import make_private_dir, to_json
 from gosgd.utils.errors import ConfigError, UserError
@@ -38,7 +38,7 @@ from gosgd.utils.format_versions import SWEEP
 _INDEX_FILE = "sweep.json"
 _TRIALS_DIR = "tuning"
 _REPORT_FILES = ("runs.csv", "groups.csv", "curves.csv", "table.tex", "report.html", f"report{FIGURES_DIR_SUFFIX}")
-_RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED, _TRIALS_DIR, *_REPORT_FILES, "slurm.sh")
+_RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED_CONFIG_FILE, _TRIALS_DIR, *_REPORT_FILES, "slurm.sh")
 
 
 class SweepEntry(NamedTuple):
@@ -72,7 +72,7 @@ class SweepFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._index = path / _INDEX_FILE
+        self._index_path = path / _INDEX_FILE
         if path.exists() and not path.is_dir():
             raise UserError(f"--out: got {path}, which is a file; expected a directory")
         # The lock file is created before sweep.json, so it also identifies a sweep directory.
@@ -84,7 +84,7 @@ class SweepFolder:
                 f"--out: got {path}, which already contains {conflicts[0]} but is not a sweep directory; expected a new"
                 " directory"
             )
-        saved_index = read_json_object(self._index)
+        saved_index = read_json_object(self._index_path)
         self.target = Target.parse(saved_index["target"]) if saved_index.get("target") else None
         self.ignore_changed_files = bool(saved_index.get("ignore_changed_files"))
         self.tuning_failures: list[str] = saved_index.get("tuning_failures", [])
@@ -101,7 +101,7 @@ class SweepFolder:
 
     def runs(self) -> list[SweepRun]:
         """Return all runs in the directory, including runs from earlier invocations."""
-        names = {path.parent.name for path in self.path.glob(f"*/{RESOLVED}")}
+        names = {path.parent.name for path in self.path.glob(f"*/{RESOLVED_CONFIG_FILE}")}
         names |= {path.stem for path in self.path.glob(f"{JOBS_DIR}/*.yaml")}
         return [SweepRun(self.path, name) for name in sorted(names)]
 
@@ -136,7 +136,7 @@ class SweepFolder:
                 run = SweepRun(self.path, _unique_name(combination.name, used_names))
                 used_names.add(run.name)
                 candidates.append(run)
-            config = with_directory(config, str(run.directory.path.absolute()))
+            config = with_run_dir(config, str(run.directory.path.absolute()))
             entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
         if changed_files:
             print_message(
@@ -157,7 +157,7 @@ class SweepFolder:
         return runs_by_key
 
     @contextlib.contextmanager
-    def prepared(self, entries: Sequence[SweepEntry]) -> Iterator[None]:
+    def lock_and_prepare(self, entries: Sequence[SweepEntry]) -> Iterator[None]:
         """Lock the directory for the duration of the context, and write the run configurations and sweep.json.
 
         Raises:
@@ -180,7 +180,7 @@ class SweepFolder:
                 "tuning_failures": self.tuning_failures,
                 "runs": list(map(_index_entry, entries)),
             }
-            write_text(self._index, to_json(index, indent=1) + "\n")
+            write_text(self._index_path, to_json(index, indent=1) + "\n")
             yield
 
     def listed_runs(self) -> list[ListedRun]:
@@ -193,7 +193,7 @@ class SweepFolder:
                 run["variant"],
                 Tuning(**run.get("tuning", {})),
             )
-            for run in read_json_object(self._index).get("runs", [])
+            for run in read_json_object(self._index_path).get("runs", [])
         ]
 
 
@@ -222,5 +222,5 @@ def _index_entry(entry: SweepEntry) -> Settings:
         "variant": entry.combination.variant,
         "settings": entry.combination.settings,
         "tuning": dataclasses.asdict(entry.combination.tuning),
-        "config": with_directory(entry.combination.loaded.config, None).model_dump(mode="json"),
+        "config": with_run_dir(entry.combination.loaded.config, None).model_dump(mode="json"),
     }

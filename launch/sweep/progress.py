@@ -19,8 +19,8 @@ from gosgd.launch.tools.status.recorded_workers import recorded_workers
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import one_line
 
-_BAR_PERIOD_S = 1.0
-_LINE_PERIOD_S = 60.0
+_BAR_REFRESH_INTERVAL_S = 1.0
+_LOG_INTERVAL_S = 60.0
 _BAR_FORMAT = "{n}/{total} runs |{bar:12}| {elapsed}<{remaining} {desc}"
 _MAX_METRICS_SHOWN = 2
 
@@ -30,41 +30,41 @@ class SweepProgress:
 
     def __init__(self, ended: int, total: int) -> None:
         self._num_ended = ended
-        self._total = total
-        self._running: list[SweepRun] = []
+        self._total_runs = total
+        self._active_runs: list[SweepRun] = []
         self._last_refresh = time.monotonic()
-        self._warnings = LogEcho(everything=False)
+        self._warning_filter = LogEcho(echo_all=False)
         columns, rows = shutil.get_terminal_size()
         self._bar = tqdm(
             initial=ended, total=total, bar_format=_BAR_FORMAT, ncols=columns - 1, nrows=rows, leave=False, disable=None
         )
 
-    def started(self, run: SweepRun, gpus: Sequence[str]) -> None:
-        self._running.append(run)
+    def on_run_start(self, run: SweepRun, gpus: Sequence[str]) -> None:
+        self._active_runs.append(run)
         if self._bar.disable:
             gpu_text = f" on GPU {', '.join(gpus)}" if gpus else ""
             self._print(f"{run.name}: {'continues' if run.has_begun else 'starts'}{gpu_text}")
 
     def ended(self, run: SweepRun) -> None:
         """Print a run's result and any worker warnings that have not been shown for another run."""
-        self._running.remove(run)
+        self._active_runs.remove(run)
         for log_path in sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log")):
-            for line in self._warnings.select(LogTailer(log_path).new_lines(), log_path):
+            for line in self._warning_filter.select(LogTailer(log_path).new_lines(), log_path):
                 self._print(f"{run.name}: {line.removeprefix('gosgd: ')}")
         if run.state() in (State.UNFINISHED, State.PENDING):
             self._print(f"{run.name}: interrupted")
             return
         self._num_ended += 1
         self._bar.update()
-        self._print(f"[{self._num_ended}/{self._total}] {run.name}: {_format_result(run)}")
+        self._print(f"[{self._num_ended}/{self._total_runs}] {run.name}: {_format_result(run)}")
 
     def update(self) -> None:
         """Refresh the step counts of the active runs, at most once per refresh interval."""
-        period_s = _LINE_PERIOD_S if self._bar.disable else _BAR_PERIOD_S
-        if not self._running or time.monotonic() - self._last_refresh < period_s:
+        period_s = _LOG_INTERVAL_S if self._bar.disable else _BAR_REFRESH_INTERVAL_S
+        if not self._active_runs or time.monotonic() - self._last_refresh < period_s:
             return
         self._last_refresh = time.monotonic()
-        text = ", ".join(f"{run.name}: {_format_progress(run)}" for run in self._running)
+        text = ", ".join(f"{run.name}: {_format_progress(run)}" for run in self._active_runs)
         if self._bar.disable:
             self._print(text)
         else:

@@ -78,15 +78,15 @@ class SweepRun:
         summary = self.directory.summary_of_last_job()
         if summary.get("interrupted") is False:
             return State.DIVERGED if summary.get("diverged") else State.FINISHED
-        if failure := self._failure():
+        if failure := self._read_failure():
             return State.DIVERGED if failure["diverged"] else State.FAILED
         return State.UNFINISHED if self.has_begun else State.PENDING
 
     def reason(self) -> str:
         """Return the error message of the last attempt, or "" if it did not fail."""
-        return str(self._failure().get("reason", ""))
+        return str(self._read_failure().get("reason", ""))
 
-    def _failure(self) -> dict[str, Any]:
+    def _read_failure(self) -> dict[str, Any]:
         """Return the recorded failure, unless the run directory has been deleted or resumed since."""
         failure: dict[str, Any] = read_json_object(self._record_file).get("failure") or {}
         return failure if failure.get("job") == self.directory.job_number() else {}
@@ -110,16 +110,16 @@ class SweepRun:
         write_text(self._record_file, to_json(record | {"failure": None}, indent=2) + "\n")
 
     def record_failure(self, reason: str, diverged: bool = False) -> None:
-        self._update(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
+        self._update_record(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:
         """Return the test metrics of the best model, if the sweep has evaluated it."""
         return dict(read_json_object(self._record_file).get("best_on_test", {}))
 
     def record_best_on_test(self, metrics: dict[str, float]) -> None:
-        self._update(best_on_test=metrics)
+        self._update_record(best_on_test=metrics)
 
-    def _update(self, **entries: Any) -> None:
+    def _update_record(self, **entries: Any) -> None:
         write_text(self._record_file, to_json(read_json_object(self._record_file) | entries, indent=2) + "\n")
 
 
@@ -138,12 +138,12 @@ def file_lock(path: Path, wait: bool = True) -> Iterator[bool]:
     """Hold a file lock that forked children do not inherit. Without `wait`, yield False if it is already held."""
     fd = open_to_append(path)
     try:
-        yield _lock(fd, wait)
+        yield _acquire_lock(fd, wait)
     finally:
         os.close(fd)
 
 
-def _lock(fd: int, wait: bool) -> bool:
+def _acquire_lock(fd: int, wait: bool) -> bool:
     try:
         fcntl.lockf(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:  # proceed if the file system does not support locks; each run warns about that

@@ -14,7 +14,7 @@ from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
-from gosgd.launch.supervisor.interruption import Interruption
+from gosgd.launch.supervisor.interruption import StopSignalRecorder
 from gosgd.launch.sweep import attempt
 from gosgd.launch.sweep.checks import CheckedRun
 from gosgd.launch.sweep.progress import SweepProgress
@@ -22,7 +22,7 @@ from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.utils.usable_memory import free_memory
 from gosgd.utils.usable_processors import CPUS, usable_processors
 
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 
 
@@ -32,36 +32,36 @@ class Machine(NamedTuple):
     cpus: int
     memory: int  # bytes
     gpus: Sequence[str] = ()  # device identifiers, as used in CUDA_VISIBLE_DEVICES
-    divisible: bool = True  # False for non-CUDA accelerators, which cannot be split among runs
+    allows_parallel_runs: bool = True  # False for non-CUDA accelerators, which cannot be split among runs
 
     @classmethod
-    def here(cls) -> Machine:
+    def detect(cls) -> Machine:
         """Detect this machine's resources. This initializes CUDA, so start the fork server first."""
         accelerators = find_accelerators()
         visible_ids = os.environ.get(_VISIBLE_DEVICES_ENV) if accelerators.kind == "cuda" else None
         gpus = [visible_ids.split(",")[index].strip() if visible_ids else str(index) for index in accelerators.names]
-        return cls(usable_processors(), free_memory(), gpus, divisible=accelerators.kind in ("cpu", "cuda"))
+        return cls(usable_processors(), free_memory(), gpus, allows_parallel_runs=accelerators.kind in ("cpu", "cuda"))
 
     def has_room_for(self, runs: Sequence[Resources]) -> bool:
         """Return whether the runs fit concurrently. GPU runs reserve only one CPU per GPU, to keep the GPUs busy."""
         return (
-            self.divisible
+            self.allows_parallel_runs
             and sum(run.gpus for run in runs) <= len(self.gpus)
             and sum(run.gpus or run.cpus for run in runs) <= self.cpus
             and sum(run.memory for run in runs) <= self.memory
         )
 
-    def cpus_per_run(self, needs: Resources, max_runs: int) -> int:
+    def cpus_per_run(self, resources: Resources, max_runs: int) -> int:
         """Return the CPUs per run when the machine is filled with up to `max_runs` runs with these requirements."""
         num_runs = 1
-        while num_runs < max_runs and self.has_room_for([needs] * (num_runs + 1)):
+        while num_runs < max_runs and self.has_room_for([resources] * (num_runs + 1)):
             num_runs += 1
         return self.cpus // num_runs
 
 
 class _ActiveRun(NamedTuple):
     run: SweepRun
-    needs: Resources
+    resources: Resources
     gpus: list[str]
 
 
@@ -76,8 +76,8 @@ class Scheduler:
     def __init__(self, fork_server: ForkServer, machine: Machine, parallel: int | None = None) -> None:
         self._fork_server = fork_server
         self._machine = machine
-        self._parallel = parallel
-        self._running: dict[int, _ActiveRun] = {}
+        self._max_parallel_runs = parallel
+        self._active_runs: dict[int, _ActiveRun] = {}
         if machine.gpus:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
@@ -88,57 +88,57 @@ class Scheduler:
             total: number of runs in the sweep, including those that have a result.
         """
         pending_runs = deque(runs)
-        max_runs = min(len(runs), self._parallel or len(runs))
-        with Interruption() as interruption, SweepProgress(total - len(runs), total) as progress:
+        max_runs = min(len(runs), self._max_parallel_runs or len(runs))
+        with StopSignalRecorder() as interruption, SweepProgress(total - len(runs), total) as progress:
             try:
-                while (pending_runs or self._running) and not interruption.signal:
-                    while pending_runs and self._can_start(pending_runs[0].needs):
+                while (pending_runs or self._active_runs) and not interruption.signal:
+                    while pending_runs and self._can_start(pending_runs[0].resources):
                         self._start(pending_runs.popleft(), max_runs, progress)
-                    time.sleep(_POLL_S)
+                    time.sleep(_POLL_INTERVAL_S)
                     self._reap_finished(progress, interruption)
                     progress.update()
             finally:
                 self._stop(progress, interruption)
         return interruption.signal
 
-    def _can_start(self, needs: Resources) -> bool:
-        if not self._fork_server.ready or len(self._running) == self._parallel:
+    def _can_start(self, resources: Resources) -> bool:
+        if not self._fork_server.ready or len(self._active_runs) == self._max_parallel_runs:
             return False
-        used_resources = [active_run.needs for active_run in self._running.values()]
-        return not used_resources or self._machine.has_room_for([*used_resources, needs])
+        used_resources = [active_run.resources for active_run in self._active_runs.values()]
+        return not used_resources or self._machine.has_room_for([*used_resources, resources])
 
     def _start(self, checked_run: CheckedRun, max_runs: int, progress: SweepProgress) -> None:
-        run, needs = checked_run
-        used_gpus = {gpu for active_run in self._running.values() for gpu in active_run.gpus}
-        gpus = [gpu for gpu in self._machine.gpus if gpu not in used_gpus][: needs.gpus]
+        run, resources = checked_run
+        used_gpus = {gpu for active_run in self._active_runs.values() for gpu in active_run.gpus}
+        gpus = [gpu for gpu in self._machine.gpus if gpu not in used_gpus][: resources.gpus]
         environment = {_VISIBLE_DEVICES_ENV: ",".join(gpus)} if gpus else {}
-        environment[CPUS] = str(self._machine.cpus_per_run(needs, max_runs))
+        environment[CPUS] = str(self._machine.cpus_per_run(resources, max_runs))
         arguments = [str(run.folder.absolute()), run.name, str(os.getpid())]
         devnull = Path(os.devnull)  # the child redirects its output to the run's log file itself
-        progress.started(run, gpus)
+        progress.on_run_start(run, gpus)
         spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, devnull, devnull)
-        self._running[self._fork_server.start(spec)] = _ActiveRun(run, needs, gpus)
+        self._active_runs[self._fork_server.start(spec)] = _ActiveRun(run, resources, gpus)
 
-    def _reap_finished(self, progress: SweepProgress, interruption: Interruption) -> None:
-        for pid in list(self._running):
+    def _reap_finished(self, progress: SweepProgress, interruption: StopSignalRecorder) -> None:
+        for pid in list(self._active_runs):
             has_ended, status = os.waitpid(pid, os.WNOHANG)
             if not has_ended:
                 continue
-            run = self._running.pop(pid).run
+            run = self._active_runs.pop(pid).run
             exit_code = os.waitstatus_to_exitcode(status)
             was_stopped = interruption.signal or exit_code == os.EX_TEMPFAIL
             if not was_stopped and run.state() in (State.UNFINISHED, State.PENDING):
                 run.record_failure(f"its launcher {describe_exit(exit_code)}")
             progress.ended(run)
 
-    def _stop(self, progress: SweepProgress, interruption: Interruption) -> None:
+    def _stop(self, progress: SweepProgress, interruption: StopSignalRecorder) -> None:
         """Send SIGTERM to the active runs and wait. A second Ctrl-C sends it again, which kills their workers."""
         forwarded_repeat = None
-        while self._running:
-            if forwarded_repeat != interruption.repeated:
-                forwarded_repeat = interruption.repeated
-                for pid in self._running:
+        while self._active_runs:
+            if forwarded_repeat != interruption.repeat_count:
+                forwarded_repeat = interruption.repeat_count
+                for pid in self._active_runs:
                     os.kill(pid, signal.SIGTERM)
                     os.kill(pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
             self._reap_finished(progress, interruption)

@@ -11,9 +11,9 @@ from gosgd.utils.errors import ConfigError, clip
 
 MAX_RUNS = 10_000
 _FUNCTION_PATTERN = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
-_NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,2})?")
+_NUMBER_PATTERN = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,2})?")
 # A quote that follows a letter is an apostrophe and does not start a quoted string.
-_TOKEN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOTALL)
+_TOKEN_PATTERN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOTALL)
 
 
 class Axis(NamedTuple):
@@ -21,7 +21,7 @@ class Axis(NamedTuple):
 
     key: str
     values: list[str]  # as YAML strings
-    swept: bool = True  # False for a plain override, which all runs share
+    is_swept: bool = True  # False for a plain override, which all runs share
     place: str | None = None  # source file and line, or None for the command line
 
 
@@ -39,7 +39,7 @@ def parse_axis(argument: str) -> Axis:
     values = _split_values(text)
     call = _FUNCTION_PATTERN.fullmatch(text.strip())
     if call is None and len(values) == 1:
-        return Axis(key, values, swept=False)
+        return Axis(key, values, is_swept=False)
     if call is not None:
         values = _split_values(call[2])
         if call[1] == "range":
@@ -54,7 +54,7 @@ def parse_axis(argument: str) -> Axis:
 def _split_values(text: str) -> list[str]:
     values = [""]
     bracket_depth = 0
-    for token in _TOKEN.findall(text):
+    for token in _TOKEN_PATTERN.findall(text):
         if token in ("[", "{"):
             bracket_depth += 1
         elif token in ("]", "}"):
@@ -68,7 +68,7 @@ def _split_values(text: str) -> list[str]:
 
 def _expand_range(arguments: list[str], location: str) -> list[str]:
     """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
-    if len(arguments) > 3 or not all(map(_NUMBER.fullmatch, arguments)):
+    if len(arguments) > 3 or not all(map(_NUMBER_PATTERN.fullmatch, arguments)):
         raise ConfigError(f"{location}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
     if len(arguments) == 1:
         arguments = ["0", *arguments]

@@ -40,7 +40,7 @@ class Preview(NamedTuple):
     """A data preview, as structured samples for `--json` and as text for the terminal."""
 
     samples: list[Sample]
-    page: str
+    terminal_text: str
 
 
 def preview(data: Data, count: int, decode: Callable[[list[int]], str], use_color: bool) -> Preview:

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Push
+from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix
 from gosgd.gossip.periods import ExchangeSequence
 from gosgd.gossip.schedules.mixing import mixing_rate
 from gosgd.launch.output import load_pyplot
@@ -37,7 +37,7 @@ def mixing_stats(exchanges: ExchangeSequence[Mix], workers: int) -> dict[str, An
         "gap_source": rate.source,
         "exact_after": rate.exact_after,
         "most_peers": max(max_in_degrees, default=0),
-        "push_sum": any(isinstance(op, Push) for op in exchanges.moves),
+        "push_sum": any(isinstance(op, PushSumMix) for op in exchanges.moves),
     }
 
 

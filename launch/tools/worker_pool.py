@@ -20,7 +20,7 @@ from gosgd.launch.errors import RunFailedError
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 from gosgd.utils.errors import UserError
 
-_GRACE_S = 2.0
+_EXIT_TIMEOUT_S = 2.0
 _WORKER_ENV = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # SAFEPATH keeps the working directory off sys.path
 
 
@@ -90,7 +90,7 @@ class WorkerPool:
                     raise RunFailedError(f"worker process {rank} failed: {results[rank]}")
         return [results[rank] for rank in sorted(results)]
 
-    def close(self, grace_s: float = _GRACE_S) -> None:
+    def close(self, grace_s: float = _EXIT_TIMEOUT_S) -> None:
         """Shut down all processes, killing any that have not exited after `grace_s` seconds."""
         for connection in self._connections:
             connection.close()
@@ -105,7 +105,7 @@ class WorkerPool:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.close(_GRACE_S if kind is None else 0.0)  # kill immediately after an error or Ctrl-C
+        self.close(_EXIT_TIMEOUT_S if kind is None else 0.0)  # kill immediately after an error or Ctrl-C
 
 
 @contextmanager
@@ -123,7 +123,7 @@ def _temporary_env(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 @contextmanager
-def sigterm_raises() -> Iterator[None]:
+def exit_on_sigterm() -> Iterator[None]:
     """Make SIGTERM raise `SystemExit`, so that cleanup code runs as it does after Ctrl-C."""
 
     def raise_exit(signum: int, frame: FrameType | None) -> None:

@@ -21,17 +21,17 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NoReturn
 
 from gosgd.gossip.communication.membership.shm_directory import remove_stale
-from gosgd.gossip.runtime.job import JOB, REPLICA, Job
+from gosgd.gossip.runtime.job import REPLICA_DIR_ENV, SHM_DIR_ENV, Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.launch.errors import FAILED
 from gosgd.launch.process_setup import (
+    LAUNCHER_SIGNALS,
     PR_SET_PDEATHSIG,
-    SIGNALS,
     SUPERVISOR_ENV,
     end_process,
     is_orphaned,
     prctl,
-    python_path,
+    python_path_env,
     restore_python_path,
 )
 from gosgd.launch.supervisor.exit_message import describe_exit
@@ -66,11 +66,11 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             "RANK": str(job.rank * count + index),
             "LOCAL_RANK": str(job.local_rank * count + index),
             "WORLD_SIZE": str(job.workers * count),
-            **python_path(),
+            **python_path_env(),
             SUPERVISOR_ENV: str(os.getpid()),
             _SHARD_ENV: f"{index} {count} {launch_id}",
         }
-        environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
+        environment[SHM_DIR_ENV if job.hosts is None or job.supervised else REPLICA_DIR_ENV] = str(job.directory.path)
         processes.append(subprocess.Popen(arguments, env=environment))
     shutting_down = threading.Event()
     for index, process in enumerate(processes, 1):
@@ -116,7 +116,7 @@ def _propagate_kill_signal(processes: Sequence[subprocess.Popen[bytes]], job: Jo
 
 
 def _was_killed(exit_code: int) -> bool:
-    return exit_code < 0 and -exit_code not in SIGNALS
+    return exit_code < 0 and -exit_code not in LAUNCHER_SIGNALS
 
 
 def _exit_with_child_status(exit_code: int, job: Job) -> NoReturn:
@@ -144,7 +144,9 @@ def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
         if not is_orphaned():
-            for number in SIGNALS:  # no-op handlers until training starts; the parent forwards its stop signals
+            for (
+                number
+            ) in LAUNCHER_SIGNALS:  # no-op handlers until training starts; the parent forwards its stop signals
                 if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
                     signal.signal(number, lambda *_: None)
             # Log only warnings, because the first process already logs worker-level messages.

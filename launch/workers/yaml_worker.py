@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.user_code_location import in_users_code, is_user_error, message
+from gosgd.configs.user_code_location import format_user_error, is_user_error, raised_in_user_code
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
@@ -23,7 +23,7 @@ from gosgd.launch.errors import (
     INVALID_INPUT,
     convert_path_errors,
     print_message,
-    report,
+    report_error,
 )
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.launch.supervisor.job_spec import Command, JobSpec
@@ -46,7 +46,7 @@ def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
         with convert_path_errors():
             job = Job.from_environment()
     except UserError as error:
-        return report(error)
+        return report_error(error)
     run = load(config, overrides, RunConfig).config
     return _train(run, RunDirectory(Path(config).parent), job, resume, overrides)[0]
 
@@ -58,7 +58,7 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
     job_view = JobView.open(job.directory)
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
     local_workers = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
-    with ProgressBar(plan, job.directory, local_workers).in_background():
+    with ProgressBar(plan, job.directory, local_workers).start_refresh_thread():
         exit_code, completed = _train(run, directory, job, resume)
         if exit_code != DONE or not completed:
             return exit_code
@@ -112,15 +112,15 @@ def _train(
         return FAILED, False
     except Exception as error:
         has_stepped = worker is not None and worker.exchange.status.process_steps > 0
-        if reporter is not None and worker is not None and has_stepped and in_users_code(error):
-            reporter.note_error(error, worker.exchange.steps)
+        if reporter is not None and worker is not None and has_stepped and raised_in_user_code(error):
+            reporter.record_exception(error, worker.exchange.steps)
         if (has_stepped and not isinstance(error, ConfigError)) or not is_user_error(error):
             raise
         if job.supervised:
             traceback.print_exc()
         if job.supervised or job.directory.claim("said"):
-            print_message(message(error))
+            print_message(format_user_error(error))
         job.abort()
         return INVALID_INPUT, False
-    checkpoint_failed = job.supervised and worker is not None and worker.unsaved
+    checkpoint_failed = job.supervised and worker is not None and worker.final_checkpoint_failed
     return CHECKPOINT_FAILED if checkpoint_failed else DONE, completed

@@ -14,7 +14,7 @@ from gosgd.regularizers.densities import gaussian_log_density
 EM_ITERATIONS = 40
 _EPS = 1e-6
 _GRID_POINTS = 256
-_COLUMNS = 6
+_PLOT_COLUMNS = 6
 
 
 class Modes(NamedTuple):
@@ -46,7 +46,7 @@ def fit_modes(values: Tensor) -> Modes:
     responsibility = torch.sigmoid(2 * z)
     for _ in range(EM_ITERATIONS):
         mix_weight = responsibility.mean(0).clamp(_EPS, 1 - _EPS)
-        high, low = (_moments(z, weight) for weight in (responsibility, 1 - responsibility))
+        high, low = (_weighted_mean_var(z, weight) for weight in (responsibility, 1 - responsibility))
         log_odds = gaussian_log_density(z, *high) - gaussian_log_density(z, *low) + torch.logit(mix_weight)
         responsibility = torch.sigmoid(log_odds)
     needs_swap = high[0] < low[0]
@@ -61,7 +61,7 @@ def fit_modes(values: Tensor) -> Modes:
     )
 
 
-def _moments(z: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
+def _weighted_mean_var(z: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
     total_weight = weight.sum(0).clamp_min(_EPS)
     mean = (weight * z).sum(0) / total_weight
     return mean, ((weight * (z - mean).square()).sum(0) / total_weight).clamp_min(_EPS)
@@ -90,8 +90,8 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
     """
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(2.1 * _COLUMNS, 1.75 * len(layers) + 0.9), layout="constrained")
-    axes = figure.subplots(len(layers), _COLUMNS, squeeze=False)
+    figure = Figure(figsize=(2.1 * _PLOT_COLUMNS, 1.75 * len(layers) + 0.9), layout="constrained")
+    axes = figure.subplots(len(layers), _PLOT_COLUMNS, squeeze=False)
     for axes_row, (name, values) in zip(axes, layers.items(), strict=True):
         varying_units = values[:, values.std(0) > 0].double().cpu()
         modes = fit_modes(varying_units)
@@ -100,7 +100,7 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
             axis.tick_params(labelsize=7)
             axis.spines[["top", "left", "right"]].set_visible(False)
         axes_row[0].set_ylabel(name, fontsize=8)
-        for axis, neuron in zip(axes_row, evenly_spaced_neurons(modes.separation, _COLUMNS), strict=False):
+        for axis, neuron in zip(axes_row, evenly_spaced_neurons(modes.separation, _PLOT_COLUMNS), strict=False):
             samples = varying_units[:, neuron]
             low, high = samples.quantile(0.001), samples.quantile(0.999)
             margin = 0.1 * (high - low)

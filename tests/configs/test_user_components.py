@@ -8,7 +8,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from gosgd.configs import import_object
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.user_code_location import message
+from gosgd.configs.user_code_location import format_user_error
 
 MODULES = {
     "own_missing": (
@@ -79,4 +79,4 @@ def test_exception_message_shows_location_only_for_user_code() -> None:
     ):
         with pytest.raises((KeyError, ValueError)) as caught:
             raises()
-        assert re.fullmatch(expected, message(caught.value))
+        assert re.fullmatch(expected, format_user_error(caught.value))

@@ -5,19 +5,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.communication.queue.mass import TOTAL, merge_weight, split
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, merge_weight, split_mass
 from gosgd.gossip.communication_matrices import (
     Average,
     Copy,
     Elastic,
-    Flush,
     Merge,
     Mix,
+    PushAccumulator,
+    average_over_permutations,
     expected_matrix,
     first_exchange,
     matrix,
     spectral_gap,
-    symmetrized,
 )
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
@@ -41,7 +41,7 @@ def any_matrix(seed):
 
 
 def make(kind, first, other, weight, chosen, seed):
-    """A move of the first five rows; the last one is an accumulator, which only `Flush` touches."""
+    """A move of the first five rows; the last one is an accumulator, which only `PushAccumulator` touches."""
     second = (first + other) % (ROWS - 1)
     made = {
         "copy": Copy(first, second),
@@ -49,7 +49,7 @@ def make(kind, first, other, weight, chosen, seed):
         "average": Average(sorted({first, *chosen})),
         "elastic": Elastic(sorted({second, *chosen} - {first}), first, 0.3 * weight),
         "mix": Mix(range(ROWS), any_matrix(seed)),
-        "flush": Flush(first, ROWS - 1),
+        "flush": PushAccumulator(first, ROWS - 1),
     }
     return made[kind]
 
@@ -82,7 +82,7 @@ def definition(move):
         case Elastic(rows, center, alpha):
             k[rows, rows], k[rows, center], k[center, rows] = 1 - alpha, alpha, alpha
             k[center, center] = 1 - len(rows) * alpha
-        case Flush(center, accumulator):
+        case PushAccumulator(center, accumulator):
             k[center, accumulator], k[accumulator, accumulator] = 1, 0
         case Mix(_, given):
             k = given
@@ -139,22 +139,22 @@ def test_elastic_update_conserves_sum_of_worker_and_central_weights(chosen, alph
 def test_sends_and_merges_conserve_push_sum_mass_and_weighted_parameter_sum(events, seed):
     """Over any schedule of pushes, with messages in flight for any time: sum lambda and sum lambda w."""
     state = dict(enumerate(random_state(seed)))
-    shares = [TOTAL // ROWS] * ROWS
-    shares[0] += TOTAL - sum(shares)
-    before = sum(share / TOTAL * state[row] for row, share in enumerate(shares))
+    shares = [TOTAL_MASS // ROWS] * ROWS
+    shares[0] += TOTAL_MASS - sum(shares)
+    before = sum(share / TOTAL_MASS * state[row] for row, share in enumerate(shares))
     in_flight = []
     for number, (sender, receiver, deliver) in enumerate(events):
         if sender != receiver:
-            shares[sender], sent = split(shares[sender])
+            shares[sender], sent = split_mass(shares[sender])
             state["message", number] = state[sender].copy()
             in_flight.append((("message", number), receiver, sent))
         if deliver and in_flight:
             message, to, sent = in_flight.pop(0)
             Merge(to, message, merge_weight(shares[to], sent)).apply(state)
             shares[to] += sent
-        assert sum(shares) + sum(sent for _, _, sent in in_flight) == TOTAL
-        after = sum(share / TOTAL * state[row] for row, share in enumerate(shares))
-        after = after + sum(sent / TOTAL * state[message] for message, _, sent in in_flight)
+        assert sum(shares) + sum(sent for _, _, sent in in_flight) == TOTAL_MASS
+        after = sum(share / TOTAL_MASS * state[row] for row, share in enumerate(shares))
+        after = after + sum(sent / TOTAL_MASS * state[message] for message, _, sent in in_flight)
         np.testing.assert_allclose(after, before, atol=1e-12)
 
 
@@ -220,7 +220,7 @@ def test_symmetrized_matrix_is_mean_over_all_worker_pairs(workers, weight):
     pairs = [(s, r) for s in everybody for r in everybody if r != s]
     for move in (lambda s, r: Merge(r, s, weight), lambda s, r: Average([s, r]), lambda s, r: Elastic([s], 0, weight)):
         mean = sum(matrix([move(s, r)], workers) for s, r in pairs) / len(pairs)
-        np.testing.assert_allclose(symmetrized(matrix([move(1, 2)], workers)), mean, atol=1e-12)
+        np.testing.assert_allclose(average_over_permutations(matrix([move(1, 2)], workers)), mean, atol=1e-12)
 
 
 def test_downpour_push_adds_accumulated_updates_to_central_weights_and_resets_them():

@@ -10,14 +10,14 @@ from support.remote_objects import until
 from torch import nn
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, State, WorkerId
+from gosgd.gossip.communication.membership.control_block import RECLAIM_OR_PARITY_BIT, State, WorkerId
 from gosgd.gossip.communication.queue.copy_backends import GpuBackend, MemoryPinner, Streams
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.cuda_driver import Driver
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
-from gosgd.gossip.weights.consensus_error import OnlineEstimate
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 pytestmark = pytest.mark.gpu(devices=2, only="stand-in")
@@ -74,7 +74,7 @@ class Worker:
     def acknowledged(self):
         other = 1 - self.transport.me.rank
         return control_block.unpack_sequence(
-            self.transport.words[control_block.acknowledgement_index(2, other)] & ~FLAG
+            self.transport.words[control_block.acknowledgement_index(2, other)] & ~RECLAIM_OR_PARITY_BIT
         )
 
     def _write(self, slot, message_id):
@@ -248,11 +248,11 @@ def test_push_sum_mass_counts_as_lost_if_sender_dies_before_message_copy_finishe
         there.queue.remove_dead()
     ledger = audit(meeting, 2)
     assert (there.queue.counters.received, ledger.balanced, ledger.lost) == (0, True, initial_masses(2)[0])
-    assert there.queue.mass == TOTAL - initial_masses(2)[0]
+    assert there.queue.mass == TOTAL_MASS - initial_masses(2)[0]
 
 
 def test_consensus_error_estimate_on_gpu_matches_cpu():
-    on_cpu, on_gpu = OnlineEstimate(), OnlineEstimate()
+    on_cpu, on_gpu = ConsensusErrorEstimator(), ConsensusErrorEstimator()
     for value in range(80):
         for estimate, device in ((on_cpu, "cpu"), (on_gpu, GPU)):
             estimate.observe(torch.zeros(10, device=device), torch.full((10,), float(value), device=device))

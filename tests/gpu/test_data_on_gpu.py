@@ -11,7 +11,7 @@ from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData, ImageConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
-from gosgd.trainers.local_step.data_wait import DataWait
+from gosgd.trainers.local_step.data_wait import DataWaitTimer
 
 pytestmark = pytest.mark.gpu
 
@@ -64,14 +64,14 @@ def test_resized_crops_equal_those_of_the_cpu_without_synchronization(crop):
 
 
 def test_data_loading_time_counts_as_stall_only_while_gpu_is_idle():
-    wait = DataWait(torch.device("cuda:0"), None)
+    wait = DataWaitTimer(torch.device("cuda:0"), None)
     torch.cuda.synchronize()
     with wait.measure():
         time.sleep(0.05)
     torch.cuda.synchronize()
-    idle = wait.take_fraction()
+    idle = wait.pop_wait_fraction()
     torch.cuda._sleep(10**9)
     with wait.measure():
         time.sleep(0.05)
     torch.cuda.synchronize()
-    assert wait.take_fraction() < 0.01 < idle
+    assert wait.pop_wait_fraction() < 0.01 < idle

@@ -16,11 +16,11 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli import recipes
 from gosgd.launch.cli.main import main as run
-from gosgd.launch.errors import last_message, print_message
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.errors import last_logged_message, print_message
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.rendezvous.torchrun_handshake import _plan_as_rank_0, _reply_to_proposal
+from gosgd.launch.rendezvous.torchrun_handshake import _accept_or_reject_job, _plan_as_rank_0
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 
@@ -59,7 +59,7 @@ def test_user_code_failure_on_rank_0_propagates_to_waiting_hosts(job):
         with pytest.raises(FileNotFoundError):
             _plan_as_rank_0(program, Job(0, 2, 0, directory, False, hosts))
         with pytest.raises(ValueError, match="on the node of rank 0: the job has not started"):
-            _reply_to_proposal(program, hosts, 1)
+            _accept_or_reject_job(program, hosts, 1)
     finally:
         directory.remove()
 
@@ -85,8 +85,8 @@ def test_error_message_is_limited_to_two_lines_and_recoverable_from_log(capsys):
     print_message("one\n\ntwo\nthree")
     text = capsys.readouterr().err
     assert text == "gosgd: one\ntwo three\n"
-    assert last_message(f"noise\ngosgd: earlier\n{text}") == "one\ntwo three"
-    assert last_message("noise") == ""
+    assert last_logged_message(f"noise\ngosgd: earlier\n{text}") == "one\ntwo three"
+    assert last_logged_message("noise") == ""
 
 
 @pytest.mark.parametrize("where", ["True", "'RANK' in os.environ"], ids=["launcher", "worker"])
@@ -108,7 +108,7 @@ def test_failures_without_step_progress_count_as_consecutive():
 
 
 def test_steps_repeated_after_restart_do_not_count_as_progress(job):
-    plan = make_plan(read("small.yaml", ["exchange={method: none}"], 1), "never")
+    plan = make_plan(read_run_config("small.yaml", ["exchange={method: none}"], 1), "never")
     directory = ShmDirectory.create(1, 1)
     try:
         with ProgressBar(plan, directory) as progress:

@@ -17,6 +17,11 @@ from gosgd._compat import MOVED, current_module
 ROOT = Path(__file__).parents[2]
 RELEASED = json.loads(Path(__file__).with_name("modules_9dc2b88.json").read_text())
 """The classes and functions without a leading underscore in each module."""
+REMOVED = [
+    "launch.programs.regularized_layers:describe_regularized_layers",
+    "launch.tools.consensus.results:repeats_of",
+]
+"""Internal helpers that formatted output which the commands no longer print."""
 
 
 @pytest.mark.slow
@@ -27,7 +32,7 @@ def test_every_released_module_still_has_its_classes_and_functions():
         module = importlib.import_module(f"gosgd.{path}")
         missing += [f"{path}:{name}" for name in names.split() if not hasattr(module, name)]
         assert hasattr(module, "__path__") or module is sys.modules[current_module(f"gosgd.{path}")]
-    assert missing == []
+    assert missing == REMOVED
 
 
 def test_every_old_name_in_the_table_resolves():

@@ -12,7 +12,7 @@ from support.stored_runs import STORED, WITH_SERVER, contents, copy_of, json_of,
 
 from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.parameter_server import snapshots
-from gosgd.gossip.runtime.trace import Recorder
+from gosgd.gossip.runtime.trace import TraceRecorder
 from gosgd.launch.cli.main import main
 from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step
 from gosgd.utils.errors import UserError
@@ -112,7 +112,7 @@ def test_a_server_does_not_start_beside_a_newer_snapshot(caplog):
     run = copy_of("3d812c8/downpour")
     newer_snapshot(run)
     with pytest.raises(UserError, match="format version 17, expected at most 2"):
-        snapshots.newest(run / "checkpoints/server", 1, 1)
+        snapshots.load_newest(run / "checkpoints/server", 1, 1)
     assert "checksum" not in caplog.text
 
 
@@ -121,7 +121,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
     newer_trace(run)
     before = contents(run)
     with pytest.raises(UserError, match="format version 17, expected at most 3"):
-        Recorder(run / "trace", WorkerId(1, 0), False, {}, None)
+        TraceRecorder(run / "trace", WorkerId(1, 0), False, {}, None)
     assert contents(run) == before
 
 

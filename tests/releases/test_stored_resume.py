@@ -33,7 +33,7 @@ def first_steps(tmp_path, monkeypatch):
 
     def observed(self, step, position):
         if not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists():
-            weights = torch.cat([weight.detach().flatten() for weight in self.bare.parameters()])
+            weights = torch.cat([weight.detach().flatten() for weight in self.bare_model.parameters()])
             torch.save(self.state_dict() | {"weights": weights}, file)
         step(self, position)
 
@@ -45,7 +45,7 @@ def resume(run):
     """Train until STEPS; returns the new traces."""
     more = [f"train.steps={STEPS}", "exchange.trace=updates"]
     assert main(["train", str(run / "config.resolved.yaml"), *more, "--resume", "auto"]) == 0
-    return replay.read(run / "trace")
+    return replay.read_traces(run / "trace")
 
 
 def vector_of(trace, do):
@@ -165,7 +165,9 @@ def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
     assert torch.equal(vector_of(traces[0], "center"), center)
     about = read_metadata(newest_checkpoint(run, 0))
     moves = sum("at" in event for trace in traces for event in trace.events)
-    assert snapshots.newest(run / "checkpoints/server", about.dimension, about.fingerprint).version == version + moves
+    assert (
+        snapshots.load_newest(run / "checkpoints/server", about.dimension, about.fingerprint).version == version + moves
+    )
 
 
 @pytest.mark.slow
@@ -183,7 +185,7 @@ def test_a_snapshot_with_a_damaged_part_is_skipped_with_a_warning(caplog):
     about, server = read_metadata(newest_checkpoint(run, 0)), run / "checkpoints/server"
     (part,) = server.glob("part-1-of-2/*")
     part.write_bytes(part.read_bytes()[:-4] + b"1234")
-    assert snapshots.newest(server, about.dimension, about.fingerprint) is None
+    assert snapshots.load_newest(server, about.dimension, about.fingerprint) is None
     assert f"{part} is skipped: its checksum is wrong" in caplog.text
 
 
@@ -199,9 +201,9 @@ def test_a_snapshot_of_a_later_job_replaces_the_parts_even_if_it_has_fewer_moves
     """Commit 3d812c8 ignored the parts when it resumed such a run, and counted the moves from 0 again."""
     run = copy_of("8fae1bd/downpour")
     about, server = read_metadata(newest_checkpoint(run, 0)), run / "checkpoints/server"
-    parts = snapshots.newest(server, about.dimension, about.fingerprint)
+    parts = snapshots.load_newest(server, about.dimension, about.fingerprint)
     snapshots.write(server, parts._replace(version=2))
-    assert snapshots.newest(server, about.dimension, about.fingerprint).version == 2 < parts.version
+    assert snapshots.load_newest(server, about.dimension, about.fingerprint).version == 2 < parts.version
 
 
 def test_a_slow_worker_of_the_first_release_continues_from_its_own_checkpoint():

@@ -11,9 +11,9 @@ from support.stored_runs import RUNS, STORED, copy_of
 from gosgd.configs import loader
 from gosgd.configs.loader import dump, flatten
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.cluster.yaml_job import load_yaml_job
 from gosgd.launch.jobs.join_handshake import TorchrunJobInfo
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.utils.errors import UserError
@@ -42,7 +42,7 @@ def changes(name, run):
 
 
 def resumed(config, *overrides, workers=None):
-    return make_plan(read(config, overrides, workers), "run").run
+    return make_plan(read_run_config(config, overrides, workers), "run").run
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ def test_a_recipe_that_has_changed_does_not_change_the_run(tmp_path, monkeypatch
     monkeypatch.setattr(loader, "RECIPES", tmp_path)
     copy_of("8fae1bd/gosgd")
     assert changes("8fae1bd/gosgd", resumed("digits")) == {}
-    only_of_sgd = read("digits", ["optimizer.momentum=0.5"], resume="run").config
+    only_of_sgd = read_run_config("digits", ["optimizer.momentum=0.5"], resume="run").config
     assert changes("8fae1bd/gosgd", only_of_sgd) == {"optimizer.momentum": 0.5}
 
 
@@ -103,7 +103,7 @@ def test_a_file_sets_only_the_keys_that_it_contains(capsys):
 def test_an_override_leaves_the_other_keys_of_its_section(config, override, kept, set):
     copy_of("8fae1bd/gosgd")
     Path("own.yaml").write_text(OWN_FILE)
-    now = flatten(yaml.safe_load(dump(read(config, [override], resume="run").config)))
+    now = flatten(yaml.safe_load(dump(read_run_config(config, [override], resume="run").config)))
     assert (kept | set).items() <= now.items()
 
 
@@ -121,12 +121,14 @@ def test_the_workers_train_with_the_stored_values_in_the_folder_of_the_recipe(ca
     copy_of("8fae1bd/gosgd").rename(run)
     assert main(["train", "digits", "train.steps=14", "--resume", "auto"]) == 0
     assert "runs/digits: train.steps changes from 12 to 14" in capsys.readouterr().err
-    assert changes("8fae1bd/gosgd", read(str(run / "config.resolved.yaml"), []).config) == {"train.steps": 14}
+    assert changes("8fae1bd/gosgd", read_run_config(str(run / "config.resolved.yaml"), []).config) == {
+        "train.steps": 14
+    }
     assert (run / "config.yaml").read_text() == (STORED / "8fae1bd/gosgd/config.yaml").read_text()
 
 
 def test_a_new_run_has_the_present_defaults(capsys):
-    assert make_plan(read("digits", []), "auto").run == read("digits", []).config
+    assert make_plan(read_run_config("digits", []), "auto").run == read_run_config("digits", []).config
     assert capsys.readouterr().err == ""
 
 
@@ -145,7 +147,7 @@ def test_options_of_a_custom_component_are_kept_unless_it_is_replaced():
     resolved.write_text(yaml.safe_dump(yaml.safe_load(resolved.read_text()) | {"optimizer": optimizer}))
     Path("own.yaml").write_text(OWN_FILE)
     for name, alpha in (("RMSprop", math.inf), ("Adagrad", None)):
-        run = read("own.yaml", [f"optimizer={{name: 'torch.optim:{name}', lr: 0.01}}"], resume="run").config
+        run = read_run_config("own.yaml", [f"optimizer={{name: 'torch.optim:{name}', lr: 0.01}}"], resume="run").config
         assert run.optimizer.model_dump().get("alpha") == alpha
 
 
@@ -167,13 +169,13 @@ def test_the_printed_configuration_is_that_of_the_resumed_run(capsys):
 
 def test_a_job_on_a_cluster_has_the_stored_settings():
     copy_of("8fae1bd/gosgd")
-    job = check_job("digits", ["run.dir=run", "train.steps=20"], 1, None)
+    job = load_yaml_job("digits", ["run.dir=run", "train.steps=20"], 1, None)
     assert changes("8fae1bd/gosgd", job.run) == {"train.steps": 20}
 
 
 def test_other_hosts_agree_to_the_stored_settings():
     run = copy_of("8fae1bd/persyn")
-    plan = make_plan(read("digits_persyn", ["train.steps=20"], 2), "run")
+    plan = make_plan(read_run_config("digits_persyn", ["train.steps=20"], 2), "run")
     proposal = TorchrunJobInfo(
         config=dump(plan.run), versions={}, directory=str(run.absolute()), identity="", resume=True
     )

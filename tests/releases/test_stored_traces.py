@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from support.stored_runs import RUNS, STORED, copy_of, json_of
 
-from gosgd.gossip.analysis.replay import Replay, read
+from gosgd.gossip.analysis.replay import Replay, read_traces
 from gosgd.launch.cli.main import main
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
@@ -34,7 +34,7 @@ def test_the_parts_of_a_sharded_server_may_have_served_the_workers_in_different_
         ]
         (tmp_path / f"{rank}-0.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
         np.array([start, end], np.float32).tofile(tmp_path / f"{rank}-0.vectors")
-    replay = Replay(read(tmp_path))
+    replay = Replay(read_traces(tmp_path))
     replay.run()
     assert [one.largest for one in replay.deviations] == [0, 0]
     assert replay.state["center"].tolist() == [4, 2]

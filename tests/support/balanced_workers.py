@@ -134,7 +134,7 @@ class BalancedWorker(Training):
         if fault in ("lose", "lose alone"):
             raise GroupBrokenError("the last message of the operation was lost")
         membership = self.exchange._membership
-        regroups = membership._agreement.abort_reason
+        regroups = membership._protocol.abort_reason
         if isinstance(fault, int):
             until(lambda: len(membership.members) == fault or membership.has_pending_joiner() or regroups())
         elif fault == "hang":

@@ -12,7 +12,7 @@ from support.launching import environment, kill_all, processes
 from support.ports import free_port
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, ShmDirectory, root
 
 
 class Cluster:
@@ -59,7 +59,7 @@ class Cluster:
 
     def views(self):
         """Members of the job on each host, after all hosts have joined."""
-        found = [path for room in self.rooms for path in room.glob(f"{PREFIX}*")]
+        found = [path for room in self.rooms for path in room.glob(f"{DIRECTORY_PREFIX}*")]
         return [JobMembers(ShmDirectory.open(path)) for path in found] if len(found) == len(self.rooms) else []
 
     def errors(self, host):

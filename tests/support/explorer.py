@@ -21,7 +21,7 @@ from support.model_transport import TAPE, Access, ModelTransport, Pause, Player,
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue.mass import MassLedger
-from gosgd.gossip.communication.queue.mass_audit import balance
+from gosgd.gossip.communication.queue.mass_audit import compute_ledger
 from gosgd.gossip.communication.queue.message import MessageId
 
 
@@ -71,7 +71,7 @@ class Explorer:
     ) -> None:
         self.scenario, self.check_end = scenario, check_end
         self._members = sorted(scenario.programs)
-        self._size = control_block.size(scenario.mailboxes.total)
+        self._size = control_block.word_count(scenario.mailboxes.total)
         self._bases: dict[tuple[WorkerId, int, bytes], int] = {}
         self._base_list: list[tuple[WorkerId, int, bytes]] = []
         self._nodes: list[_Node] = []
@@ -191,8 +191,8 @@ class Explorer:
             acknowledgement = control_block.acknowledgement_index(
                 mailboxes.total, mailboxes.of(message_id.sender.rank, message_id.block)
             )
-            said = self._value(memory, (first, acknowledgement)) & ~control_block.FLAG
-            read = said >= control_block.pack(message_id.sequence, message_id.sender.generation)
+            said = self._value(memory, (first, acknowledgement)) & ~control_block.RECLAIM_OR_PARITY_BIT
+            read = said >= control_block.pack_sequence(message_id.sequence, message_id.sender.generation)
             died = crashed >> self._members.index(first) & 1 and first == message_id.receiver and not read
             assert died, f"message {message_id} was merged twice, by {first} and by {by}"
         return self._changed(memory, ("merged", message_id), number(by))
@@ -216,7 +216,7 @@ class Explorer:
             words[member] = values[place * self._size : (place + 1) * self._size]
             if not crashed >> place & 1 and words[member][control_block.STATE] != State.GONE:
                 alive.add(member)
-        return balance(words, alive, self.scenario.capacity, self.scenario.founders, blocks=self.scenario.blocks)
+        return compute_ledger(words, alive, self.scenario.capacity, self.scenario.founders, blocks=self.scenario.blocks)
 
     def _start(self) -> int:
         values = [0] * (len(self._members) * self._size)

@@ -30,7 +30,7 @@ class Meeting(MemberTable):
 
     def __init__(self, capacity: int, blocks: int = 1) -> None:
         self.capacity, self._blocks = capacity, blocks
-        self._size = control_block.size(capacity * blocks) * control_block.WORD_BYTES
+        self._size = control_block.word_count(capacity * blocks) * control_block.WORD_BYTES
         self.sides = [0] * capacity
         self._board = [0] * capacity
         self._taken = [0] * capacity

@@ -15,7 +15,7 @@ from support.remote_objects import process_state, until
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, ShmDirectory, root
 
 CONFIG = """\
 name: small
@@ -204,13 +204,13 @@ def kill_all(pids: Iterable[int]) -> None:
 
 def job_directories() -> list[Path]:
     """Job directories in shared memory."""
-    return [*root().glob(f"{PREFIX}*"), *root().glob(f".{PREFIX}*")]
+    return [*root().glob(f"{DIRECTORY_PREFIX}*"), *root().glob(f".{DIRECTORY_PREFIX}*")]
 
 
 def steps_made(rank: int, generation: int = 0) -> int:
     """Local steps of a member of the only running job; 0 if there is none."""
     with contextlib.suppress(OSError, ValueError):
-        for path in root().glob(f"{PREFIX}*"):
+        for path in root().glob(f"{DIRECTORY_PREFIX}*"):
             view = JobMembers(ShmDirectory.open(path))
             if view.board[rank] > generation:
                 return int(view.open(control_block.WorkerId(rank, generation))[control_block.PROCESS_STEPS])

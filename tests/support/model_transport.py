@@ -88,9 +88,9 @@ class ModelWords:
             return index in (control_block.STATE, control_block.MINTED_MASS)
         mailbox, offset = divmod(index - control_block.HEADER_SIZE, control_block.ANNOUNCEMENT_SIZE)
         if mailbox < self.mailboxes.total:
-            end = control_block.DETAILS + 2 * control_block.DETAILS_SIZE
+            end = control_block.DETAILS_OFFSET + 2 * control_block.DETAILS_SIZE
             other = mailbox // self.mailboxes.blocks != self.member.rank
-            return other and (offset == 0 or control_block.DETAILS <= offset < end)
+            return other and (offset == 0 or control_block.DETAILS_OFFSET <= offset < end)
         mailbox, offset = divmod(
             index - control_block.acknowledgement_index(self.mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )

@@ -12,7 +12,7 @@ from support.interpreters import inside
 from support.launching import OWN, PARTS, environment, kill_all, processes, until
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
+from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, ShmDirectory, root
 
 SECRET = "the secret of these hosts"
 
@@ -53,7 +53,7 @@ class Host:
     def members(self):
         """Steps of the living members of this host."""
         with contextlib.suppress(OSError, ValueError):
-            for path in self.room.glob(f"{PREFIX}*"):
+            for path in self.room.glob(f"{DIRECTORY_PREFIX}*"):
                 view = JobView.open(ShmDirectory.open(path))
                 return {member: view.status(member).process_steps for member in view.members() if not view.dead(member)}
         return {}

@@ -13,7 +13,7 @@ from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.model_sharding import sharded_model
+from gosgd.trainers.local_step.model_sharding import build_sharded_model
 
 CPU = torch.device("cpu")
 SHARDS = 2
@@ -28,7 +28,9 @@ class Process:
         job = Job.from_environment(Shard(int(os.environ["RANK"]) % SHARDS, SHARDS, start="first"))
         data = datasets.build(run.data)
         with mock.patch.object(torch.cuda, "is_available", lambda: with_cuda):
-            _, self.job = sharded_model(run, data, job, CPU, (LockstepTraits if collective else MethodTraits)("any"))
+            _, self.job = build_sharded_model(
+                run, data, job, CPU, (LockstepTraits if collective else MethodTraits)("any")
+            )
 
     def ranks_and_time_limits(self):
         """Ranks and time limit in seconds of the group of this worker, and of the group of this shard."""

@@ -75,14 +75,14 @@ def announce(sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1
     sender.slot(sender.me, word).fill_(value)
     rank = receiver.me.rank
     sender.words[control_block.details_index(rank, sequence) + control_block.SLOT] = word
-    sender.words[control_block.announcement_index(rank)] = control_block.pack(sequence, receiver.me.generation)
+    sender.words[control_block.announcement_index(rank)] = control_block.pack_sequence(sequence, receiver.me.generation)
     return word
 
 
 def shown(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> bool:
     """Whether an announcement has arrived, with its vector."""
     word = receiver.open(sender.me)[control_block.announcement_index(receiver.me.rank)]
-    return word == control_block.pack(sequence, receiver.me.generation)
+    return word == control_block.pack_sequence(sequence, receiver.me.generation)
 
 
 def vector(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> Tensor:

@@ -15,7 +15,7 @@ from support.remote_objects import Handle, answers, ask_all, in_new_process
 from torch import nn
 
 import gosgd
-from gosgd.gossip.analysis.replay import Replay, read
+from gosgd.gossip.analysis.replay import Replay, read_traces
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server.server import Server
@@ -287,6 +287,6 @@ class Team:
 
 def replayed(folder: Path) -> Replay:
     """Replay a traced run as a product of matrices."""
-    replay = Replay(read(folder))
+    replay = Replay(read_traces(folder))
     replay.run()
     return replay

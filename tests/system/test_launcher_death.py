@@ -15,7 +15,7 @@ from support.lock_holder import Holder
 from support.remote_objects import in_new_process, reaped
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale
-from gosgd.gossip.runtime.job import JOB
+from gosgd.gossip.runtime.job import SHM_DIR_ENV
 from gosgd.launch.process_setup import SUPERVISOR_ENV, clean_up_after_launcher, prctl, reap_orphans
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -58,7 +58,7 @@ def test_cleanup_keeps_pid_file_written_by_replacement_worker(tmp_path, monkeypa
     monkeypatch.setattr(ShmDirectory, "release", released)
     monkeypatch.setattr(signal, "signal", lambda *_: None)  # this process does not end afterwards
     monkeypatch.setenv(SUPERVISOR_ENV, str(os.getpid()))  # not the parent of this process
-    monkeypatch.setenv(JOB, str(ShmDirectory.create(2, 2).path))
+    monkeypatch.setenv(SHM_DIR_ENV, str(ShmDirectory.create(2, 2).path))
     monkeypatch.setenv("RANK", "1")
     clean_up_after_launcher(tmp_path)
     assert pid_file.read_text() == "2\n"

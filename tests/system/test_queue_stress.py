@@ -11,7 +11,7 @@ from support.remote_objects import answers, ask_all, process_state, until
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def test_no_torn_messages_or_lost_push_sum_mass_under_load(processes, dimension,
     assert ask_all(members, "torn_messages") == [0] * 4
     outcomes = ask_all(members, "leave")
     assert sorted(outcomes) == [False, False, False, True]
-    assert members[outcomes.index(True)].ask("mass") == TOTAL
+    assert members[outcomes.index(True)].ask("mass") == TOTAL_MASS
 
 
 @pytest.mark.slow
@@ -114,8 +114,8 @@ def test_push_sum_mass_is_accounted_for_when_workers_with_forked_children_are_ki
     ledger = job.ledger()
     held = members[outcomes.index(True)].ask("mass")
     assert (sum(ledger.held.values()), ledger.in_flight) == (held, 0)
-    assert held + ledger.lost == TOTAL
-    assert 0 < held < TOTAL
+    assert held + ledger.lost == TOTAL_MASS
+    assert 0 < held < TOTAL_MASS
     there = {member for member in job.view.all_members() if job.slots_of(member)}
     assert there <= {members[outcomes.index(True)].ask("me")}, "slots of everybody who is gone were unlinked"
 

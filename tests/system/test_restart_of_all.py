@@ -11,7 +11,7 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.configs import dump
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -64,7 +64,7 @@ def test_collective_job_restarts_from_newest_common_checkpoint(job, capsys):
 
 
 def test_run_directory_stays_locked_during_full_restart(job):
-    plan = make_plan(read("own.yaml", [f"run.dir={job}/run"]), "never")
+    plan = make_plan(read_run_config("own.yaml", [f"run.dir={job}/run"]), "never")
     membership = JobMembership(plan)
     with reaped([in_new_process(RunDirectory, job / "run")]) as (other,):
         other.answer()
@@ -86,7 +86,7 @@ def test_torchrun_restart_resumes_from_newest_common_checkpoint(job):
         (job / "slowly").unlink()
 
     # The configuration is that of another run, which stays as it is.
-    earlier = {"config.resolved.yaml": dump(read("own.yaml", []).config), "env.json": '{"job": 0}'}
+    earlier = {"config.resolved.yaml": dump(read_run_config("own.yaml", []).config), "env.json": '{"job": 0}'}
     (job / "earlier").mkdir()
     for name, text in earlier.items():
         (job / "earlier" / name).write_text(text)
@@ -104,7 +104,7 @@ def test_torchrun_restart_resumes_from_newest_common_checkpoint(job):
     assert len(steps) == 2, said
     assert len({*steps}) == 1
     assert steps[0] >= 20
-    assert read("run/config.resolved.yaml", []).config.run.dir is None, "the run can be moved"
+    assert read_run_config("run/config.resolved.yaml", []).config.run.dir is None, "the run can be moved"
     check_result(job)
 
 

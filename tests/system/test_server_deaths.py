@@ -75,7 +75,7 @@ def test_updates_apply_exactly_once_across_random_server_kills(served, job, move
     chance, count = random.Random(2), 300
     for worker in workers:
         worker.begin(move, count)
-    variable = CentralVariable.open(job.path / protocol.VARIABLE, job.capacity)
+    variable = CentralVariable.open(job.path / protocol.WEIGHTS_FILE, job.capacity)
     for moves in (chance.randrange(50, 150), chance.randrange(250, 350)):
         until(lambda moves=moves: variable.moves > moves)
         again()
@@ -175,7 +175,7 @@ def test_restarted_rank_0_recovers_central_weights_after_server_exit(job):
     assert push(first, 2) == [1, 2]
     first.close()
     first._transport.close()
-    until(lambda: (job.path / protocol.FINISHED).exists())
+    until(lambda: (job.path / protocol.FINISHED_FILE).exists())
     until(lambda: not is_held(job.path / "central.lock"))
     second = start()
     assert set(second.buffer.tolist()) == {2.0}
@@ -187,7 +187,7 @@ def test_restarted_rank_0_recovers_central_weights_after_server_exit(job):
 
 def test_reply_timeout_after_interrupt_scales_with_model_size(job, monkeypatch):
     monkeypatch.setattr(
-        "gosgd.gossip.communication.parameter_server.client._BYTES_PER_S", D / 25, raising=False
+        "gosgd.gossip.communication.parameter_server.client._SERVER_BYTES_PER_S", D / 25, raising=False
     )  # 100 s for this one
     running, stop = ServerThread(job), threading.Event()
     client = client_of(job)
@@ -232,7 +232,7 @@ def test_shutdown_does_not_wait_for_worker_that_never_joined(launcher):
     assert client.join(torch.zeros(D), 0)
     if launcher:  # which would restart the worker
         assert client.leave(only_last=True) is False
-        directory.give_up(1)
+        directory.abandon_rank(1)
     assert client.leave() is True
     client.close()
     running.join()

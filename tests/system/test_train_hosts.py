@@ -23,7 +23,7 @@ from support.train_workers import last_steps
 from benchmarks.common.network_namespaces import network, why_none
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import WorkerId
-from gosgd.gossip.communication.membership.published_weights import newest
+from gosgd.gossip.communication.membership.published_weights import latest_sequence
 from gosgd.gossip.communication.queue.mass_audit import audit
 
 needs_network = pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
@@ -112,18 +112,18 @@ def weights(views, rank):
     view = next(view for view in views if view.board[rank])
     words = view.open(member)
     ring, last = torch.empty(0), -1
-    while last != words[control_block.PUBLISHED]:  # it was publishing others in the meantime
-        last = words[control_block.PUBLISHED]
+    while last != words[control_block.PUBLISH_COUNT]:  # it was publishing others in the meantime
+        last = words[control_block.PUBLISH_COUNT]
         ring = torch.frombuffer(bytearray(view.file(member, "published").read_bytes()), dtype=torch.float32)
     blocks = ring.view(BLOCKS + 1, -1)
-    return torch.cat([blocks[newest(last, block, BLOCKS) % len(blocks)] for block in range(BLOCKS)])
+    return torch.cat([blocks[latest_sequence(last, block, BLOCKS) % len(blocks)] for block in range(BLOCKS)])
 
 
 def published(views):
     """Whether every worker has published all its weights."""
     members = ((view, WorkerId(rank, 0)) for rank, view in enumerate(views))
     return all(
-        view.board[member.rank] and view.open(member)[control_block.PUBLISHED] >= BLOCKS for view, member in members
+        view.board[member.rank] and view.open(member)[control_block.PUBLISH_COUNT] >= BLOCKS for view, member in members
     )
 
 
@@ -348,7 +348,7 @@ def test_training_continues_and_logs_when_rendezvous_host_fails(job, cluster):
 
 
 HIDDEN = "import sys; sys.modules['nixl'] = None"
-HASTY = "from gosgd.gossip.communication.store import signed_records; signed_records._INVALID_S = 0.5"
+HASTY = "from gosgd.gossip.communication.store import signed_records; signed_records._INVALID_RECORD_GRACE_S = 0.5"
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from support.remote_objects import answers, ask_all, until
 
 from benchmarks.common.network_namespaces import network
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
 
 pytestmark = [
     pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl()),
@@ -82,7 +82,7 @@ def test_messages_arrive_in_order_and_all_push_sum_mass_is_accounted_for(hosts):
         assert steps == sorted(set(steps)), "a message was merged twice, or late"
     outcomes = ask_all([here, there, beside], "leave")
     assert sorted(outcomes) == [False, False, True]
-    assert [here, there, beside][outcomes.index(True)].ask("mass") == TOTAL
+    assert [here, there, beside][outcomes.index(True)].ask("mass") == TOTAL_MASS
     assert sum(ask_all([here, there, beside], "torn_messages")) == 0
 
 
@@ -94,7 +94,7 @@ def test_leaving_worker_hands_push_sum_mass_to_peer_on_same_host(hosts):
     assert leaving.ask("leave_once") is None
     assert near.ask("poll") == 1
     assert sorted(ask_all(members, "leave")) == [False, False, True]
-    assert sum(ask_all(members, "mass")) == TOTAL
+    assert sum(ask_all(members, "mass")) == TOTAL_MASS
 
 
 @pytest.mark.slow

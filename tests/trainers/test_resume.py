@@ -25,7 +25,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import read, to_tensor_file
-from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.local_step.train_step import LocalTrainer
@@ -212,9 +212,9 @@ def test_checkpoints_of_the_first_version_can_be_resumed(source):
 
 def test_integer_buffers_with_mismatched_shape_are_not_restored():
     model = Counting(3)
-    state = local_state(model, FlatParameters(model))
+    state = unexchanged_state(model, FlatParameters(model))
     state["tensors"] = {"seen": torch.tensor([1, 2]), "norm.num_batches_tracked": torch.tensor(7)}
-    load_local_state(model, state)
+    load_unexchanged_state(model, state)
     assert (int(model.seen), int(model.norm.num_batches_tracked)) == (0, 7)
 
 

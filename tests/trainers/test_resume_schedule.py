@@ -12,14 +12,14 @@ from support.in_process import InProcess, Meeting
 from gosgd.configs import load
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import initial_masses, split
+from gosgd.gossip.communication.queue.mass import initial_masses, split_mass
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 
 WORKERS = 4
 CONFIG = """
@@ -38,7 +38,7 @@ class TrainWorker:
 
     def __init__(self, run: RunConfig, data: datasets.base.Data, meeting: Meeting, rank: int, folder) -> None:
         device = torch.device("cpu")
-        model = initial_model(run, data, device)
+        model = build_initial_model(run, data, device)
         self.flat, self.rank, self.step = FlatParameters(model), rank, 0
         batches = worker_batches(run, data, WorkerId(rank, 0), WORKERS)
         self.local = LocalTrainer(run, model, model, batches, device)
@@ -59,7 +59,7 @@ class TrainWorker:
 
     def push(self, rank: int) -> None:
         peer = next(peer for peer in self.queue.peers if peer.member.rank == rank)
-        assert self.queue.push(peer, split(self.queue.mass)[1], self.step)
+        assert self.queue.push(peer, split_mass(self.queue.mass)[1], self.step)
 
     def write(self, slot, message_id) -> None:
         slot.copy_(self.flat.vector)

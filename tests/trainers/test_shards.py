@@ -13,9 +13,9 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.launch.cli.main import main
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.supervisor.shard_results import format_shards
+from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
@@ -68,7 +68,7 @@ def test_metrics_include_accuracy_of_each_local_model(source, run):
         assert found == [(10, accuracy), (20, accuracy), (30, accuracy)]
     shards = json.loads((run.path / "shards.json").read_text())["shards"]
     assert shards == [{"samples": 8, "classes": [8, 0]}, {"samples": 72, "classes": [0, 72]}]
-    assert format_shards(run).splitlines()[-1].split()[:4] == ["1", "72", "50.0%", "75.00%"]
+    assert format_shard_results(run).splitlines()[-1].split()[:4] == ["1", "72", "50.0%", "75.00%"]
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ def test_logged_share_of_steps_per_data_shard_matches_worker_step_counts(source,
     assert 60 <= sum(steps) <= 62
     assert lines(run.metrics)[-1]["step_shares"] == [made / sum(steps) for made in steps]
     run.metrics.write_text('{"time": 1, "step_shares": [0.2, 0.8]}\n')
-    assert "warning: the data shards got between 20.0% and 80.0% of the steps" in format_shards(run)
+    assert "warning: the data shards got between 20.0% and 80.0% of the steps" in format_shard_results(run)
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ def test_resume_keeps_data_partition(source, run):
     assert train(source, run.path, 2, DIRICHLET, "train.steps=60", resume=True) == whole
 
     def plan(workers, *overrides):
-        return make_plan(read(str(run.resolved), overrides, workers, str(run.path)), str(run.path))
+        return make_plan(read_run_config(str(run.resolved), overrides, workers, str(run.path)), str(run.path))
 
     for changed in ([3], [2, "seed=1"]):
         with pytest.raises(UserError, match="the data was partitioned with 2 workers and seed 0"):
@@ -110,7 +110,7 @@ def test_late_worker_gets_same_gather_result_as_earlier_workers():
         first, late = (Job(rank, 2, rank, directory, supervised=True) for rank in range(2))
         assert gather(first, "size", 5, timeout_s=0) == [5, None]
         assert gather(late, "size", 7) == [5, None]
-        directory.give_up(1)
+        directory.abandon_rank(1)
         directory.shard_directory(1)  # the folder of a worker's second process
         assert gather(first, "shard", 6) == [6, None]
     finally:

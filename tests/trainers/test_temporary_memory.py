@@ -11,11 +11,11 @@ from torch import nn
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import AddedTensors
-from gosgd.gossip.weights.divergence import Magnitude
+from gosgd.gossip.weights.added_tensors import AddedTensorFinder
+from gosgd.gossip.weights.divergence import AsyncRms
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.final_model import save_model
-from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -72,7 +72,7 @@ def start(size, folder, role, dtype, channels_last):
     def action():
         flat = FlatParameters(model)
         flat.check()
-        AddedTensors(flat, [model]).search(compare_values=True)
+        AddedTensorFinder(flat, [model]).search(compare_values=True)
 
     return action, 0 if role == "frozen" else size  # the vector
 
@@ -97,7 +97,7 @@ def measurement_of_magnitude(size, folder):
     vector = torch.ones(size // 2, dtype=torch.float16)
 
     def action():
-        assert Magnitude(vector, None).read() == pytest.approx(1.0, rel=1e-3)
+        assert AsyncRms(vector, None).read() == pytest.approx(1.0, rel=1e-3)
 
     return action, 0
 
@@ -127,7 +127,7 @@ def test_locating_diverged_weights_allocates_no_tensor_copy(check, dtype):
 
 def comparison(size, folder):
     model = model_with("trained", large(size, torch.bfloat16))
-    tensors = AddedTensors(FlatParameters(model), [model])
+    tensors = AddedTensorFinder(FlatParameters(model), [model])
     optimizer = torch.optim.SGD(model.parameters())
     optimizer.state[model.large]["slow"] = model.large.detach().clone()
     tensors.optimizers.append(optimizer)
@@ -147,7 +147,7 @@ def saving(size, folder, role, dtype, channels_last):
     flat = FlatParameters(model)
 
     def action():
-        load_local_state(model, local_state(model, flat))
+        load_unexchanged_state(model, unexchanged_state(model, flat))
         save_model(model, folder)
 
     return action, 0

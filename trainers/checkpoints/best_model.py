@@ -17,7 +17,7 @@ from gosgd.utils.errors import UserError, one_line
 _METADATA_KEY = "gosgd_best"
 
 
-class Criterion(BaseModel):
+class SelectionCriterion(BaseModel):
     """The metric by which models are compared, and the samples on which it is measured."""
 
     metric: str
@@ -28,12 +28,12 @@ class Criterion(BaseModel):
     held_out_digest: str | None = None  # hash of the evaluation data; may be None in runs from older releases
 
 
-class BestModel(BaseModel):
+class BestModelRecord(BaseModel):
     """Evaluation result of the model in best/. Metric names match final/summary.json."""
 
     step: int
     metrics: dict[str, float]
-    criterion: Criterion
+    criterion: SelectionCriterion
 
     def is_beaten_by(self, value: float | None) -> bool:
         """Return whether `value` strictly improves the monitored metric. NaN and None never count as improvements."""
@@ -49,12 +49,12 @@ class BestModel(BaseModel):
         return {"step": self.step, **self.criterion.model_dump(), "metrics": self.metrics}
 
 
-def read_best_model(folder: Path) -> BestModel | None:
+def read_best_model(folder: Path) -> BestModelRecord | None:
     """Read the best model's metrics from `folder`. Return None if there is no model; raise `UserError` if damaged."""
     weights_path = weights_file(folder)
     try:
         with safe_open(weights_path, "numpy") as file:
-            return BestModel.model_validate(json.loads((file.metadata() or {})[_METADATA_KEY]))
+            return BestModelRecord.model_validate(json.loads((file.metadata() or {})[_METADATA_KEY]))
     except FileNotFoundError:
         return None
     except (SafetensorError, KeyError, ValueError) as error:
@@ -63,7 +63,7 @@ def read_best_model(folder: Path) -> BestModel | None:
         ) from error
 
 
-def replace_best(temp_folder: Path, folder: Path) -> None:
+def replace_best_model(temp_folder: Path, folder: Path) -> None:
     """Move a fully written model into best/. The weights file moves last, because it marks the folder as valid."""
     weights_path = weights_file(temp_folder)
     for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights_path), weights_path]:

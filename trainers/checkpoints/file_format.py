@@ -21,7 +21,13 @@ from torch import Tensor
 
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.checkpoints.tensor_file import CHECKSUM_SLICE, HEADER_PREFIX, MAX_HEADER_BYTES, TensorFile, Writers
+from gosgd.trainers.checkpoints.tensor_file import (
+    CHECKSUM_SLICE,
+    HEADER_PREFIX,
+    MAX_HEADER_BYTES,
+    ShardWriters,
+    TensorFile,
+)
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import CHECKPOINT, NewerFormatError
 
@@ -45,7 +51,7 @@ class CheckpointMetadata:
 
 
 def to_tensor_file(
-    checkpoint_info: CheckpointMetadata, state: dict[str, Any], writers: Writers | None = None, copy: bool = False
+    checkpoint_info: CheckpointMetadata, state: dict[str, Any], writers: ShardWriters | None = None, copy: bool = False
 ) -> TensorFile:
     """Convert a worker's state to a `TensorFile` that is ready to be written.
 

@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 from gosgd.trainers.checkpoints.model_folder import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
-from gosgd.trainers.checkpoints.model_state import load_extra_state, save_extra_state, split_state
-from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
+from gosgd.trainers.checkpoints.model_state import load_extra_state, save_extra_state, split_state_dict
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -21,7 +21,7 @@ WEIGHTS_FILE, EXTRA_STATE_FILE = "model.safetensors", "extra_state.pt"
 def save_model(
     model: nn.Module,
     folder: Path,
-    writers: Writers | None = None,
+    writers: ShardWriters | None = None,
     with_base: bool = True,
     metadata: dict[str, str] | None = None,
 ) -> None:
@@ -42,7 +42,7 @@ def save_model(
         TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER_FILE)
         if not with_base:
             return
-    tensors, extra_state = split_state(model)
+    tensors, extra_state = split_state_dict(model)
     TensorFile(tensors, metadata, writers).write(folder / WEIGHTS_FILE)
     if extra_state and (writers is None or writers.shard.index == 0):
         write_atomically(folder / EXTRA_STATE_FILE, lambda path: _write_extra_state(extra_state, path))

@@ -11,20 +11,20 @@ from torch import nn
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_folder import save_config_and_image_processor, save_config_and_tokenizer
 from gosgd.trainers.checkpoints.model_inputs import describe_model_inputs
-from gosgd.trainers.checkpoints.tensor_file import Writers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.models.pretrained import PretrainedConfig
 
 
 @dataclass(frozen=True)
-class ModelExport:
+class ModelExporter:
     """Exports a worker's model. All processes of a sharded worker must call `write`."""
 
     run: RunConfig
     model: nn.Module
     data: Data
-    writers: Writers
+    writers: ShardWriters
 
     def write(self, folder: Path, metadata: Mapping[str, str]) -> None:
         """Write the current weights to `folder`, adding `metadata` to the safetensors header.
@@ -34,7 +34,7 @@ class ModelExport:
         """
         write_error = None
         try:
-            self._write(folder, metadata)
+            self._write_model_files(folder, metadata)
         except OSError as error:
             write_error = error
         if self.writers.shard.any(write_error is not None):
@@ -43,7 +43,7 @@ class ModelExport:
                 " the permissions on its host"
             )
 
-    def _write(self, folder: Path, metadata: Mapping[str, str]) -> None:
+    def _write_model_files(self, folder: Path, metadata: Mapping[str, str]) -> None:
         with_base = not isinstance(self.run.model, PretrainedConfig)
         input_metadata = describe_model_inputs(self.run, self.data).metadata()
         save_model(self.model, folder, self.writers, with_base, {**input_metadata, **metadata})

@@ -27,9 +27,9 @@ from gosgd.utils.errors import UserError
 _log = logging.getLogger("gosgd")
 
 
-def local_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
+def unexchanged_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     """Return the state dict entries that change in training but are not sent to peers, such as batch norm counters."""
-    tensors, extra_state = split_state(model, any_dtype=True)
+    tensors, extra_state = split_state_dict(model, any_dtype=True)
     constant_ids = flat.constants()
     constant_names = {
         name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in constant_ids
@@ -41,8 +41,8 @@ def local_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     return {"tensors": tensors, "others": torch.frombuffer(byte_stream.getbuffer(), dtype=torch.uint8)}
 
 
-def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
-    """Restore the result of `local_state`, skipping unexpected keys and tensors with mismatched shapes."""
+def load_unexchanged_state(model: nn.Module, state: dict[str, Any]) -> None:
+    """Restore the result of `unexchanged_state`, skipping unexpected keys and tensors with mismatched shapes."""
     try:
         extra_state = load_extra_state(io.BytesIO(state["others"].numpy().tobytes()), model)
     except UserError as error:
@@ -56,7 +56,7 @@ def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
         _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
 
 
-def split_state(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
+def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Split the state dict into the tensors that safetensors can store and all remaining entries.
 
     Args:
@@ -110,6 +110,6 @@ def _types_in_state(model: nn.Module) -> list[Any]:
     """Return the classes and functions to allowlist for loading the model's extra state with `weights_only=True`."""
     with tempfile.TemporaryFile() as file:
         with skip_data():  # skip the tensor data, which can be large: only the pickled class names are needed
-            save_extra_state(split_state(model)[1], file)
+            save_extra_state(split_state_dict(model)[1], file)
         file.seek(0)
         return [locate(name) for name in get_unsafe_globals_in_checkpoint(file)]

@@ -98,4 +98,4 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
 
 
 def _personal_layers_path(directory: RunDirectory, worker: int) -> Path:
-    return directory.local_layers / f"worker-{worker}.safetensors"
+    return directory.personal_layers_dir / f"worker-{worker}.safetensors"

@@ -12,7 +12,7 @@ from torch import nn
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.personal_layers import personal_tensors
-from gosgd.trainers.checkpoints.warm_start import find_weights, source_config
+from gosgd.trainers.checkpoints.warm_start import find_weights, read_source_run_config
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, one_line
@@ -37,7 +37,7 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
     """
     assert run.train.init_from is not None
     weights_path = find_weights(run.train.init_from)
-    folder, config = weights_path.parent, source_config(weights_path)
+    folder, config = weights_path.parent, read_source_run_config(weights_path)
     files_by_rank = _files_by_rank(folder)
     if not files_by_rank:
         if config.get("exchange", {}).get("local"):

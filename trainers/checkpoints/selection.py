@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, read, read_metadata, to_tensor_file
-from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
 
@@ -38,7 +38,7 @@ class CommonStep:
     """The step from which all workers of a synchronous method resume."""
 
     step: int
-    sources: tuple[int, ...]  # for each rank, the rank whose checkpoint file it loads
+    source_ranks: tuple[int, ...]  # for each rank, the rank whose checkpoint file it loads
 
 
 class Checkpoints:
@@ -57,18 +57,18 @@ class Checkpoints:
         folder: Path,
         rank: int,
         together: int = 0,
-        writers: Writers | None = None,
+        writers: ShardWriters | None = None,
         interval: int = 0,
         independent: bool = False,
     ) -> None:
-        self._folder, self._rank, self._lockstep_workers, self._interval = folder, rank, together, interval
-        self._writers, self._independent = writers or Writers(), independent
+        self._folder, self._rank, self._lockstep_workers, self._interval_steps = folder, rank, together, interval
+        self._writers, self._models_are_independent = writers or ShardWriters(), independent
         self._rank_folder = _worker_folder(folder, rank)
-        self._thread: threading.Thread | None = None
+        self._writer_thread: threading.Thread | None = None
         self.saved = -1  # step of the last checkpoint that was written successfully
         self.failures = 0  # number of checkpoints that could not be written
         for temp_file in self._rank_folder.glob(".step-*"):  # temporary files from an interrupted write
-            _remove(temp_file)
+            _try_remove_file(temp_file)
 
     def save(self, metadata: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
         """Write a checkpoint and remove outdated ones.
@@ -93,21 +93,21 @@ class Checkpoints:
         except ValueError as error:
             self._record_failure(metadata, error)
             return False
-        self._thread = threading.Thread(
-            target=self._write, args=(metadata, tensor_file), name="gosgd-checkpoint", daemon=True
+        self._writer_thread = threading.Thread(
+            target=self._write_and_prune, args=(metadata, tensor_file), name="gosgd-checkpoint", daemon=True
         )
-        self._thread.start()
+        self._writer_thread.start()
         if wait:
             self.finish()
         return not wait or self.saved == metadata.step
 
     def finish(self) -> None:
         """Wait until the last checkpoint is written."""
-        if self._thread is not None:
-            self._thread.join()
-            self._thread = None
+        if self._writer_thread is not None:
+            self._writer_thread.join()
+            self._writer_thread = None
 
-    def _write(self, metadata: CheckpointMetadata, tensor_file: TensorFile) -> None:
+    def _write_and_prune(self, metadata: CheckpointMetadata, tensor_file: TensorFile) -> None:
         try:
             tensor_file.write(_checkpoint_path(self._folder, self._rank, metadata.step))
         except Exception as error:  # a failed checkpoint, even from running out of memory, must not stop training
@@ -118,7 +118,7 @@ class Checkpoints:
             steps_to_keep = self._steps_to_keep(metadata.step)
             for step, path in _list_checkpoints(self._folder, self._rank):
                 if step not in steps_to_keep:
-                    _remove(path)
+                    _try_remove_file(path)
 
     def _record_failure(self, metadata: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
@@ -141,27 +141,27 @@ class Checkpoints:
         Prefer this worker's newest checkpoint from the latest job. Fall back to the newest checkpoint of any worker if
         this rank is new, or if it exited long before the other workers.
         """
-        return self._read_first(self._resume_candidates())
+        return self._read_first_intact(self._resume_candidates())
 
-    def newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def load_newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the newest intact checkpoint that this worker wrote in any job of the run."""
         candidates = sorted(
             (metadata for metadata in _read_all_metadata(self._folder) if metadata.worker == self._rank),
-            key=_newest_first,
+            key=_recency_key,
         )
-        return self._read_first((metadata.step, metadata.worker) for metadata in candidates)
+        return self._read_first_intact((metadata.step, metadata.worker) for metadata in candidates)
 
     def furthest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the intact checkpoint with the newest weights, preferring this worker's checkpoint in a tie."""
 
         def sort_key(metadata: CheckpointMetadata) -> tuple[int, int, bool]:
-            return *_newest_first(metadata)[:2], metadata.worker != self._rank
+            return *_recency_key(metadata)[:2], metadata.worker != self._rank
 
-        return self._read_first(
+        return self._read_first_intact(
             (metadata.step, metadata.worker) for metadata in sorted(_read_all_metadata(self._folder), key=sort_key)
         )
 
-    def with_newer_weights(
+    def load_newer_checkpoint(
         self, chosen: CheckpointMetadata, tolerance: int
     ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the checkpoint with the newest weights from the same job as `chosen`, or None if none is newer.
@@ -169,17 +169,19 @@ class Checkpoints:
         Args:
             tolerance: ignore checkpoints that are at most this many global steps ahead of `chosen`.
         """
-        if self._independent or not chosen.job_step:  # checkpoints from older releases store no global step
+        if self._models_are_independent or not chosen.job_step:  # checkpoints from older releases store no global step
             return None
 
         def newer_checkpoints() -> Iterator[tuple[int, int]]:
-            for metadata in sorted(_read_all_metadata(self._folder), key=_newest_first):
+            for metadata in sorted(_read_all_metadata(self._folder), key=_recency_key):
                 if metadata.job == chosen.job and _weights_step(metadata) > _weights_step(chosen) + tolerance:
                     yield metadata.step, metadata.worker
 
-        return self._read_first(newer_checkpoints())
+        return self._read_first_intact(newer_checkpoints())
 
-    def _read_first(self, candidates: Iterator[tuple[int, int]]) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def _read_first_intact(
+        self, candidates: Iterator[tuple[int, int]]
+    ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the first intact (step, rank) checkpoint. Shard 0 chooses, so that all shards load the same file."""
         shard = self._writers.shard
         if shard.index > 0:
@@ -192,7 +194,9 @@ class Checkpoints:
     def _resume_candidates(self) -> Iterator[tuple[int, int]]:
         """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
         candidates = _read_all_metadata(self._folder)
-        if self._independent:  # models are never averaged, so only a newly added rank may copy another worker's
+        if (
+            self._models_are_independent
+        ):  # models are never averaged, so only a newly added rank may copy another worker's
             candidates = [
                 metadata for metadata in candidates if metadata.worker == self._rank or metadata.workers <= self._rank
             ]
@@ -200,13 +204,13 @@ class Checkpoints:
         newest_step = max(
             (metadata.job_step or metadata.step for metadata in candidates if metadata.job == latest_job), default=0
         )
-        min_global_step = newest_step - max(10, newest_step // 100, 2 * self._interval)
+        min_global_step = newest_step - max(10, newest_step // 100, 2 * self._interval_steps)
 
         def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
             # Old checkpoints have no global step (job_step is 0), so their worker is assumed not to have exited early.
             left_early = 0 < metadata.job_step < min_global_step
             is_preferred = metadata.worker == self._rank and metadata.job == latest_job and not left_early
-            return not is_preferred, _newest_first(metadata)
+            return not is_preferred, _recency_key(metadata)
 
         for metadata in sorted(candidates, key=sort_key):
             yield metadata.step, metadata.worker
@@ -242,8 +246,8 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
             metadata_cache[path] = _try_read_metadata(path) if path.exists() and (step, worker) not in damaged else None
         return metadata_cache[path]
 
-    def saved_by_same_job(step: int, sources: Sequence[int]) -> bool:
-        source_metadata = [cached_metadata(source, step) for source in sources]
+    def saved_by_same_job(step: int, source_ranks: Sequence[int]) -> bool:
+        source_metadata = [cached_metadata(source, step) for source in source_ranks]
         job_keys = {metadata and (metadata.job, metadata.workers, metadata.job_step) for metadata in source_metadata}
         return len(job_keys) == 1 and job_keys.pop() is not None
 
@@ -264,16 +268,18 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
             return CommonStep(step, ranks)
     if not all_metadata:
         return None
-    newest = min(all_metadata, key=_newest_first)
-    sources = tuple(rank if saved_by_same_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks)
+    newest = min(all_metadata, key=_recency_key)
+    source_ranks = tuple(
+        rank if saved_by_same_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks
+    )
     _log.warning(
         "the %d workers have no intact checkpoints of a common step, so all of them resume from step %d, with the"
         " checkpoints of workers %s",
         workers,
         newest.step,
-        ", ".join(map(str, sorted({*sources}))),
+        ", ".join(map(str, sorted({*source_ranks}))),
     )
-    return CommonStep(newest.step, sources)
+    return CommonStep(newest.step, source_ranks)
 
 
 def _weights_step(metadata: CheckpointMetadata) -> int:
@@ -281,7 +287,7 @@ def _weights_step(metadata: CheckpointMetadata) -> int:
     return metadata.weights_step or metadata.job_step or metadata.step
 
 
-def _newest_first(metadata: CheckpointMetadata) -> tuple[int, int, int]:
+def _recency_key(metadata: CheckpointMetadata) -> tuple[int, int, int]:
     return -metadata.job, -_weights_step(metadata), metadata.worker
 
 
@@ -294,7 +300,7 @@ def estimate_global_step(folder: Path, job: int) -> int:
     return sum(last_steps.values()) // max(1, len(last_steps))
 
 
-def check_size(folder: Path, dimension: int) -> None:
+def check_checkpoint_numel(folder: Path, dimension: int) -> None:
     """Check that the newest checkpoints match the model's size, before resuming overwrites any of the run's files.
 
     Raises:
@@ -359,6 +365,6 @@ def _list_checkpoints(folder: Path, worker: int) -> list[tuple[int, Path]]:
     return sorted((int(match[1]), path) for match, path in matches if match)
 
 
-def _remove(path: Path) -> None:
+def _try_remove_file(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink()

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Store
 
-from gosgd.gossip.weights.sharded_replicas import Scattered, Shard, is_sharded, scattered
-from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.sharded_replicas import Shard, ShardedTensorSlices, describe_shards, is_sharded
+from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -39,11 +39,11 @@ DTYPE_CODES = {  # dtypes that are stored natively; all other dtypes are stored 
     torch.complex64: "C64",
 }
 _CHUNK_BYTES = 1 << 20
-_POLL_S = 0.005
+_POLL_INTERVAL_S = 0.005
 
 
 @dataclass
-class Writers:
+class ShardWriters:
     """Coordinates the processes of a sharded replica that write one file. The default is a single process.
 
     Args:
@@ -67,7 +67,7 @@ class Writers:
         """Wait for a store key and return its value. No timeout is needed: if one process dies, all of them exit."""
         assert self.store is not None
         while not self.store.check([key]):  # poll, because `Store.wait` would block other threads that use the store
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return self.store.get(key).decode()
 
 
@@ -84,34 +84,34 @@ class TensorFile:
 
     def __init__(
         self,
-        tensors: Mapping[str, Tensor | Scattered],
+        tensors: Mapping[str, Tensor | ShardedTensorSlices],
         metadata: Mapping[str, str],
-        writers: Writers | None = None,
+        writers: ShardWriters | None = None,
         copy: bool = False,
     ) -> None:
-        self._writers = writers or Writers()
+        self._writers = writers or ShardWriters()
         self._key = self._writers.next_key_prefix()
         is_first_shard = self._writers.shard.index == 0
         header_entries = {}
         other_dtypes = {}
-        self._parts: list[tuple[int, Tensor]] = []
+        self._offset_tensors: list[tuple[int, Tensor]] = []
         end = 0
         # Like safetensors, sort by decreasing element size, so that every tensor is aligned.
         for name, tensor in sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize):
             if isinstance(tensor, Tensor) and is_sharded(tensor):
-                tensor = scattered(tensor)
+                tensor = describe_shards(tensor)
             item_size, shape, dtype_code = tensor.dtype.itemsize, [*tensor.shape], DTYPE_CODES.get(tensor.dtype)
             start, end = end, end + item_size * tensor.shape.numel()
-            if isinstance(tensor, Scattered):
-                self._parts += [(start + item_size * part.start, part.tensor) for part in tensor.parts]
+            if isinstance(tensor, ShardedTensorSlices):
+                self._offset_tensors += [(start + item_size * part.start, part.tensor) for part in tensor.parts]
             elif is_first_shard:
-                self._parts.append((start, tensor))
+                self._offset_tensors.append((start, tensor))
             if dtype_code is None:
                 other_dtypes[name] = [str(tensor.dtype).removeprefix("torch."), shape]
                 shape, dtype_code = [end - start], "U8"
             header_entries[name] = {"dtype": dtype_code, "shape": shape, "data_offsets": [start, end]}
         if copy:
-            self._parts = [(start, part.detach().to("cpu", copy=True)) for start, part in self._parts]
+            self._offset_tensors = [(start, part.detach().to("cpu", copy=True)) for start, part in self._offset_tensors]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
         header = HEADER_PREFIX + b"0" * 64 + b'",' + json.dumps(metadata).encode()[1:]
         header += b"," + json.dumps(header_entries).encode()[1:] if header_entries else b"}"
@@ -149,7 +149,7 @@ class TensorFile:
         with temp_path.open("r+b", buffering=0) as file:
             _write_at(file.fileno(), 0, memoryview(len(self._header).to_bytes(8, "little") + self._header))
             self._writers.publish(f"{self._key}/draft", f"{data_offset} {temp_path.absolute()}")
-            self._write_parts(file.fileno(), data_offset)
+            self._write_local_tensors(file.fileno(), data_offset)
             for shard_index in range(1, self._writers.shard.count):
                 if error := self._writers.wait_for(f"{self._key}/written/{shard_index}"):
                     raise OSError(error)
@@ -166,15 +166,15 @@ class TensorFile:
         error_message = ""
         try:
             with Path(temp_path).open("r+b", buffering=0) as file:
-                self._write_parts(file.fileno(), int(data_offset))
+                self._write_local_tensors(file.fileno(), int(data_offset))
         except Exception as failure:
             error_message = _describe_error(failure)
         finally:
             self._writers.publish(f"{self._key}/written/{self._writers.shard.index}", error_message)
 
-    def _write_parts(self, fd: int, data_offset: int) -> None:
-        for offset, part in self._parts:
-            for chunk in pieces(part):
+    def _write_local_tensors(self, fd: int, data_offset: int) -> None:
+        for offset, part in self._offset_tensors:
+            for chunk in iter_chunks(part):
                 _write_at(fd, data_offset + offset, _tensor_bytes(chunk))
                 offset += chunk.nbytes
 

@@ -26,9 +26,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError, clip, one_line
 
 _log = logging.getLogger("gosgd")
-_STATE_KEYS = ("state_dict", "model_state_dict", "model")
+_STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model")
 """Keys under which training checkpoints commonly store the model's state dict."""
-_PREFIXES = ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module.", "model.")
+_WRAPPER_PREFIXES = ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module.", "model.")
 """State dict key prefixes added by DDP, torch.compile and a typical LightningModule."""
 _MAX_LISTED_TENSORS = 20
 _SHARD_INDEX_FILE = f"{WEIGHTS_FILE}.index.json"
@@ -52,7 +52,7 @@ class WarmStart:
         self._model_state: dict[str, Any] = (
             adapter_state(model) if self._only_adapter else model.state_dict(keep_vars=True)
         )
-        self._source_state = _without_prefix(_read_state_dict(self.file, model), self._model_state)
+        self._source_state = _strip_wrapper_prefix(_read_state_dict(self.file, model), self._model_state)
         if not has_adapter(model):
             self._source_state = convert_state_dict("train.init_from", self.file, self._source_state, model)
         self._matching_state = {
@@ -74,12 +74,12 @@ class WarmStart:
             load_adapter(self._model, self._model_state | self._matching_state)
         else:
             self._model.load_state_dict(self._matching_state, strict=False)
-        for difference in self._differences():
+        for difference in self._describe_skipped_tensors():
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
         """Return messages on the loaded and skipped tensors, and on classes or preprocessing that have changed."""
-        differences = list(self._differences())
+        differences = list(self._describe_skipped_tensors())
         if len(differences) > _MAX_LISTED_TENSORS:
             differences[_MAX_LISTED_TENSORS:] = [
                 f"the workers' logs list {len(differences) - _MAX_LISTED_TENSORS:,} more tensors"
@@ -103,7 +103,7 @@ class WarmStart:
             if name not in self._matching_state and id(value) not in loaded_ids
         ]
 
-    def _differences(self) -> Iterator[str]:
+    def _describe_skipped_tensors(self) -> Iterator[str]:
         for name in self._unloaded_keys():
             model_value = self._model_state[name]
             reason = "it is not in the file"
@@ -116,7 +116,7 @@ class WarmStart:
                 yield f"{name} is not loaded: it is not in the model"
 
 
-def source_config(file: Path) -> dict[str, Any]:
+def read_source_run_config(file: Path) -> dict[str, Any]:
     """Return the config of the run that saved a weights file, or {} if the file is not in a run directory."""
     directory = RunDirectory(file.absolute().parent.parent)
     return directory.read_config() if directory.resolved.is_file() else {}
@@ -136,7 +136,7 @@ def load_source_encoding(run: RunConfig) -> Encoding:
             f"train.keep_encoding: got train.init_from={source or 'null'}, expected a run of gosgd train that has"
             " stored its encoding; set train.init_from to such a run, or remove train.keep_encoding"
         )
-    source_options = source_config(file).get("data", {})
+    source_options = read_source_run_config(file).get("data", {})
     fitted_options = type(run.data).model_fields.keys() & set(FITTED_OPTIONS)
     for option, value in run.data.model_dump(mode="json", include=fitted_options).items():
         if value != source_options.get(option, value):
@@ -210,11 +210,13 @@ def _read_state_dict(file: Path, model: nn.Module) -> Mapping[str, Any]:
     if file.name == WEIGHTS_FILE and file.with_name(EXTRA_STATE_FILE).is_file():
         with file.with_name(EXTRA_STATE_FILE).open("rb") as extra_state_file:
             return {**state, **load_extra_state(extra_state_file, model)}
-    return next((state[key] for key in _STATE_KEYS if isinstance(state.get(key), Mapping)), state)
+    return next((state[key] for key in _STATE_DICT_KEYS if isinstance(state.get(key), Mapping)), state)
 
 
-def _without_prefix(state: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
-    candidates = [{str(name).removeprefix(prefix): value for name, value in state.items()} for prefix in _PREFIXES]
+def _strip_wrapper_prefix(state: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
+    candidates = [
+        {str(name).removeprefix(prefix): value for name, value in state.items()} for prefix in _WRAPPER_PREFIXES
+    ]
     return max(candidates, key=lambda candidate: len(candidate.keys() & model_state.keys()))
 
 

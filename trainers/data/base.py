@@ -94,7 +94,7 @@ class DataConfig(SplitConfig):
 
     @field_validator("normalize", mode="before")
     @classmethod
-    def _check_unit(cls, normalize: Any) -> Any:
+    def _check_mean_range(cls, normalize: Any) -> Any:
         mean = normalize.get("mean") if isinstance(normalize, dict) else None
         if isinstance(mean, list) and any(isinstance(value, int | float) and value > 1 for value in mean):
             raise UserError(
@@ -215,11 +215,11 @@ class Batches:
         self.batch_size = batch_size
         self.open_slice_loader: Callable[[], BatchSliceLoader | None] = lambda: None
         self.make_slice_iterator: Callable[..., Iterator[BatchWithPosition]] | None = None
-        self._start, self._reader, self._steps_per_epoch = start, reader, steps
-        self._initial_reader = reader
+        self._start, self._sampler_spec, self._steps_per_epoch = start, reader, steps
+        self._initial_sampler_spec = reader
         self._samples_per_step = batch_size * parts
-        self._job_epoch: float | None = None
-        self._next = (0, 0)
+        self._mean_steps_per_epoch: float | None = None
+        self._next_position = (0, 0)
         self._iterator: Iterator[BatchWithPosition] | None = None
 
     def __iter__(self) -> Batches:
@@ -227,9 +227,9 @@ class Batches:
 
     def __next__(self) -> Batch:
         if self._iterator is None:
-            self._iterator = self._start(self._reader, *self._next)
+            self._iterator = self._start(self._sampler_spec, *self._next_position)
         (epoch, position), batch = next(self._iterator)
-        self._next = (epoch, position + 1)
+        self._next_position = (epoch, position + 1)
         return batch
 
     def restrict_to_slice(self, index: int, count: int) -> bool:
@@ -253,19 +253,19 @@ class Batches:
     @property
     def job_epoch(self) -> float:
         """Epoch length in batches, averaged over all workers. It differs from `steps_per_epoch` for unequal shards."""
-        return self._job_epoch or self.steps_per_epoch
+        return self._mean_steps_per_epoch or self.steps_per_epoch
 
     @job_epoch.setter
     def job_epoch(self, batches: float) -> None:
-        self._job_epoch = batches
+        self._mean_steps_per_epoch = batches
 
     def state_dict(self) -> StreamPosition:
-        epoch, position = self._next
+        epoch, position = self._next_position
         return {
             "epoch": epoch,
             "position": position,
             "steps_per_epoch": self._steps_per_epoch,
-            "incarnation": self._reader.incarnation,
+            "incarnation": self._sampler_spec.incarnation,
             "samples": self._samples_per_step,
         }
 
@@ -281,14 +281,16 @@ class Batches:
         self.close()
         if old_length is None or new_length is None:
             old_length, new_length = self._samples_per_step, state.get("samples", self._samples_per_step)
-        self._next = (state["epoch"], state["position"] * new_length // old_length)
+        self._next_position = (state["epoch"], state["position"] * new_length // old_length)
         # Older checkpoints store neither `samples` nor `incarnation`.
-        self._reader = self._reader._replace(incarnation=state.get("incarnation", self._reader.incarnation))
+        self._sampler_spec = self._sampler_spec._replace(
+            incarnation=state.get("incarnation", self._sampler_spec.incarnation)
+        )
 
     def join(self, step: int) -> None:
         """Skip to batch `step` when joining a running job, so that a stream without a length is not repeated."""
-        if self._steps_per_epoch is None and self._next == (0, 0):
-            self._next = (0, step)
+        if self._steps_per_epoch is None and self._next_position == (0, 0):
+            self._next_position = (0, step)
 
     def position_of(self, index: int) -> StreamPosition:
         """Return the stream state at batch number `index`, counted across epochs."""
@@ -302,8 +304,8 @@ class Batches:
         """Jump to batch number `index`, counted across epochs, and restore the original shuffle order."""
         self.close()
         position = self.position_of(index)
-        self._next = (position["epoch"], position["position"])
-        self._reader = self._initial_reader
+        self._next_position = (position["epoch"], position["position"])
+        self._sampler_spec = self._initial_sampler_spec
 
     def close(self) -> None:
         """Drop the iterator, which shuts down its DataLoader workers. Requesting another batch restarts them."""

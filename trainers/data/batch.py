@@ -22,22 +22,22 @@ IGNORE_INDEX = -100
 def get_inputs(batch: Batch) -> Any:
     """Return the model inputs: a tensor, a tuple of tensors, or a dictionary without the labels."""
     if isinstance(batch, dict):
-        label_key = _label_name(batch)
+        label_key = _label_key(batch)
         return {name: tensor for name, tensor in batch.items() if name != label_key}
     return batch[0]
 
 
 def get_targets(batch: Batch) -> Tensor:
     """Return the targets. A dictionary batch holds them under `labels` or `label`, or else in its last entry."""
-    targets: Tensor = batch[_label_name(batch)] if isinstance(batch, dict) else batch[1]
+    targets: Tensor = batch[_label_key(batch)] if isinstance(batch, dict) else batch[1]
     return targets
 
 
 def with_targets(batch: Batch, targets: Tensor) -> Batch:
-    return batch | {_label_name(batch): targets} if isinstance(batch, dict) else (batch[0], targets)
+    return batch | {_label_key(batch): targets} if isinstance(batch, dict) else (batch[0], targets)
 
 
-def _label_name(batch: dict[str, Tensor]) -> str:
+def _label_key(batch: dict[str, Tensor]) -> str:
     return next((name for name in ("labels", "label") if name in batch), next(reversed(batch)))
 
 

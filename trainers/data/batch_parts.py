@@ -23,7 +23,7 @@ class BatchSliceLoader:
         read_ahead: prefetches the slices for an iterator of keys; None without DataLoader workers.
 
     Attributes:
-        missed: whether a slice of this step was not prefetched and had to be loaded synchronously.
+        prefetch_missed: whether a slice of this step was not prefetched and had to be loaded synchronously.
     """
 
     def __init__(
@@ -32,17 +32,17 @@ class BatchSliceLoader:
         read: Callable[[BatchSliceKey], Batch],
         read_ahead: Callable[[Iterator[BatchSliceKey]], Iterator[Batch]] | None,
     ) -> None:
-        self._size = size
-        self._read = read
-        self._read_ahead = read_ahead
+        self._global_batch_size = size
+        self._load_slice = read
+        self._prefetch_slices = read_ahead
         self._step = -1
         self._used_range = range(0)
         self._predicted_range = range(0)
         self._requested_ranges: dict[int, range] = {}
         self._loader: Iterator[Batch] | None = None
         self._prefetched_range = range(0)
-        self._batch: Batch = None
-        self.missed = False
+        self._prefetched_batch: Batch = None
+        self.prefetch_missed = False
 
     def begin(self, step: int) -> None:
         """Start a step and wait for its prefetched slice, whose range is predicted from the previous step."""
@@ -51,13 +51,13 @@ class BatchSliceLoader:
         if self._used_range:
             margin = len(self._used_range) // _PREFETCH_MARGIN_DIVISOR
             self._predicted_range = range(
-                max(0, self._used_range.start - margin), min(self._size, self._used_range.stop + margin)
+                max(0, self._used_range.start - margin), min(self._global_batch_size, self._used_range.stop + margin)
             )
-        if self._loader is None and self._read_ahead is not None and self._used_range:
-            self._loader = self._read_ahead(self._prefetch_keys(step))
-        self._step, self._used_range, self._prefetched_range, self.missed = step, range(0), range(0), False
+        if self._loader is None and self._prefetch_slices is not None and self._used_range:
+            self._loader = self._prefetch_slices(self._prefetch_keys(step))
+        self._step, self._used_range, self._prefetched_range, self.prefetch_missed = step, range(0), range(0), False
         if self._loader is not None:
-            self._batch = next(self._loader)
+            self._prefetched_batch = next(self._loader)
             self._prefetched_range = self._requested_ranges.pop(step)
 
     def _prefetch_keys(self, first_step: int) -> Iterator[BatchSliceKey]:
@@ -72,9 +72,9 @@ class BatchSliceLoader:
             self._used_range = range(self._used_range.start if self._used_range else start, stop)
         offset = self._prefetched_range.start
         if offset <= start and stop <= self._prefetched_range.stop:
-            return map_tensors(lambda tensor: tensor[start - offset : stop - offset], self._batch)
-        self.missed = self._read_ahead is not None
-        return self._read((self._step, start, stop))
+            return map_tensors(lambda tensor: tensor[start - offset : stop - offset], self._prefetched_batch)
+        self.prefetch_missed = self._prefetch_slices is not None
+        return self._load_slice((self._step, start, stop))
 
     def close(self) -> None:
         """Drop the prefetch iterator, which shuts down its DataLoader workers."""

@@ -39,10 +39,10 @@ class LoaderQueue(NamedTuple):
 
 
 def bytes_per_sample(batch: Any) -> int:
-    return sum(tensor.nbytes // len(tensor) for tensor in _tensors(batch) if tensor.dim() and len(tensor))
+    return sum(tensor.nbytes // len(tensor) for tensor in _dense_tensors(batch) if tensor.dim() and len(tensor))
 
 
-def _tensors(batch: Any) -> list[Tensor]:
+def _dense_tensors(batch: Any) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and not leaf.is_sparse]
 
 
@@ -55,7 +55,7 @@ def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
     worker_info = get_worker_info()
     if worker_info is None:
         return batch
-    tensors = _tensors(batch)
+    tensors = _dense_tensors(batch)
     try:
         for tensor in tensors:
             tensor.share_memory_()  # type: ignore[no-untyped-call, unused-ignore]

@@ -99,7 +99,7 @@ class MapStyleData(Data):
                 f"got {pluralize(self.loader_workers, 'DataLoader worker')} for samples on a GPU, expected none,"
                 " because forked processes cannot use CUDA; set data.loader_workers=0, or keep the samples on the CPU"
             )
-        self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
+        self._stratify_labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         self.preprocessing = _fit_preprocessing(raw, train, shape if fixed_shape else (), config, augment, fitted)
         if fitted is None and isinstance(config.normalize, GivenStatistics):
             self.warnings = [*self.warnings, *config.normalize.warnings(self.shape[-1])]
@@ -145,25 +145,25 @@ class MapStyleData(Data):
     def subset(self, indices: IntArray) -> MapStyleData:
         data = copy.copy(self)
         data._train = self._train.subset(indices)
-        data._labels = None if self._labels is None else self._labels[indices]
+        data._stratify_labels = None if self._stratify_labels is None else self._stratify_labels[indices]
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        batches = Batches(self._iter_training_batches, reader, self._order(reader).steps, self.batch_size)
+        batches = Batches(self._iter_training_batches, reader, self._sample_order(reader).steps, self.batch_size)
         # Load partial batches only from image files: a custom Dataset's random transforms would depend on the slicing.
         if isinstance(self._train, DatasetSource) and isinstance(self._train.dataset, ImageFiles):
             batches.make_slice_iterator = self._iter_training_batches
         return batches
 
-    def _order(self, sampler_spec: SamplerSpec) -> SampleOrder:
-        return SampleOrder(len(self._train), self.batch_size, sampler_spec, self._labels)
+    def _sample_order(self, sampler_spec: SamplerSpec) -> SampleOrder:
+        return SampleOrder(len(self._train), self.batch_size, sampler_spec, self._stratify_labels)
 
     def _iter_training_batches(
         self, reader: SamplerSpec, epoch: int, position: int, part: range | None = None
     ) -> Iterator[BatchWithPosition]:
-        order = self._order(reader)
+        order = self._sample_order(reader)
         batches = TrainingBatches(self._train, self._crops, order, part)
-        raw_batches = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
+        raw_batches = self._load_to_device(self._train, batches, order.positions(epoch, position), self.loader_workers)
         for batch_position, raw_batch in zip(order.positions(epoch, position), raw_batches, strict=True):
             yield batch_position, map_input_tensor(self._scaling, raw_batch)
 
@@ -171,10 +171,10 @@ class MapStyleData(Data):
         """Return a loader for batch slices, or None for in-memory samples, where whole batches are cheap to load."""
         if not isinstance(self._train, DatasetSource):
             return None
-        batches = TrainingBatchSlices(self._train, self._crops, self._order(SamplerSpec(0, 1, seed)))
+        batches = TrainingBatchSlices(self._train, self._crops, self._sample_order(SamplerSpec(0, 1, seed)))
 
         def prefetch_slices(keys: Iterator[BatchSliceKey]) -> Iterator[Batch]:
-            for raw_batch in self._load(self._train, batches, keys, self.loader_workers):
+            for raw_batch in self._load_to_device(self._train, batches, keys, self.loader_workers):
                 yield map_input_tensor(self._scaling, raw_batch)
 
         def load_slice(key: BatchSliceKey) -> Batch:
@@ -196,7 +196,7 @@ class MapStyleData(Data):
         if num_samples < len(source):
             sample_indices = torch.arange(num_samples, device=source.device) * len(source) // num_samples
             batch_keys = [sample_indices[batch_range] for batch_range in batch_slices]
-        for raw_batch in self._load(source, source, batch_keys, workers):
+        for raw_batch in self._load_to_device(source, source, batch_keys, workers):
             yield map_input_tensor(self._eval_transform, raw_batch)
 
     def _eval_transform(self, raw_inputs: Tensor) -> Tensor:
@@ -217,7 +217,7 @@ class MapStyleData(Data):
             return None
         return train_y.bincount(minlength=self.classes).tolist(), test_y.bincount(minlength=self.classes).tolist()
 
-    def _load(self, source: SampleSource, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
+    def _load_to_device(self, source: SampleSource, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
         """Yield `batches[key]` for each key, moved to the device."""
         pin_memory = self._is_on_cpu and source.device.type == "cpu" and supports_pinned_memory(self.device)
         init_args = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
@@ -277,13 +277,13 @@ class TrainingBatches:
 
     def __init__(self, source: SampleSource, crops: Crops, order: SampleOrder, part: range | None = None) -> None:
         self._source, self._crops, self.order = source, crops, order
-        self._part = part or range(order.batch_size)
+        self._sample_range = part or range(order.batch_size)
         self._epoch: int | None = None
-        self._crop: RandomCrops | None = None
+        self._cropper: RandomCrops | None = None
 
     def __getitem__(self, at: tuple[int, int]) -> Batch:
         epoch, position = at
-        return self.part(epoch, position, self._part.start, self._part.stop)
+        return self.part(epoch, position, self._sample_range.start, self._sample_range.stop)
 
     def part(self, epoch: int, position: int, start: int, stop: int) -> Batch:
         """Load and augment the samples `start:stop` of one batch."""
@@ -293,7 +293,7 @@ class TrainingBatches:
             device = self._source.device if self._crops.min_area is None else "cpu"
             self._indices = torch.from_numpy(self.order.permutation(epoch)).to(device)
             if self._crops.random:
-                self._crop_params = self._crops.draw(len(self._indices), self.order.augmentation(epoch)).to(device)
+                self._crop_params = self._crops.draw(len(self._indices), self.order.augmentation_rng(epoch)).to(device)
         if get_worker_info() is not None:
             seed_cpu(self.order.loading_seed(epoch, position) + start)
         batch_size = self.order.batch_size
@@ -305,8 +305,8 @@ class TrainingBatches:
         if self._crops.min_area is not None:
             return resized_crops(self._source, self._crops, indices, crop_params)
         if isinstance(self._source, TensorSource):
-            self._crop = self._crop or RandomCrops(self._crops, self._source.x)
-            return self._crop(indices, crop_params), self._source.labels.index_select(0, indices)
+            self._cropper = self._cropper or RandomCrops(self._crops, self._source.x)
+            return self._cropper(indices, crop_params), self._source.labels.index_select(0, indices)
         padded_images, y = self._source[indices]
         return RandomCrops(self._crops, padded_images)(torch.arange(len(indices)), crop_params), y
 

@@ -16,12 +16,12 @@ from gosgd.trainers import models, tasks
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.checkpoints.final_model import WEIGHTS_FILE, load_model, weights_file
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs
-from gosgd.trainers.checkpoints.model_state import load_local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import initial_model
-from gosgd.trainers.models.pretrained import PretrainedConfig, saved_image_model
+from gosgd.trainers.local_step.train_step import build_initial_model
+from gosgd.trainers.models.pretrained import PretrainedConfig, image_model_from_config
 from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
@@ -80,7 +80,7 @@ def rebuild_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
         import_object(config.path)
     seed_cpu(seed)
     if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == WEIGHTS_FILE:
-        model = saved_image_model(config, folder)
+        model = image_model_from_config(config, folder)
     else:
         model = models.build(config, inputs.shape, inputs.classes)
     load_model(model, folder)
@@ -98,7 +98,7 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     final_weights_path(directory)
     data = load_run_data(run, stored_encoding(directory))
     train_config = run.train.model_copy(update={"init_from": None})  # clear init_from, whose file may be gone
-    model = initial_model(run.model_copy(update={"train": train_config}), data, device or torch.device("cpu"))
+    model = build_initial_model(run.model_copy(update={"train": train_config}), data, device or torch.device("cpu"))
     load_model(model, directory.final)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
 
@@ -112,9 +112,9 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
         NewerFormatError: a later release wrote a checkpoint.
     """
     run = completed.run
-    model = initial_model(run, completed.data, torch.device("cpu"))
+    model = build_initial_model(run, completed.data, torch.device("cpu"))
     state_by_step = {0: copy.deepcopy(model.state_dict())}  # not `clone`, because extra state may not be tensors
-    flat = regularizer_setup.exchanged_vector(run, model, regularizer_setup.build(run, model, completed.data))
+    flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizer_setup.build(run, model, completed.data))
     worker_folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
     for path in sorted(worker_folders[0].glob("step-*.safetensors")) if worker_folders else []:
         try:
@@ -127,6 +127,6 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
         if metadata.fingerprint == flat.fingerprint and 0 < step < completed.steps:
             flat.vector.copy_(state["vector"])
             if flat.local_ids():
-                load_local_state(model, state["model"])
+                load_unexchanged_state(model, state["model"])
             state_by_step[step] = copy.deepcopy(model.state_dict())
     return sorted(state_by_step.items(), key=lambda item: item[0])

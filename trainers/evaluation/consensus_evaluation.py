@@ -11,29 +11,29 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
-from gosgd.trainers.checkpoints.model_export import ModelExport
+from gosgd.trainers.checkpoints.model_export import ModelExporter
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
-from gosgd.trainers.checkpoints.tensor_file import Writers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets
 from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, write_confusion_matrix
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics, metric_sums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.evaluation.local_results import LocalResults
-from gosgd.trainers.evaluation.monitor import Monitor
+from gosgd.trainers.evaluation.local_results import LocalModelResults
+from gosgd.trainers.evaluation.monitor import BestModelMonitor
 from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
 from gosgd.trainers.evaluation.step_counts import steps_per_rank
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
-from gosgd.trainers.run_files.run_summary import summarize, write_summary
-from gosgd.trainers.simulation import SimulationRecords
+from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
+from gosgd.trainers.simulation import SimulatedTimeRecorder
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states, snapshot_rng
 
@@ -66,7 +66,7 @@ class ConsensusEvaluation:
         data: Data,
         held_out_sets: HeldOutSets,
         stop_policy: StopPolicy,
-        writers: Writers,
+        writers: ShardWriters,
     ) -> None:
         self._run = run
         self._directory = directory
@@ -77,21 +77,21 @@ class ConsensusEvaluation:
         self._stopping = stop_policy
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
-        self._export = ModelExport(run, local.bare, data, writers)
-        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare, data, held_out_sets, self._shard)
+        self._exporter = ModelExporter(run, local.bare_model, data, writers)
+        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare_model, data, held_out_sets, self._shard)
         monitor_options = run.train.monitor
         self.monitor = (
             None
             if monitor_options is None
-            else Monitor(monitor_options, directory, exchange, self._export, held_out_sets)
+            else BestModelMonitor(monitor_options, directory, exchange, self._exporter, held_out_sets)
         )
-        self._final_sums: list[MetricSums] | None = None
+        self._final_metric_sums: list[MetricSums] | None = None
         self._final_subset_sums: list[MetricSums] | None = None
-        self._local_results = LocalResults(directory, exchange) if evaluates_local_models(run) else None
+        self._local_results = LocalModelResults(directory, exchange) if evaluates_local_models(run) else None
         self._has_final_local_record = False
         writes_metrics = self._shard.index == 0
-        self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", writes_metrics)
-        self._simulation = SimulationRecords(exchange, directory)
+        self._metrics_writer = loggers.open_metrics(directory.metrics, run, directory, "consensus", writes_metrics)
+        self._simulation = SimulatedTimeRecorder(exchange, directory)
         self._has_partition = split_options(run.data).partition is not None
         self._pending_eval_step: int | None = None
         self._evaluates_at_start = False
@@ -100,7 +100,7 @@ class ConsensusEvaluation:
         self._deadline = math.inf  # monotonic time at which a shutdown aborts the running evaluation
         self._is_aborted = False
 
-    def keep_initial_weights(self, steps: int) -> None:
+    def snapshot_initial_weights(self, steps: int) -> None:
         """Copy the initial weights for evaluation at step 0, before messages from faster workers change them.
 
         Args:
@@ -108,7 +108,7 @@ class ConsensusEvaluation:
         """
         eval_at_start = self._run.run.eval_at_start
         if eval_at_start is None:
-            eval_at_start = is_pretrained(self._trainer.bare) or self._run.train.init_from is not None
+            eval_at_start = is_pretrained(self._trainer.bare_model) or self._run.train.init_from is not None
         worker_id = self._exchange.me
         evaluates_at_start, is_evaluator = self._shard.agree(
             eval_at_start and steps == 0 and worker_id.generation == 0, worker_id.rank == 0
@@ -202,7 +202,7 @@ class ConsensusEvaluation:
         self._pending_eval_step = step if is_evaluator else None
         exchange.coordination.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
 
-    def is_aborted_in_lockstep(self) -> bool:
+    def is_aborted_on_any_worker(self) -> bool:
         """Return whether a stop signal aborted the evaluation on any synchronous worker. This is a collective call."""
         return self._exchange.collective and any(self._exchange.gather_at_step(self._is_aborted) or ())
 
@@ -213,7 +213,7 @@ class ConsensusEvaluation:
             error = next((line.get("consensus_error") for line in reversed(records) if line["step"] == step), None)
             self._error_before_exchange = math.nan if error is None else error
 
-    def is_missing(self, step: int) -> bool:
+    def was_skipped_at(self, step: int) -> bool:
         """Return whether the previous job stopped at `step` before running the evaluation scheduled for that step."""
         exchange = self._exchange
         eval_every = self._run.run.eval_every
@@ -234,7 +234,7 @@ class ConsensusEvaluation:
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
             return
-        if (metrics := self._score(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
+        if (metrics := self._compute_metrics(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
             self.monitor.check_patience(step, metrics)
 
     def poll(self) -> None:
@@ -255,9 +255,9 @@ class ConsensusEvaluation:
 
     def _evaluate(self, step: int, consensus: Consensus) -> None:
         with self._exchange.flat.replaced(consensus.vector):
-            test_metrics = self._score(self._batches_during_training(consensus.vector))
+            test_metrics = self._compute_metrics(self._batches_during_training(consensus.vector))
             if test_metrics is not None:
-                self._record(step, test_metrics, consensus)
+                self._record_evaluation(step, test_metrics, consensus)
 
     def _evaluate_sharded(self, step: int, find_consensus: Callable[[], Consensus | None]) -> bool:
         """Evaluate together with all other workers, and return False if a single worker has to evaluate instead.
@@ -269,22 +269,22 @@ class ConsensusEvaluation:
         if shard is None:
             return False
         consensus = find_consensus()
-        source_index = self._sharded_evaluation.find_source(consensus is not None)
+        source_index = self._sharded_evaluation.find_consensus_owner(consensus is not None)
         if source_index is None:
             return False
         with self._sharded_evaluation.consensus_weights(source_index, None if consensus is None else consensus.vector):
             sums = self._sharded_evaluation.sums(shard, self._run.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
-                self._record(step, mean_metrics(self._trainer.task, sums), consensus)
+                self._record_evaluation(step, mean_metrics(self._trainer.task, sums), consensus)
         # With collectives, `sums` is None only during a shutdown, so skip the single-worker fallback.
         return sums is not None or self._exchange.collective
 
-    def _record(self, step: int, test_metrics: dict[str, float], consensus: Consensus) -> None:
+    def _record_evaluation(self, step: int, test_metrics: dict[str, float], consensus: Consensus) -> None:
         """Record an evaluation during training, while the model still has the evaluated weights."""
         if self.monitor is not None:
             # Save before logging, so that a crash cannot leave best/ behind the logged metrics.
             self.monitor.save_if_best(step, test_metrics)
-        self._write(step, test_metrics, consensus, self._audit_mass())
+        self._log_evaluation(step, test_metrics, consensus, self._audit_mass())
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
@@ -294,7 +294,7 @@ class ConsensusEvaluation:
         num_missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
         return None if consensus is None or num_missing else consensus._replace(error=error)
 
-    def _write(
+    def _log_evaluation(
         self, step: int, test_metrics: dict[str, float], consensus: Consensus, mass_audit: dict[str, Any]
     ) -> None:
         metrics: dict[str, Any] = {
@@ -309,9 +309,9 @@ class ConsensusEvaluation:
             metrics["ledger"] = mass_audit
         if self._has_partition and step > 0 and any(steps := steps_per_rank(self._exchange)):
             metrics["step_shares"] = [count / sum(steps) for count in steps]
-        self._metrics.write(step, metrics)
+        self._metrics_writer.write(step, metrics)
 
-    def _score(self, batches: Iterator[Batch]) -> dict[str, float] | None:
+    def _compute_metrics(self, batches: Iterator[Batch]) -> dict[str, float] | None:
         """Return the model's mean metrics on `batches`, or None if a shutdown interrupts the evaluation."""
         sums = self._sums(batches)
         return None if sums is None else mean_metrics(self._trainer.task, [sums])
@@ -320,14 +320,14 @@ class ConsensusEvaluation:
         restore_rng = snapshot_rng(self._data.device)
         try:
             return metric_sums(
-                self._trainer.task, self._trainer.bare, self._interruptible_batches(batches), self._precision
+                self._trainer.task, self._trainer.bare_model, self._interruptible_batches(batches), self._precision
             )
         except InterruptedError:
             restore_rng()  # the resumed job repeats this evaluation from the same RNG state
             self._is_aborted = True
             return None
 
-    def _is_out_of_time(self) -> bool:
+    def _must_abort_for_shutdown(self) -> bool:
         if not self._stopping.requested():
             return False
         self._deadline = min(self._deadline, time.monotonic() + _EVAL_GRACE_FRACTION * self._run.run.grace_s)
@@ -335,7 +335,7 @@ class ConsensusEvaluation:
 
     def _interruptible_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         for batch in batches:
-            if self._is_out_of_time():
+            if self._must_abort_for_shutdown():
                 raise InterruptedError
             # In a multi-process worker, a full batch may not fit in one process's memory, so use micro-batches.
             num_chunks = min(self._run.train.processes, len(get_targets(batch)))
@@ -354,7 +354,7 @@ class ConsensusEvaluation:
         if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
             return {}
         if not self._exchange.transport.auditable():  # workers on other hosts cannot be read, so report only our mass
-            return {"held_here": self._exchange.mass / TOTAL}
+            return {"held_here": self._exchange.mass / TOTAL_MASS}
         try:
             mass_audit = audit(
                 self._exchange.transport, self._exchange.job.directory.founders, timeout_s=_MASS_AUDIT_TIMEOUT_S
@@ -362,10 +362,10 @@ class ConsensusEvaluation:
         except TimeoutError:
             return {}
         return {
-            "held": sum(mass_audit.held.values()) / TOTAL,
-            "in_flight": mass_audit.in_flight / TOTAL,
-            "lost": mass_audit.lost / TOTAL,
-            "total": mass_audit.total / TOTAL,
+            "held": sum(mass_audit.held.values()) / TOTAL_MASS,
+            "in_flight": mass_audit.in_flight / TOTAL_MASS,
+            "lost": mass_audit.lost / TOTAL_MASS,
+            "total": mass_audit.total / TOTAL_MASS,
             "balanced": mass_audit.balanced,
         }
 
@@ -376,11 +376,11 @@ class ConsensusEvaluation:
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
         shard = self._sharded_evaluation.assign()
-        source_index = None if shard is None else self._sharded_evaluation.find_source(holds_consensus)
+        source_index = None if shard is None else self._sharded_evaluation.find_consensus_owner(holds_consensus)
         if shard is None or source_index is None:
             return
         with self._sharded_evaluation.consensus_weights(source_index, None):
-            self._final_sums = self._sharded_evaluation.sums(shard, None, self._try_metric_sums)
+            self._final_metric_sums = self._sharded_evaluation.sums(shard, None, self._try_metric_sums)
             if self.monitor is not None and (max_samples := self._run.run.eval_samples):
                 self._final_subset_sums = self._sharded_evaluation.sums(shard, max_samples, self._try_metric_sums)
 
@@ -405,23 +405,23 @@ class ConsensusEvaluation:
         """
         exchange = self._exchange
         step_samples = self._trainer.samples_per_step
-        summary = summarize(
+        summary = build_run_summary(
             self._run.name, self._run.exchange.method, exchange, self._directory, step_samples, start_time
         )
         local_metrics: dict[str, float] = {}
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
-        self._export.write(self._directory.final, {})
+        self._exporter.write(self._directory.final, {})
         consensus = self._consensus()
         mass_audit = self._audit_mass()
         sums = [] if interrupted else self._final_model_metric_sums()
         test_metrics = mean_metrics(self._trainer.task, sums) if sums else None
         if self.monitor is not None:
-            if test_metrics and (subset_metrics := self._score_for_monitor(test_metrics)):
+            if test_metrics and (subset_metrics := self._metrics_for_monitor(test_metrics)):
                 self.monitor.save_if_best(exchange.job_step, subset_metrics)
-            self.monitor.add_to(summary, self._trainer.steps)
+            self.monitor.add_to_summary(summary, self._trainer.steps)
         if test_metrics and consensus:
-            self._write(exchange.job_step, test_metrics, consensus, mass_audit)
+            self._log_evaluation(exchange.job_step, test_metrics, consensus, mass_audit)
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         self._simulation.add_to_summary(summary)
@@ -430,7 +430,7 @@ class ConsensusEvaluation:
         summary["consensus_error"] = self._consensus_error_metrics(consensus)["consensus_error"] if consensus else None
         summary["interrupted"] = test_metrics is None
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
-        if self._held_out_sets.are_separate:
+        if self._held_out_sets.differ_by_worker:
             summary["pooled_sets"] = self._held_out_sets.coverage()
         if self._shard.index == 0:
             if self._sharded_evaluation.data_differs:
@@ -440,26 +440,26 @@ class ConsensusEvaluation:
                 )
             class_names = self._data.encoding().class_names_or_indices()
             write_confusion_matrix(self._directory.final, confusion_matrix(sums, class_names, test_metrics or {}))
-            metrics = test_metrics or dict.fromkeys(("loss", *self._trainer.reported))
+            metrics = test_metrics or dict.fromkeys(("loss", *self._trainer.last_metrics))
             # On a name collision, such as a custom metric called local_loss, the task's metric wins.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
 
-    def _score_for_monitor(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
+    def _metrics_for_monitor(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
             return mean_metrics(self._trainer.task, self._final_subset_sums)
         max_samples = self._run.run.eval_samples
-        return self._score(self._held_out_sets.batches(max_samples)) if max_samples else full_metrics
+        return self._compute_metrics(self._held_out_sets.batches(max_samples)) if max_samples else full_metrics
 
     def _final_model_metric_sums(self) -> list[MetricSums]:
         """Return the final model's metric sums, one per evaluating worker, or [] if a shutdown interrupts them."""
-        if self._final_sums is not None:
-            return self._final_sums
+        if self._final_metric_sums is not None:
+            return self._final_metric_sums
         sums = self._sums(self._held_out_sets.batches())
         return [] if sums is None else [sums]
 
     def close(self, timeout_s: float) -> None:
-        self._metrics.close(timeout_s)
+        self._metrics_writer.close(timeout_s)
         if self._local_results is not None:
             self._local_results.close()

@@ -44,7 +44,7 @@ _SPLIT_OPTIONS = ("test_fraction", "validation_fraction", "split_seed")
 
 
 @dataclass
-class Evaluation:
+class EvaluationResult:
     """Result of evaluating a trained model. For language models, `samples` counts sequences."""
 
     metrics: dict[str, float]
@@ -55,7 +55,7 @@ class Evaluation:
 
 
 @preserve_rng_state()
-def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Evaluation:
+def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> EvaluationResult:
     """Apply `KEY=VALUE` overrides to the run config, and evaluate the model on the resulting held-out data.
 
     Raises:
@@ -91,7 +91,7 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     ):
         warnings.append("the loss differs from that of the summary; the data or the code may have changed since")
     data_summary = f"the held-out sets of {len(datasets)} workers, pooled" if len(datasets) > 1 else datasets[0].summary
-    return Evaluation(metrics, sum(batch_sizes), data_summary, warnings, confusion)
+    return EvaluationResult(metrics, sum(batch_sizes), data_summary, warnings, confusion)
 
 
 def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[list[Data], list[str]]:

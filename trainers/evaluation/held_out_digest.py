@@ -10,7 +10,7 @@ import zlib
 from torch import Tensor
 
 from gosgd.configs import Custom
-from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, map_tensors
@@ -34,7 +34,7 @@ def sample_checksums(data: Data, samples: int | None = None) -> dict[int, int]:
     with temporary_seed(0, data.device):
         for batch in data.test_batches(min(max_samples, samples or max_samples)):
             for index, tensor in enumerate(batch_tensors(batch)):
-                checksums[index] = crc(tensor, checksums.get(index, 0))
+                checksums[index] = tensor_crc32(tensor, checksums.get(index, 0))
     return checksums
 
 
@@ -49,8 +49,8 @@ def batch_tensors(batch: Batch) -> list[Tensor]:
     return tensors
 
 
-def crc(tensor: Tensor, checksum: int = 0) -> int:
+def tensor_crc32(tensor: Tensor, checksum: int = 0) -> int:
     """Update a running CRC-32 with a tensor's bytes."""
-    for chunk in pieces(tensor):
+    for chunk in iter_chunks(tensor):
         checksum = zlib.crc32(as_integers(chunk).cpu().numpy().tobytes(), checksum)
     return checksum

@@ -53,11 +53,11 @@ def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precisio
                 totals[name] += float(value)
             count += float(task.count(batch))
             if task.has_classes:
-                confusion_counts.update(_true_and_predicted(outputs, get_targets(batch)))
+                confusion_counts.update(_label_prediction_pairs(outputs, get_targets(batch)))
     return MetricSums(dict(totals), count, [[*pair, samples] for pair, samples in confusion_counts.items()])
 
 
-def _true_and_predicted(outputs: Any, targets: Tensor) -> Iterable[tuple[int, int]]:
+def _label_prediction_pairs(outputs: Any, targets: Tensor) -> Iterable[tuple[int, int]]:
     """Return (true class, predicted class) per sample, or no pairs if the outputs are not class logits."""
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != targets.shape or targets.dim() != 1:

@@ -16,20 +16,20 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.evaluation.held_out_digest import sample_checksums
-from gosgd.trainers.run_files.run_summary import Coverage
+from gosgd.trainers.run_files.run_summary import WorkerCoverage
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 from gosgd.utils.errors import one_line
 
 
-class Fingerprint(NamedTuple):
+class DatasetFingerprint(NamedTuple):
     """Identifies a held-out set. `size` is None if the dataset has no random access."""
 
     size: int | None
     checksums: list[int]
 
 
-def fingerprint(data: Data) -> Fingerprint:
-    return Fingerprint(data.test_size(), list(sample_checksums(data).values()))
+def fingerprint(data: Data) -> DatasetFingerprint:
+    return DatasetFingerprint(data.test_size(), list(sample_checksums(data).values()))
 
 
 def load_held_out_set(run: RunConfig, own: Data, rank: int, workers: int) -> Data:
@@ -52,7 +52,7 @@ class HeldOutSets:
         run: RunConfig,
         data: Data,
         rank: int,
-        fingerprints: Sequence[Fingerprint | None],
+        fingerprints: Sequence[DatasetFingerprint | None],
         warn: Callable[[str], None],
     ) -> None:
         self._run = run
@@ -62,7 +62,7 @@ class HeldOutSets:
         self._warn = warn
         self._data_by_rank: dict[int, Data | None] = {rank: data}
         known_fingerprints = [entry for entry in fingerprints if entry is not None]
-        self.are_separate = any(entry != known_fingerprints[0] for entry in known_fingerprints)
+        self.differ_by_worker = any(entry != known_fingerprints[0] for entry in known_fingerprints)
 
     def digest(self) -> str:
         """Return a combined hash of all workers' held-out sets."""
@@ -74,27 +74,27 @@ class HeldOutSets:
 
     def batches(self, most: int | None = None) -> Iterator[Batch]:
         """Yield batches from all workers' held-out sets, optionally limited to about `most` samples in total."""
-        for rank in range(len(self._fingerprints)) if self.are_separate else [self._rank]:
+        for rank in range(len(self._fingerprints)) if self.differ_by_worker else [self._rank]:
             if rank not in self._data_by_rank:
-                self._data_by_rank[rank] = self._load(rank)
+                self._data_by_rank[rank] = self._load_peer_set(rank)
             if (data := self._data_by_rank[rank]) is not None:
                 yield from data.test_batches(self._rank_sample_limit(most, rank))
 
-    def coverage(self) -> Coverage:
+    def coverage(self) -> WorkerCoverage:
         """Return how many workers' sets were evaluated, and the ranks whose sets could not be loaded."""
         missing_ranks = sorted(rank for rank, data in self._data_by_rank.items() if data is None)
         return {"workers": len(self._fingerprints) - len(missing_ranks), "missing": missing_ranks}
 
     def _rank_sample_limit(self, max_samples: int | None, rank: int) -> int | None:
         """Return a rank's part of the sample limit: proportional to its set size, or equal if any size is unknown."""
-        if max_samples is None or not self.are_separate:
+        if max_samples is None or not self.differ_by_worker:
             return max_samples
         sizes = [entry.size for entry in self._fingerprints if entry is not None and entry.size is not None]
         if len(sizes) < len(self._fingerprints):
             return math.ceil(max_samples / len(self._fingerprints))
         return math.ceil(max_samples * sizes[rank] / sum(sizes))
 
-    def _load(self, rank: int) -> Data | None:
+    def _load_peer_set(self, rank: int) -> Data | None:
         try:
             data = load_held_out_set(self._run, self._data, rank, len(self._fingerprints))
             if self._fingerprints[rank] in (None, fingerprint(data)):

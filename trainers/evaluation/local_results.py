@@ -15,13 +15,13 @@ from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
-from gosgd.trainers.run_files.run_summary import Coverage
+from gosgd.trainers.run_files.run_summary import WorkerCoverage
 from gosgd.utils.atomic_files import to_json
 
 _RELAY_TIMEOUT_S = 3.0
 """How long to wait for a worker's evaluation result to reach the other hosts."""
 _STORE_TIMEOUT_S = 10.0
-_POLL_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 def average_local_metrics(records: Sequence[dict[str, Any]]) -> dict[str, float]:
@@ -34,7 +34,7 @@ def average_local_metrics(records: Sequence[dict[str, Any]]) -> dict[str, float]
     return means
 
 
-class LocalResults:
+class LocalModelResults:
     """Passes each worker's last evaluation record to the worker that writes the summary.
 
     Records are read from the run directory, or from the rendezvous store if the hosts do not share a file system.
@@ -44,25 +44,27 @@ class LocalResults:
         self._directory = directory
         self._exchange = exchange
         self._hosts = exchange.job.hosts
-        self._ranks = set(range(exchange.job.workers))
+        self._expected_ranks = set(range(exchange.job.workers))
         self._has_published = False
 
     def publish(self, record: dict[str, Any]) -> None:
         """Publish this worker's evaluation record in the rendezvous store."""
-        self._ranks |= {worker.rank for worker in self._exchange.view.members()}  # note peers before they exit
-        self._use_store(lambda hosts: hosts.put(f"local-model-{self._exchange.me.rank}", json.loads(to_json(record))))
+        self._expected_ranks |= {worker.rank for worker in self._exchange.view.members()}  # note peers before they exit
+        self._call_store(lambda hosts: hosts.put(f"local-model-{self._exchange.me.rank}", json.loads(to_json(record))))
         self._has_published = True
 
-    def collect(self) -> tuple[dict[str, float], Coverage]:
+    def collect(self) -> tuple[dict[str, float], WorkerCoverage]:
         """Return the mean metrics and which workers contributed. Call this after the final weight averaging."""
         deadline = time.monotonic() + _RELAY_TIMEOUT_S
         records: dict[int, dict[str, Any]] = {}
         while True:
-            records |= {rank: record for rank in self._ranks - records.keys() if (record := self._read(rank))}
-            missing_ranks = sorted(self._ranks - records.keys())
+            records |= {
+                rank: record for rank in self._expected_ranks - records.keys() if (record := self._read_record(rank))
+            }
+            missing_ranks = sorted(self._expected_ranks - records.keys())
             if not missing_ranks or time.monotonic() > deadline:
                 break
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         return average_local_metrics([records[rank] for rank in sorted(records)]), {
             "workers": len(records),
             "missing": missing_ranks,
@@ -73,14 +75,14 @@ class LocalResults:
         if self._has_published and self._hosts is not None and self._exchange.job.supervised:
             time.sleep(_RELAY_TIMEOUT_S)
 
-    def _read(self, rank: int) -> dict[str, Any] | None:
+    def _read_record(self, rank: int) -> dict[str, Any] | None:
         record = read_last_line(self._directory.path / "workers" / str(rank) / "metrics.jsonl")
         if record.get("eval_final") and record.get("job") == self._directory.job_number():
             return record
         key = f"local-model-{rank}"
-        return self._use_store(lambda hosts: hosts.get(key, _RELAY_TIMEOUT_S) if hosts.has(key) else None)
+        return self._call_store(lambda hosts: hosts.get(key, _RELAY_TIMEOUT_S) if hosts.has(key) else None)
 
-    def _use_store(self, call: Callable[[Hosts], dict[str, Any] | None]) -> dict[str, Any] | None:
+    def _call_store(self, call: Callable[[Hosts], dict[str, Any] | None]) -> dict[str, Any] | None:
         """Run `call` on the rendezvous store. Return None if the store is unreachable, e.g. because its host left."""
         if (hosts := self._hosts) is not None:
             with contextlib.suppress(DistError, TimeoutError):

@@ -17,7 +17,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.utils.errors import UserError
 
 
-def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
+def save_merged_model(adapter: ModelFolder, output: Path, dtype: Any) -> None:
     """Merge an adapter into its base model in `dtype`, and atomically write a folder for `from_pretrained`.
 
     Raises:
@@ -39,7 +39,7 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
     output = output.resolve()
     temp_folder = output.with_name(f".{output.name}.{os.getpid()}")
     try:
-        save_model(model, temp_folder, metadata=None if text_model.is_guessed else inputs.metadata())
+        save_model(model, temp_folder, metadata=None if text_model.has_inferred_inputs else inputs.metadata())
         save_config_and_tokenizer(model, text_model.tokenizer, inputs.is_bytes, temp_folder)
         temp_folder.replace(output)
     finally:

@@ -13,8 +13,13 @@ from collections.abc import Iterator
 
 from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.checkpoints.best_model import BestModel, Criterion, read_best_model, replace_best
-from gosgd.trainers.checkpoints.model_export import ModelExport
+from gosgd.trainers.checkpoints.best_model import (
+    BestModelRecord,
+    SelectionCriterion,
+    read_best_model,
+    replace_best_model,
+)
+from gosgd.trainers.checkpoints.model_export import ModelExporter
 from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
@@ -25,10 +30,10 @@ from gosgd.trainers.run_files.run_summary import RunSummary
 _log = logging.getLogger("gosgd")
 
 
-def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> Criterion:
+def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> SelectionCriterion:
     """Return the metric and the evaluation data that select the best model. `digest` is a hash of that data."""
     assert run.train.monitor is not None
-    return Criterion(
+    return SelectionCriterion(
         metric=run.train.monitor.metric,
         mode=run.train.monitor.direction,
         held_out=split_options(run.data).held_out,
@@ -43,7 +48,7 @@ def recorded_held_out_digest(directory: RunDirectory) -> str | None:
     return directory.read_environment().get("held_out_digest")
 
 
-class Monitor:
+class BestModelMonitor:
     """Keeps the best model and decides on early stopping. Each worker has one instance."""
 
     def __init__(
@@ -51,16 +56,16 @@ class Monitor:
         options: MonitorOptions,
         directory: RunDirectory,
         exchange: Exchange,
-        exporter: ModelExport,
+        exporter: ModelExporter,
         held_out_sets: HeldOutSets,
     ) -> None:
         self._options = options
         self._directory = directory
         self._exchange = exchange
-        self._export = exporter
+        self._exporter = exporter
         self._shard = exporter.writers.shard
         self._criterion = selection_criterion(exporter.run, exporter.data, recorded_held_out_digest(directory))
-        if held_out_sets.are_separate:  # the launcher's hash covers only worker 0's held-out set
+        if held_out_sets.differ_by_worker:  # the launcher's hash covers only worker 0's held-out set
             digest = f"{self._criterion.held_out_digest or ''}+{held_out_sets.digest()}"
             self._criterion = self._criterion.model_copy(update={"held_out_digest": digest})
         self._temp_folder = directory.path / f".best-of-worker-{exchange.me.rank}"
@@ -80,18 +85,18 @@ class Monitor:
         """Save the model if it is the best so far. It must still have the weights that were evaluated."""
         self._options.check_metric(metrics)
         metric_value = metrics[self._options.metric]
-        (is_new_best,) = self._shard.agree(self._improves(metric_value))
+        (is_new_best,) = self._shard.agree(self._is_new_best(metric_value))
         if not is_new_best:
             return
         self._exchange.flat.reshard()
         try:
-            self._export.write(
-                self._temp_folder, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata()
+            self._exporter.write(
+                self._temp_folder, BestModelRecord(step=step, metrics=metrics, criterion=self._criterion).metadata()
             )
             # Compare with best/ again, because another worker may have saved a better model during the write.
-            if self._shard.index == 0 and self._improves(metric_value):
-                self._set_aside_incomparable_model()
-                replace_best(self._temp_folder, self._directory.best)
+            if self._shard.index == 0 and self._is_new_best(metric_value):
+                self._archive_best_if_criterion_changed()
+                replace_best_model(self._temp_folder, self._directory.best)
         except OSError as error:
             _log.warning("the model of step %d is the best so far, but cannot be saved in best/: %s", step, error)
         finally:
@@ -101,15 +106,15 @@ class Monitor:
         if self._shard.index == 0:
             shutil.rmtree(self._temp_folder, ignore_errors=True)
 
-    def _read_comparable_best(self) -> BestModel | None:
+    def _read_comparable_best(self) -> BestModelRecord | None:
         best = read_best_model(self._directory.best)
         return best if best is not None and best.criterion == self._criterion else None
 
-    def _improves(self, value: float) -> bool:
+    def _is_new_best(self, value: float) -> bool:
         best = self._read_comparable_best()
         return math.isfinite(value) and (best is None or best.is_beaten_by(value))
 
-    def _set_aside_incomparable_model(self) -> None:
+    def _archive_best_if_criterion_changed(self) -> None:
         folder = self._directory.best
         previous_best = read_best_model(folder)
         if previous_best is None or previous_best.criterion == self._criterion:
@@ -165,7 +170,7 @@ class Monitor:
             exchange.status.set_job_phase(JobPhase.STOPPING)
         self.stops = bool(self._shard.agree(exchange.view.phase() >= JobPhase.STOPPING)[0])
 
-    def add_to(self, summary: RunSummary, planned_steps: int) -> None:
+    def add_to_summary(self, summary: RunSummary, planned_steps: int) -> None:
         """Add the best model's metrics and the early-stopping status to the run summary."""
         best = self._read_comparable_best()
         summary["best"] = None if best is None else best.summary_entry()
@@ -173,7 +178,7 @@ class Monitor:
         summary["stopped_early"] = self.stops and summary["steps"] < planned_steps
 
 
-def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Criterion | None) -> bool:
+def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: SelectionCriterion | None) -> bool:
     """Return whether the run stopped early, and would stop again immediately if resumed with this config."""
     options, summary = run.train.monitor, directory.stored_summary()
     if options is None or options.patience is None or not summary.get("stopped_early"):

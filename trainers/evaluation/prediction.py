@@ -21,7 +21,7 @@ from gosgd.trainers.data.tables.reading import open_features
 from gosgd.trainers.evaluation.evaluation_data import evaluation_data
 from gosgd.trainers.evaluation.trained_model import TrainedModel, move_to_gpu
 from gosgd.trainers.tasks import TASKS, Task
-from gosgd.trainers.tasks.base import logits_of
+from gosgd.trainers.tasks.base import extract_logits
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.errors import UserError
 
@@ -32,7 +32,7 @@ _OVERRIDABLE_OPTIONS = (
 )
 
 
-class Prediction:
+class BatchPredictor:
     """Generates the output rows of `gosgd predict`.
 
     Args:
@@ -66,19 +66,19 @@ class Prediction:
         self.samples = 0
         self.warnings = trained.warnings()
 
-        num_outputs = self._outputs(torch.zeros(2, *inputs.shape)).shape[1]
+        num_outputs = self._run_model(torch.zeros(2, *inputs.shape)).shape[1]
         has_logits = inputs.task == "classification" and num_outputs == inputs.classes
-        self._classes = inputs.class_names_or_indices() if has_logits else []
+        self._class_names = inputs.class_names_or_indices() if has_logits else []
         self._all_probabilities = all_probabilities
         if all_probabilities and not has_logits:
             raise UserError(
                 "--probabilities: got a model that does not output one logit per class, expected a classifier"
             )
         if has_logits:
-            probability_columns = [f"probability_{name}" for name in self._classes] if all_probabilities else []
-            self._columns = ["prediction", "probability", *probability_columns]
+            probability_columns = [f"probability_{name}" for name in self._class_names] if all_probabilities else []
+            self._output_columns = ["prediction", "probability", *probability_columns]
         else:
-            self._columns = (
+            self._output_columns = (
                 ["prediction"] if num_outputs == 1 else [f"prediction_{index}" for index in range(num_outputs)]
             )
             if inputs.task == "classification":
@@ -98,12 +98,12 @@ class Prediction:
             )
         reader = open_features(paths[0], self._run.data, layout, needs_same_names=True)
         passthrough_columns = unused_columns(reader.file, reader.columns)
-        reserved_names = ["row", *self._columns]
+        reserved_names = ["row", *self._output_columns]
         passthrough_titles = [
             f"input_{title}" if title in reserved_names else title
             for title in map(reader.file.title, passthrough_columns)
         ]
-        yield ["row", *passthrough_titles, *self._columns]
+        yield ["row", *passthrough_titles, *self._output_columns]
         for features, passthrough_values in reader.feature_blocks(passthrough_columns):
             first_row = self.samples + 1
             batches = torch.split(torch.from_numpy(features), self._run.data.eval_batch_size)
@@ -114,7 +114,7 @@ class Prediction:
 
     def _predict_images(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
         files = [file for path in paths for file in self._image_files(path)]
-        yield ["file", *self._columns]
+        yield ["file", *self._output_columns]
         read_errors = []
         batch_size = self._run.data.eval_batch_size
         for start in range(0, len(files), batch_size):
@@ -127,7 +127,7 @@ class Prediction:
                     read_errors.append(str(error))
             results = dict(zip(images, self._predict(torch.cat([*images.values()])), strict=True)) if images else {}
             for index, file in enumerate(batch):
-                yield [str(file), *results.get(index, [None] * len(self._columns))]
+                yield [str(file), *results.get(index, [None] * len(self._output_columns))]
         if not self.samples:
             raise UserError(f"{read_errors[0]}; expected images, as in training")
         if read_errors:
@@ -147,28 +147,28 @@ class Prediction:
         self.warnings += [f"{path}: skipped {files}" for files in skipped_files(listing.others, [])]
         return listing.files
 
-    def _outputs(self, inputs: Tensor) -> Tensor:
+    def _run_model(self, inputs: Tensor) -> Tensor:
         with torch.no_grad(), self._precision.forward():
-            outputs = logits_of(self._forward(inputs.to(self._device)), "[N, outputs]")
+            outputs = extract_logits(self._forward(inputs.to(self._device)), "[N, outputs]")
         return outputs.reshape(len(inputs), -1).cpu().double()
 
     def _predict(self, raw_samples: Tensor) -> list[list[Any]]:
         """Return one row of prediction values per raw sample, in the order of the output columns."""
-        outputs = self._outputs(model_inputs(raw_samples, self._preprocessing))
-        values = outputs.softmax(1) if self._classes else outputs
+        outputs = self._run_model(model_inputs(raw_samples, self._preprocessing))
+        values = outputs.softmax(1) if self._class_names else outputs
         if len(non_finite := (~values.isfinite()).nonzero()):
             raise UserError(
                 f"got NaN or infinity from the model for sample {self.samples + int(non_finite[0, 0]) + 1:,}, expected"
                 " finite outputs; check the sample's input values, and whether training has diverged"
             )
         self.samples += len(raw_samples)
-        if not self._classes:
+        if not self._class_names:
             return values.tolist()
         top_probability = values.amax(1, keepdim=True)
         probabilities = torch.cat([top_probability, values], 1) if self._all_probabilities else top_probability
         labels = outputs.argmax(1).tolist()
         return [
-            [self._classes[label], *row]
+            [self._class_names[label], *row]
             for label, row in zip(labels, probabilities.round(decimals=6).tolist(), strict=True)
         ]
 

@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard, local_part
-from gosgd.trainers.checkpoints.model_state import local_state
+from gosgd.trainers.checkpoints.model_state import unexchanged_state
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
-from gosgd.trainers.evaluation.held_out_digest import batch_tensors, crc
+from gosgd.trainers.evaluation.held_out_digest import batch_tensors, tensor_crc32
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.torch_settings.rng_state import snapshot_rng, temporary_seed
@@ -24,7 +24,7 @@ from gosgd.trainers.torch_settings.rng_state import snapshot_rng, temporary_seed
 _log = logging.getLogger("gosgd")
 _HEARTBEAT_INTERVAL_S = 5.0
 """Heartbeat interval during evaluation, so that workers that finish early do not hit the process group timeout."""
-_BUSY = "busy"
+_STILL_EVALUATING = "busy"
 
 
 class ShardedEvaluation:
@@ -43,7 +43,7 @@ class ShardedEvaluation:
         self._exchange = exchange
         self._model = model
         self._data = data
-        self._processes = processes
+        self._fsdp_shard = processes
         self._held_out_sets = test_sets
         self.data_differs = False
         self._has_logged_fallback = False
@@ -53,7 +53,7 @@ class ShardedEvaluation:
         ranks = self._exchange.gather_at_step(self._exchange.me.rank)
         if ranks is None or len(ranks) == 1:
             return None
-        if not self._held_out_sets.are_separate and not self._can_split_data():
+        if not self._held_out_sets.differ_by_worker and not self._can_split_data():
             reason = "the held-out data has no random access or differs among the workers"
         elif not self._matches_on_all_workers(self._local_state_signature()):
             reason = "the models differ in state that is not exchanged"
@@ -67,11 +67,11 @@ class ShardedEvaluation:
     def _can_split_data(self) -> bool:
         signatures = self._exchange.gather_at_step(self._data_signature)
         self.data_differs = any(other != self._data_signature for other in signatures or ())
-        return not self._processes.any(signatures is None or self.data_differs) and self._data_signature is not None
+        return not self._fsdp_shard.any(signatures is None or self.data_differs) and self._data_signature is not None
 
     def _matches_on_all_workers(self, signature: list[int] | None) -> bool:
         signatures = self._exchange.gather_at_step(signature)
-        return not self._processes.any(signatures is None or any(other != signature for other in signatures))
+        return not self._fsdp_shard.any(signatures is None or any(other != signature for other in signatures))
 
     @cached_property
     def _data_signature(self) -> list[int] | None:
@@ -80,15 +80,15 @@ class ShardedEvaluation:
         if size is None:
             return None
         with temporary_seed(0, self._data.device):
-            return [size, *map(crc, batch_tensors(self._data.example()))]
+            return [size, *map(tensor_crc32, batch_tensors(self._data.example()))]
 
     def _local_state_signature(self) -> list[int]:
-        state = local_state(self._model, self._exchange.flat)
+        state = unexchanged_state(self._model, self._exchange.flat)
         # Ignore `num_batches_tracked`: it is unused in eval mode, and differs when batches are split unevenly.
         tensors = [tensor for name, tensor in state["tensors"].items() if not name.endswith("num_batches_tracked")]
-        return [crc(local_part(tensor)) for tensor in [*tensors, state["others"]]]
+        return [tensor_crc32(local_part(tensor)) for tensor in [*tensors, state["others"]]]
 
-    def find_source(self, has_consensus: bool) -> int | None:
+    def find_consensus_owner(self, has_consensus: bool) -> int | None:
         """Return the index of the first worker that has the consensus weights, if any."""
         has_consensus_by_worker = self._exchange.gather_at_step(has_consensus) or []
         return has_consensus_by_worker.index(True) if any(has_consensus_by_worker) else None
@@ -118,21 +118,21 @@ class ShardedEvaluation:
         restore_rng = snapshot_rng(self._data.device)
         batches = (
             self._held_out_sets.local_batches(most)
-            if self._held_out_sets.are_separate
+            if self._held_out_sets.differ_by_worker
             else self._data.test_batches(most, shard)
         )
         local_sums = measure(self._with_heartbeats(batches))
         restore_rng()
         results = self._exchange.gather_at_step(local_sums)
-        while results is not None and _BUSY in results:
+        while results is not None and _STILL_EVALUATING in results:
             results = self._exchange.gather_at_step(local_sums)
         return None if results is None or None in results else [MetricSums(*result) for result in results]
 
     def _with_heartbeats(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         last_heartbeat = time.monotonic()
         for batch in batches:
-            if self._processes.any(time.monotonic() - last_heartbeat > _HEARTBEAT_INTERVAL_S):
-                results = self._exchange.gather_at_step(_BUSY)
+            if self._fsdp_shard.any(time.monotonic() - last_heartbeat > _HEARTBEAT_INTERVAL_S):
+                results = self._exchange.gather_at_step(_STILL_EVALUATING)
                 if results is None or None in results:
                     return  # another worker aborted, so the partial result will be discarded anyway
                 last_heartbeat = time.monotonic()

@@ -68,18 +68,18 @@ class Run:
     @property
     def class_names(self) -> list[str]:
         """Class names in logit order, or indices as strings if they are unnamed. Empty for tasks without classes."""
-        inputs = self._available_model.inputs
+        inputs = self._final_or_best_model.inputs
         return [] if inputs.task in ("language_model", "regression") else inputs.class_names_or_indices()
 
     @property
     def preprocessing(self) -> Preprocessing:
         """The values that `preprocess` applies, such as `mean` and `std`."""
-        return self._available_model.inputs.preprocessing
+        return self._final_or_best_model.inputs.preprocessing
 
     @property
     def tokenizer(self) -> Tokenizer | None:
         """The Hugging Face tokenizer of a language model; None for byte-level models and other data."""
-        return self._available_model.tokenizer
+        return self._final_or_best_model.tokenizer
 
     def load_model(
         self, device: torch.device | str = "cpu", *, best: bool = False, worker: int | None = None
@@ -111,7 +111,7 @@ class Run:
         Raises:
             ValueError: the samples do not match the format of the training data.
         """
-        return self._available_model.preprocess(samples)
+        return self._final_or_best_model.preprocess(samples)
 
     def evaluate(
         self, overrides: Sequence[str] = (), *, best: bool = False, worker: int | None = None
@@ -136,7 +136,7 @@ class Run:
         return TrainedModel(self._directory, best, worker) if best or worker is not None else self._final_model
 
     @property
-    def _available_model(self) -> TrainedModel:
+    def _final_or_best_model(self) -> TrainedModel:
         """The model that supplies the classes and preprocessing: final/, or best/ if the run has no final model."""
         if not weights_file(self._directory.final).is_file() and weights_file(self._directory.best).is_file():
             return TrainedModel(self._directory, best=True)

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from gosgd.regularizers.layer_selection import eval_mode
-from gosgd.trainers.tasks.base import logits_of
+from gosgd.trainers.tasks.base import extract_logits
 from gosgd.utils.errors import UserError
 
 
@@ -42,7 +42,7 @@ def generate(
     with eval_mode(model):
         for _ in range(length):
             output = model(torch.tensor([sequence[-context:]], device=device))
-            logits = logits_of(output, "[1, T, vocabulary]")[0, -1, :vocabulary].float().cpu()
+            logits = extract_logits(output, "[1, T, vocabulary]")[0, -1, :vocabulary].float().cpu()
             if not logits.max().isfinite():
                 raise UserError("got a model whose logits are not finite: its training has diverged")
             if temperature:

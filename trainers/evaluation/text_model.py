@@ -28,13 +28,14 @@ class TextModel:
 
     Attributes:
         tokenizer: None for byte-level models and for pretokenized data without a known tokenizer.
-        is_guessed: whether `inputs` was inferred from the tokenizer, because the weights file has no input metadata.
+        has_inferred_inputs: whether `inputs` was inferred from the tokenizer, because the weights file has no input
+            metadata.
     """
 
     model: nn.Module
     inputs: ModelInputs
     tokenizer: Tokenizer | None
-    is_guessed: bool = False
+    has_inferred_inputs: bool = False
 
 
 class ModelFolder:
@@ -88,10 +89,12 @@ class ModelFolder:
         """
         inputs = self._inputs
         if inputs is not None and isinstance(inputs.model, GptConfig):
-            return self._rebuild(inputs.model, inputs)
+            return self._rebuild_model(inputs.model, inputs)
         if self.run is not None and (inputs is None or inputs.model is None) and not options:
             try:
-                return self._load_with_training_data() if inputs is None else self._rebuild(self.run.model, inputs)
+                return (
+                    self._load_with_training_data() if inputs is None else self._rebuild_model(self.run.model, inputs)
+                )
             except UserError:  # the training data or custom code may be missing, so fall back to transformers
                 if not is_transformers_folder(self.path):
                     raise
@@ -102,9 +105,9 @@ class ModelFolder:
             )
         return self._load_with_transformers(options)
 
-    def _rebuild(self, config: Any, inputs: ModelInputs) -> TextModel:
+    def _rebuild_model(self, config: Any, inputs: ModelInputs) -> TextModel:
         model = rebuild_model(config, inputs, self.path, 0 if self.run is None else self.run.seed)
-        return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None)
+        return TextModel(model, inputs, self._load_tokenizer() if inputs.has_tokenizer else None)
 
     def _load_with_training_data(self) -> TextModel:
         """Load a model without input metadata, as saved by gosgd 0.2, by reading the training data."""
@@ -128,10 +131,10 @@ class ModelFolder:
                 f"got {self.path} with a {saved_class}, expected a causal language model of transformers; for a custom"
                 " model class, pass the run directory, and run this from the directory where you started training"
             )
-        return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
+        return TextModel(model, inputs, self._load_tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
 
     def _infer_inputs(self) -> ModelInputs:
-        tokenizer = self._tokenizer()
+        tokenizer = self._load_tokenizer()
         context = max_context_length(str(self.path), tokenizer)
         return ModelInputs(
             model=PretrainedConfig(path=str(self.path)),
@@ -141,5 +144,5 @@ class ModelFolder:
             is_chat=tokenizer.chat_template is not None,
         )
 
-    def _tokenizer(self) -> Tokenizer:
+    def _load_tokenizer(self) -> Tokenizer:
         return load_tokenizer(str(self.path), self._trust_remote_code)

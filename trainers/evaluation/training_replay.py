@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from gosgd.gossip.analysis.replay import Array, Replay, State, Trace, read
+from gosgd.gossip.analysis.replay import Array, Replay, Trace, WeightsByRow, read_traces
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
@@ -22,7 +22,7 @@ from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
@@ -41,7 +41,7 @@ def replay(directory: RunDirectory) -> Replay:
             f"{directory.path}: a run of {run.exchange.method} cannot be replayed, because this method records no"
             " trace; train with another exchange.method, and set exchange.trace to events or updates"
         )
-    traces = read(directory.traces)
+    traces = read_traces(directory.traces)
     if all(trace.about["updates"] for trace in traces):
         replayer = Replay(traces)
         replayer.run()
@@ -70,7 +70,7 @@ def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -
     torch.set_num_threads(run.train.threads)
     data = load_run_data(run, stored_encoding(RunDirectory(run_path)))
     workers = {trace.name: _ReplayedWorker(run, data, trace) for trace in traces}
-    state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
+    state: WeightsByRow = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
     replayer = _BitwiseReplay(
         traces, state, lambda name, global_step, lr_factor: workers[name].step(global_step, lr_factor)
     )
@@ -86,9 +86,9 @@ class _ReplayedWorker:
         if isinstance(split_options(run.data).partition, OwnConfig):
             data = reload_worker_shard(run.data, worker_id.rank, trace.about["workers"], data.encoding())
         device = torch.device("cpu")
-        model = initial_model(run, data, device)
+        model = build_initial_model(run, data, device)
         regularizers = regularizer_setup.build(run, model, data)
-        self.flat = regularizer_setup.exchanged_vector(run, model, regularizers)
+        self.flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
         load_initial_personal_layers(run, model, self.flat, worker_id.rank)
         batches = worker_batches(run, data, worker_id, trace.about["workers"])
         self._trainer = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))

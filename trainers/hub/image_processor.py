@@ -13,7 +13,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
 _NORMALIZE_HINT = "set data.normalize='{mean: [...], std: [...]}' to the values used in pretraining"
-_BILINEAR = 2
+_PIL_BILINEAR = 2
 
 
 class ImageInputSpec(NamedTuple):
@@ -61,7 +61,7 @@ def save_image_processor(images: ImageInputSpec, size: int, folder: Path) -> Non
     processor_config = {
         "image_processor_type": "BitImageProcessor",
         "size": {"shortest_edge": size},
-        "resample": _BILINEAR,
+        "resample": _PIL_BILINEAR,
         "crop_size": {"height": images.side, "width": images.side},
         "image_mean": images.mean,
         "image_std": images.std,

@@ -18,7 +18,7 @@ from gosgd.utils.errors import UserError
 Tokenizer = Any
 """A `PreTrainedTokenizerFast`. transformers is optional, so its types cannot be imported."""
 
-BYTES = "bytes"
+BYTE_TOKENIZER_NAME = "bytes"
 """The `data.tokenizer` value that selects byte-level tokenization."""
 
 _BASE_EOS_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
@@ -80,7 +80,7 @@ def max_context_length(name: str, tokenizer: Tokenizer) -> int:
     return max_length
 
 
-def plain_backend(tokenizer: Tokenizer) -> Any:
+def unpadded_backend(tokenizer: Tokenizer) -> Any:
     """Return a copy of the backend `tokenizers.Tokenizer` with truncation and padding disabled."""
     backend = copy.deepcopy(tokenizer.backend_tokenizer)
     backend.no_truncation()
@@ -95,7 +95,7 @@ def token_dtype(tokenizer: Tokenizer) -> str:
 
 def fingerprint(tokenizer: Tokenizer) -> str:
     """Return a cache key that changes whenever the tokenizer would produce different token ids."""
-    backend_json = plain_backend(tokenizer).to_str()
+    backend_json = unpadded_backend(tokenizer).to_str()
     trl_version = None
     if tokenizer.chat_template:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):

@@ -31,7 +31,7 @@ def convert_state_dict(key: str, file: Path, stored: Mapping[str, Any], model: n
             continue
         with preserve_rng_state():  # `from_pretrained` randomly initializes missing tensors
             converted_state = hub.load(
-                key, str(file), partial(_convert, model_class, module, module_state), trust_remote_code=False
+                key, str(file), partial(_convert_keys, model_class, module, module_state), trust_remote_code=False
             )
         if converted_state.keys() & (module_keys - module_state.keys()):
             converted_state = {
@@ -53,7 +53,7 @@ def _transformers_models(module: nn.Module, prefix: str) -> Iterator[tuple[str, 
         yield from _transformers_models(child, f"{prefix}{name}.")
 
 
-def _convert(model_class: Any, module: Any, stored: dict[str, Any], source: str, **options: Any) -> dict[str, Any]:
+def _convert_keys(model_class: Any, module: Any, stored: dict[str, Any], source: str, **options: Any) -> dict[str, Any]:
     """Convert the keys by loading the tensors with `from_pretrained`, as transformers has no public conversion API."""
     model, loading_info = model_class.from_pretrained(
         None,

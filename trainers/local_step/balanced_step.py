@@ -18,7 +18,7 @@ from gosgd.trainers.data.batch import Batch, get_targets, map_tensors
 from gosgd.trainers.local_step.regularizer_setup import preserve_exchanged_tensors
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.tasks import Task
-from gosgd.trainers.torch_settings.profiling import Profile
+from gosgd.trainers.torch_settings.profiling import StepProfiler
 
 _MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
 """Micro-batch sizes for batch norm: one sample has no variance, and two or three give poor statistics."""
@@ -49,7 +49,7 @@ class BalancedTrainer(LocalTrainer):
         batches: Batches,
         largest_pass: int,
         regularizers: Sequence[Regularizer],
-        profile: Profile,
+        profile: StepProfiler,
         task: Task,
     ) -> None:
         super().__init__(run, model, model, batches, exchange.flat.vector.device, regularizers, profile, task)
@@ -62,11 +62,11 @@ class BalancedTrainer(LocalTrainer):
         self._regularizer_statistics = [
             total for regularizer in regularizers for total in regularizer.collect_over_passes()
         ]
-        self._batch_step: int | None = None
+        self._loaded_step: int | None = None
         self._batch: Batch = None
         self._global_batch_weight: int | Tensor = batches.batch_size
         self._restored_step: int | None = None
-        self._restored_regularizers: list[dict[str, Any]] = []
+        self._saved_regularizer_states: list[dict[str, Any]] = []
         self._precision.prepare()  # initialize GradScaler now, since a worker with no samples never calls backward
         exchange.share(self._precision, *regularizers)
 
@@ -78,16 +78,16 @@ class BalancedTrainer(LocalTrainer):
     def begin(self) -> None:
         """Reapply the checkpoint's local regularizer state, which joining the job overwrote with a peer's state."""
         if self._restored_step == self._exchange.steps:
-            with preserve_exchanged_tensors(self.run, self.bare, self.regularizers):
-                self._restore_regularizers(self._restored_regularizers)
-        self._restored_regularizers = []
+            with preserve_exchanged_tensors(self.run, self.bare_model, self.regularizers):
+                self._restore_regularizers(self._saved_regularizer_states)
+        self._saved_regularizer_states = []
 
     def step(self, step: int) -> None:
         """Take one optimizer step. `step` is ignored: the exchange's counter also stays correct after a rejoin."""
         self.profile.begin()
         self._exchange.compute_gradient(
-            self._backward,
-            self._load,
+            self._forward_backward,
+            self._load_batch,
             largest_pass=self._max_micro_batch_size,
             smallest_pass=self._min_micro_batch_size,
             totals=self._regularizer_statistics,
@@ -96,7 +96,7 @@ class BalancedTrainer(LocalTrainer):
             regularizer.end_passes()
         self.learning_rate.set(self._exchange.steps)
         with self.profile.range("optimizer"):
-            self._update()
+            self._clip_and_step()
         self._data_wait.end_step()
 
     def end(self) -> None:
@@ -104,36 +104,36 @@ class BalancedTrainer(LocalTrainer):
         if self._slice_loader is not None:
             self._slice_loader.close()
 
-    def _load(self, step: int) -> int:
+    def _load_batch(self, step: int) -> int:
         """Prepare the batch of a step, and return its number of samples."""
         if step >= self.steps:  # this worker rejoined after its peers had finished training
             raise StoppedError("the other workers have taken the last step")
-        if step != self._batch_step:
+        if step != self._loaded_step:
             with self.profile.range("data"), self._data_wait.measure():
                 if self._slice_loader is None:
                     self._load_whole_batch(step)
                 else:
                     self._slice_loader.begin(step)
-            self._batch_step = step
+            self._loaded_step = step
         return self.batches.batch_size if self._slice_loader else len(get_targets(self._batch))
 
     def _load_whole_batch(self, step: int) -> None:
-        if step - 1 != self._batch_step:
+        if step - 1 != self._loaded_step:
             self.batches.seek(step)
         self._batch = next(self.batches)
-        self._measure_lengths([self._batch])
+        self._update_mean_seq_len([self._batch])
         total_weight = self.task.weight(self._batch)
         self._global_batch_weight = (
             torch.where(total_weight > 0, total_weight, 1) if isinstance(total_weight, Tensor) else total_weight
         )
 
-    def _backward(self, part: Part) -> None:
+    def _forward_backward(self, part: Part) -> None:
         if self._slice_loader is None:
             batch = map_tensors(lambda tensor: tensor[part.samples], self._batch)
         else:
             with self._data_wait.measure():
                 batch = self._slice_loader.part(part.samples.start, part.samples.stop)
-            if self._slice_loader.missed:  # not prefetched, so keep this slow step out of the speed estimate
+            if self._slice_loader.prefetch_missed:  # not prefetched, so keep this slow step out of the speed estimate
                 self._exchange.skip_measurement()
         penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
         self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
@@ -147,4 +147,4 @@ class BalancedTrainer(LocalTrainer):
         """Restore a checkpoint, and keep a copy of the regularizer state for `begin` to reapply after joining."""
         super().load_state_dict(state, optimizer, own)
         self._restored_step = state.get("balanced_step") if own else None
-        self._restored_regularizers = copy.deepcopy([regularizer.state_dict() for regularizer in self.regularizers])
+        self._saved_regularizer_states = copy.deepcopy([regularizer.state_dict() for regularizer in self.regularizers])

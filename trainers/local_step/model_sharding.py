@@ -17,11 +17,11 @@ from gosgd.gossip.weights.sharded_replicas import Shard, create_replica_group
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.local_step.train_step import check_forward_pass, initial_model, needs_forward_check
+from gosgd.trainers.local_step.train_step import build_initial_model, check_forward_pass, needs_forward_check
 from gosgd.trainers.torch_settings.precision import AUTOCAST_DTYPES, Precision
 
 
-def sharded_model(
+def build_sharded_model(
     run: RunConfig, data: Data, job: Job, device: torch.device, method_traits: MethodTraits
 ) -> tuple[nn.Module, Job]:
     """Build and shard the initial model. Also return a copy of `job` that has this worker's process group."""
@@ -38,7 +38,7 @@ def sharded_model(
     root_policy = dataclasses.replace(policy, cast_forward_inputs=False)
     for index in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
         if index == shard.index:
-            model = initial_model(run, data, torch.device("cpu"))
+            model = build_initial_model(run, data, torch.device("cpu"))
             for unit in (*_fsdp_units(model), model):
                 # Batch norm weights must match the dtype of the running statistics, which FSDP2 leaves in float32.
                 has_batch_norm = any(isinstance(module, _BatchNorm) for module in unit.modules())

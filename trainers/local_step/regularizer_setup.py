@@ -37,7 +37,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     inputs = get_inputs(next(batches))
     batches.close()
     with Precision(run.train.precision, data.device).forward():  # autocast, as some kernels reject float32
-        regularizers = [_build(model, config, inputs) for config in run.regularizers]
+        regularizers = [_build_regularizer(model, config, inputs) for config in run.regularizers]
     task = tasks.build(run.task, data)
     if not task.has_classes:
         for config, regularizer in zip(run.regularizers, regularizers, strict=True):
@@ -51,7 +51,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     return regularizers
 
 
-def _build(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
+def _build_regularizer(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
     regularizer_class = REGULARIZERS.get(config.name)
     if not (isinstance(regularizer_class, type) and issubclass(regularizer_class, Regularizer)):
         raise UserError(
@@ -94,7 +94,7 @@ def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: S
     shared_modules.load_state_dict(state_backup)
 
 
-def exchanged_vector(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
+def flatten_exchanged_weights(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
     """Flatten the model and regularizer weights into the same layout that the exchange uses."""
     return FlatParameters(exchanged_modules(run, model, regularizers), get_method_options(run).local_patterns())
 

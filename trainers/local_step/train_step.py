@@ -32,15 +32,15 @@ from gosgd.trainers.data.base import Batches, Data, split_options
 from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tensors
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.shards import shard_batches
-from gosgd.trainers.local_step.data_wait import DataWait
+from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
-from gosgd.trainers.optim.learning_rate_schedule import LearningRate
+from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
-from gosgd.trainers.torch_settings.profiling import Profile
+from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, seed_all, set_rng_states
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
@@ -55,7 +55,7 @@ class LocalTrainer:
 
     Args:
         model: the model as the exchange wraps it, for example in DistributedDataParallel.
-        bare: the model without the wrapper.
+        bare_model: the model without the wrapper.
         batches: infinite iterator of training batches.
         regularizers: regularizers attached to the model, whose parameters are trained too.
         task: loss and metrics; classification by default.
@@ -66,39 +66,41 @@ class LocalTrainer:
         self,
         run: RunConfig,
         model: nn.Module,
-        bare: nn.Module,
+        bare_model: nn.Module,
         batches: Batches,
         device: torch.device,
         regularizers: Sequence[Regularizer] = (),
-        profile: Profile | None = None,
+        profile: StepProfiler | None = None,
         task: Task | None = None,
         shard: Shard | None = None,
     ) -> None:
         self.run = run
         self._shard = shard or Shard()
-        self.profile = Profile() if profile is None else profile
-        self.bare = bare
+        self.profile = StepProfiler() if profile is None else profile
+        self.bare_model = bare_model
         self.batches = batches
         self.task = task or Classification()
         self.regularizers = list(regularizers)
         regularizer_parameters = [parameter for regularizer in regularizers for parameter in regularizer.parameters()]
-        self.parameters = [*bare.parameters(), *regularizer_parameters]
-        param_groups: list[dict[str, Any]] = [{"params": list(bare.parameters())}]
+        self.parameters = [*bare_model.parameters(), *regularizer_parameters]
+        param_groups: list[dict[str, Any]] = [{"params": list(bare_model.parameters())}]
         if regularizer_parameters:  # parameters of regularizers have no weight decay
             param_groups.append({"params": regularizer_parameters, "weight_decay": 0.0})
         self.optimizer = optimizers.build(
-            run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare
+            run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare_model
         )
-        self._initial_options = optimizers.param_group_options(self.optimizer)
-        self._wrapped = model
+        self._initial_group_options = optimizers.param_group_options(self.optimizer)
+        self._wrapped_model = model
         self.model = maybe_compile(model, run.train.compile)
         # Compile the language model loss too, because eager mode stores several copies of the large logits.
-        self._loss = maybe_compile(self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel))
+        self._loss_fn = maybe_compile(
+            self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel)
+        )
         self._precision = Precision(run.train.precision, device)
-        layer_parameters = [list(module.parameters(recurse=False)) for module in bare.modules()]
-        self._layers = [parameters for parameters in layer_parameters if parameters]
+        layer_parameters = [list(module.parameters(recurse=False)) for module in bare_model.modules()]
+        self._parameters_by_layer = [parameters for parameters in layer_parameters if parameters]
         self._device = device
-        self._data_wait = DataWait(device, None if self._shard.index or run.simulate else _loading_advice(run))
+        self._data_wait = DataWaitTimer(device, None if self._shard.index or run.simulate else _loading_advice(run))
         # If possible, load only this process's slice, so that the worker's processes do not all decode the full batch.
         self._loads_local_slice = (
             self._shard.count > 1
@@ -106,14 +108,14 @@ class LocalTrainer:
             and batches.restrict_to_slice(self._shard.index, self._shard.count)
         )
         self._grad_accum_steps = batches_per_step(run)
-        self._mean_length: Tensor | None = None
-        self._will_compile = bool(run.train.compile)
+        self._mean_seq_len: Tensor | None = None
+        self._is_compilation_pending = bool(run.train.compile)
         self._reset_metrics()
-        self.reported: dict[str, float] = {}
+        self.last_metrics: dict[str, float] = {}
         self.steps = step_count(run, batches)
         self.epoch_steps = None if run.train.epochs is None else batches.job_epoch / self._grad_accum_steps
         schedule = learning_rate_schedule.build(run.optimizer.schedule)
-        self.learning_rate = LearningRate(self.optimizer, schedule, self.steps)
+        self.learning_rate = LearningRateScheduler(self.optimizer, schedule, self.steps)
 
     @property
     def samples_per_step(self) -> float:
@@ -137,23 +139,23 @@ class LocalTrainer:
             total_weight = sum(map(self.task.weight, batches)) if num_slices > 1 else None
             if total_weight is not None and self._loads_local_slice:
                 total_weight *= self._shard.count
-            self._measure_lengths(batches)
+            self._update_mean_seq_len(batches)
         for batches_left, batch in zip(reversed(range(self._grad_accum_steps)), batches, strict=True):
             with self._no_sync() if batches_left else contextlib.nullcontext():
                 self._accumulate_gradient(batch, total_weight)
         with self.profile.range("optimizer"):
-            self._update()
+            self._clip_and_step()
         self._data_wait.end_step()
 
-    def _measure_lengths(self, batches: Sequence[Batch]) -> None:
+    def _update_mean_seq_len(self, batches: Sequence[Batch]) -> None:
         """Store the step's mean sequence length, so that regularizer penalties do not depend on micro-batching."""
         masks = map(self.task.token_mask, batches if self.regularizers else ())
         lengths = [mask.sum(1) for mask in masks if mask is not None]
-        self._mean_length = torch.cat(lengths).float().mean().clamp_min(1) if lengths else None
+        self._mean_seq_len = torch.cat(lengths).float().mean().clamp_min(1) if lengths else None
 
-    def _mark_padding(self, batch: Batch) -> None:
+    def _set_regularizer_masks(self, batch: Batch) -> None:
         if self.regularizers and (mask := self.task.token_mask(batch)) is not None:
-            relative_length = None if self._mean_length is None else mask.sum() / len(mask) / self._mean_length
+            relative_length = None if self._mean_seq_len is None else mask.sum() / len(mask) / self._mean_seq_len
             for regularizer in self.regularizers:
                 regularizer.set_mask(mask, relative_length)
 
@@ -169,19 +171,19 @@ class LocalTrainer:
             " processes; change the batch size"
         )
 
-    def _update(self) -> None:
+    def _clip_and_step(self) -> None:
         if self.run.train.clip is not None or self.run.train.clip_layers is not None:
             self._precision.unscale(self.optimizer)
         if self.run.train.clip_layers is not None:
-            for layer in self._layers:
+            for layer in self._parameters_by_layer:
                 nn.utils.clip_grad_norm_(layer, self.run.train.clip_layers)
         if self.run.train.clip is not None:
             nn.utils.clip_grad_norm_(self.parameters, self.run.train.clip)
         self._precision.step(self.optimizer)
 
     def _no_sync(self) -> contextlib.AbstractContextManager[None]:
-        if isinstance(self._wrapped, DistributedDataParallel):
-            return self._wrapped.no_sync()
+        if isinstance(self._wrapped_model, DistributedDataParallel):
+            return self._wrapped_model.no_sync()
         return contextlib.nullcontext()
 
     def _accumulate_gradient(
@@ -198,14 +200,14 @@ class LocalTrainer:
             batch = batch_chunk(batch, self._shard.index, self._shard.count)
         if self.run.train.channels_last:
             batch = map_tensors(channels_last, batch)
-        if self._will_compile:
-            self._will_compile = False
+        if self._is_compilation_pending:
+            self._is_compilation_pending = False
             log_compilation_start("the model")
-        self._mark_padding(batch)
+        self._set_regularizer_masks(batch)
         with self.profile.range("forward"):
             with self._precision.forward():
                 outputs = self.task.forward(self.model, batch)
-                loss = self._loss(outputs, batch)
+                loss = self._loss_fn(outputs, batch)
             batch_weight = self.task.weight(batch)
             if isinstance(batch_weight, Tensor):
                 loss = torch.where(batch_weight > 0, loss, 0.0)  # the mean loss is NaN if all targets are ignored
@@ -222,35 +224,35 @@ class LocalTrainer:
             for name, value in {**self.task.metrics(outputs, batch), "loss": loss * item_count}.items():
                 self._metric_sums[name] += value
             for index, penalty in enumerate(penalties):
-                self._penalties[index] += penalty.detach() * item_count
-            self._count += item_count
-        self._samples += len(get_targets(batch))
+                self._penalty_sums[index] += penalty.detach() * item_count
+            self._item_count += item_count
+        self._sample_count += len(get_targets(batch))
 
     def _reset_metrics(self) -> None:
         """Reset the running metric sums, which are kept on the device to avoid a GPU sync in every step."""
-        self._samples = 0
-        self._count: int | Tensor = 0
+        self._sample_count = 0
+        self._item_count: int | Tensor = 0
         self._metric_sums: defaultdict[str, int | Tensor] = defaultdict(int)
-        self._penalties = torch.zeros(len(self.regularizers), device=self._device)
+        self._penalty_sums = torch.zeros(len(self.regularizers), device=self._device)
 
     def figures(self) -> dict[str, Any]:
         """Return the mean loss, metrics and regularizer penalties, and the sample count, since the last call."""
         samples, item_count, *totals = self._shard.sum(
-            self._samples, int(self._count), *map(float, self._metric_sums.values())
+            self._sample_count, int(self._item_count), *map(float, self._metric_sums.values())
         )
         denominator = max(1, item_count)
         if self._metric_sums:
             means = {name: total / denominator for name, total in zip(self._metric_sums, totals, strict=True)}
-            self.reported = self.task.figures(means)
+            self.last_metrics = self.task.figures(means)
         metrics: dict[str, Any] = {"samples": int(samples)}
         if samples:
-            metrics |= self.reported
+            metrics |= self.last_metrics
         if samples and self.run.simulate is None:  # loading takes no simulated time
-            metrics["data_wait_fraction"] = self._shard.sum(self._data_wait.take_fraction())[0] / self._shard.count
+            metrics["data_wait_fraction"] = self._shard.sum(self._data_wait.pop_wait_fraction())[0] / self._shard.count
         if samples and self.regularizers:
             names = [config.name for config in self.run.regularizers]
             names = [name if names.count(name) == 1 else f"{name}{index}" for index, name in enumerate(names)]
-            mean_penalties = [total / denominator for total in self._shard.sum(*self._penalties.tolist())]
+            mean_penalties = [total / denominator for total in self._shard.sum(*self._penalty_sums.tolist())]
             metrics["regularizers"] = dict(zip(names, mean_penalties, strict=True))
         self._reset_metrics()
         return metrics
@@ -259,7 +261,7 @@ class LocalTrainer:
         """State of the optimizer, regularizers, batches, loss scaling and random generators."""
         return {
             "optimizer": self.optimizer.state_dict(),
-            "given": self._initial_options,
+            "given": self._initial_group_options,
             "batches": dict(self.batches.state_dict()),
             "epoch_steps": self.epoch_steps,
             "scaler": self._precision.state_dict(),
@@ -289,7 +291,7 @@ class LocalTrainer:
             own: whether this worker wrote the checkpoint; otherwise the random generators are not restored, because
                 two workers would then draw the same numbers.
         """
-        initial_options = self._initial_options
+        initial_options = self._initial_group_options
         if not optimizer or not optimizers.restore(
             self.optimizer, state["optimizer"], state.get("given", initial_options), initial_options
         ):
@@ -320,7 +322,7 @@ def _loading_advice(run: RunConfig) -> str:
     return f"raise data.loader_workers{custom_loader_hint}, and give the job a CPU for each DataLoader worker"
 
 
-def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module:
+def build_initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module:
     """Build the model of a run with the initial weights that all workers share.
 
     Raises:
@@ -416,11 +418,11 @@ def channels_last(tensor: Tensor) -> Tensor:
     return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
 
 
-def maybe_compile(model: Callable[..., Any], how: bool | Literal["reduce-overhead"]) -> Any:
-    if not how:
+def maybe_compile(model: Callable[..., Any], compile_mode: bool | Literal["reduce-overhead"]) -> Any:
+    if not compile_mode:
         return model
     check_compiler_cache()
-    return torch.compile(model, mode=how if isinstance(how, str) else None)
+    return torch.compile(model, mode=compile_mode if isinstance(compile_mode, str) else None)
 
 
 def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int, shard: int = 0) -> Batches:

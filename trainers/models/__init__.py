@@ -10,14 +10,14 @@ from torch import nn
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
 from gosgd.trainers.models import alexnet, cnn, elu11, inception, lenet, mlp, vgg16, wide_resnet
-from gosgd.trainers.models.base import MODELS, ModelConfig, Shape, check_data
+from gosgd.trainers.models.base import MODELS, ModelConfig, Shape, check_shape_and_classes
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.heads import build_registered_model
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.utils.errors import UserError, suggestion
 
 __all__ = ["MODELS", "ModelConfig", "Shape", "build", "parameter_count"]
-_BISECTIONS = 20
+_BISECTION_STEPS = 20
 
 
 def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Shape, classes: int) -> nn.Module:
@@ -42,7 +42,7 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
             )
         return MODELS.get(config.name)(config, shape, classes)
     if isinstance(config, ModelConfig):
-        check_data(shape, classes)
+        check_shape_and_classes(shape, classes)
         if config.activation == "maxmin" and config.match_parameters:
             config = _match_relu_parameter_count(config, shape, classes)
         return build_registered_model(config, shape, classes)
@@ -52,14 +52,14 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
             f"model {config.path!r} is an nn.Module instance, expected its class or a function that returns one"
         )
     if hasattr(factory, "config_class"):
-        return _transformers_model(factory, config.options())
+        return _build_transformers_model(factory, config.options())
     model = MODELS.create(config, shape=shape, **({"classes": classes} if classes else {}))
     if not isinstance(model, nn.Module):
         raise UserError(f"model {config.path!r} returned a {type(model).__name__}, expected a torch.nn.Module")
     return model
 
 
-def _transformers_model(model_class: Any, options: dict[str, Any]) -> nn.Module:
+def _build_transformers_model(model_class: Any, options: dict[str, Any]) -> nn.Module:
     """Build a randomly initialized transformers model, rejecting unknown options that its config would ignore."""
     for name in ("pretrained_model_name_or_path", "name_or_path", "_name_or_path", "path"):
         if name in options:
@@ -97,7 +97,7 @@ def _match_relu_parameter_count(config: ModelConfig, shape: Shape, classes: int)
 
     relu_count = count_params(config.model_copy(update={"activation": "relu"}))
     low, high = config.width / 4, config.width
-    for _ in range(_BISECTIONS):
+    for _ in range(_BISECTION_STEPS):
         middle = (low + high) / 2
         if count_params(with_width(middle)) < relu_count:
             low = middle

@@ -7,8 +7,8 @@ from typing import Literal
 from torch import nn
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape, image_shape
-from gosgd.trainers.models.layers import convolution_stacks
+from gosgd.trainers.models.base import MODELS, ModelConfig, PositiveCount, Shape, image_shape
+from gosgd.trainers.models.layers import build_conv_net
 
 
 class AlexNetConfig(ModelConfig):
@@ -22,10 +22,10 @@ class AlexNetConfig(ModelConfig):
     """
 
     name: Literal["alexnet"] = "alexnet"
-    filters: list[Count] = Field([64, 64, 64], min_length=1)
+    filters: list[PositiveCount] = Field([64, 64, 64], min_length=1)
     kernel: Literal[3, 5] = 3
     pool: Literal[2, 3] = 3
-    hidden: list[Count] = Field([1000])
+    hidden: list[PositiveCount] = Field([1000])
 
 
 @MODELS.register(AlexNetConfig)
@@ -33,4 +33,4 @@ def alexnet(config: AlexNetConfig, shape: Shape, classes: int) -> nn.Module:
     """By default, three 64-filter convolutions with max pooling, a 1,000-unit hidden layer and a classifier."""
     input_shape = image_shape(shape, config.name, min_side=5)
     conv_stacks = [[(filters, config.kernel)] for filters in config.filters]
-    return convolution_stacks(config, input_shape, conv_stacks, config.pool, config.hidden, classes)
+    return build_conv_net(config, input_shape, conv_stacks, config.pool, config.hidden, classes)

@@ -17,13 +17,13 @@ from gosgd.configs.schema_base import Config, Field
 from gosgd.utils.errors import UserError
 
 Shape = tuple[int, ...]
-Builder = Callable[[Any, Shape, int], nn.Module]
+ModelBuilder = Callable[[Any, Shape, int], nn.Module]
 Activation = Literal["relu", "maxmin", "elu", "leaky_relu", "selu"]
 Normalization = Literal["none", "batch", "layer", "group"]
 Classifier = Literal["linear", "factored", "weldon"]
-Count = Annotated[int, Field(ge=1)]
+PositiveCount = Annotated[int, Field(ge=1)]
 
-MODELS: Registry[Builder] = Registry("model")
+MODELS: Registry[ModelBuilder] = Registry("model")
 
 
 class ModelConfig(Config):
@@ -66,7 +66,7 @@ class ModelConfig(Config):
         return 2 * channels if self.activation == "maxmin" else channels
 
 
-def check_data(shape: Shape, classes: int) -> None:
+def check_shape_and_classes(shape: Shape, classes: int) -> None:
     if not shape or any(side < 1 for side in shape):
         raise UserError(f"got samples of shape {tuple(shape)}, expected positive dimensions: (features,) or (C, H, W)")
     if classes < 1:

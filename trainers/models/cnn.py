@@ -7,8 +7,8 @@ from typing import Literal
 from torch import nn
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape, image_shape
-from gosgd.trainers.models.layers import convolution_stacks
+from gosgd.trainers.models.base import MODELS, ModelConfig, PositiveCount, Shape, image_shape
+from gosgd.trainers.models.layers import build_conv_net
 
 
 class CnnConfig(ModelConfig):
@@ -20,8 +20,8 @@ class CnnConfig(ModelConfig):
     """
 
     name: Literal["cnn"] = "cnn"
-    filters: list[Count] = Field([32, 32, 64], min_length=1)
-    hidden: list[Count] = Field([104, 104])
+    filters: list[PositiveCount] = Field([32, 32, 64], min_length=1)
+    hidden: list[PositiveCount] = Field([104, 104])
 
 
 @MODELS.register(CnnConfig)
@@ -32,4 +32,4 @@ def cnn(config: CnnConfig, shape: Shape, classes: int) -> nn.Module:
     two fully connected layers are chosen to match this total.
     """
     image = image_shape(shape, config.name, min_side=5)
-    return convolution_stacks(config, image, [[(filters, 5)] for filters in config.filters], 3, config.hidden, classes)
+    return build_conv_net(config, image, [[(filters, 5)] for filters in config.filters], 3, config.hidden, classes)

@@ -7,9 +7,9 @@ from typing import ClassVar, Literal
 from torch import nn
 
 from gosgd.trainers.models.base import MODELS, Activation, ModelConfig, Shape, image_shape
-from gosgd.trainers.models.layers import convolution_stacks
+from gosgd.trainers.models.layers import build_conv_net
 
-STACKS = (
+CONV_STACKS = (
     ((192, 5),),
     ((192, 1), (240, 3)),
     ((240, 1), (260, 2)),
@@ -33,4 +33,4 @@ class Elu11Config(ModelConfig):
 def elu11(config: Elu11Config, shape: Shape, classes: int) -> nn.Module:
     """Ten convolutions in six stacks, with 2×2 max pooling between the stacks, followed by a classifier."""
     input_shape = image_shape(shape, config.name, min_side=5)
-    return convolution_stacks(config, input_shape, STACKS, 2, [], classes, last_pooling=False)
+    return build_conv_net(config, input_shape, CONV_STACKS, 2, [], classes, pool_after_last=False)

@@ -11,7 +11,7 @@ from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.regularizers.reve import max_plus_min
 from gosgd.regularizers.row_space import FactoredLinear
 from gosgd.trainers.models.base import MODELS, ModelConfig, Shape
-from gosgd.trainers.models.layers import SHALLOW_GAIN, initialize
+from gosgd.trainers.models.layers import SHALLOW_INIT_GAIN, init_weights
 from gosgd.utils.errors import UserError
 
 
@@ -54,6 +54,6 @@ def _with_weldon_head(config: ModelConfig, model: nn.Module, shape: Shape, class
     with eval_mode(backbone):
         channels = backbone(torch.zeros(1, *shape, device=device)).shape[1]
     convolution = nn.Conv2d(channels, classes, 1)
-    initialize(convolution, SHALLOW_GAIN)
+    init_weights(convolution, SHALLOW_INIT_GAIN)
     head = nn.Sequential(OrderedDict(classifier=convolution, pooling=MaxPlusMin()))
     return nn.Sequential(OrderedDict(features=backbone, head=head))

@@ -11,7 +11,7 @@ from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, Shape
 from gosgd.trainers.models.layers import assemble_model, convolution, head, pooling, with_norm_and_activation
 
 # Each entry is (1×1 filters, 3×3 filters) for a stride-1 block, or (3×3 filters,) for a downsampling block.
-BLOCKS = (
+BLOCK_FILTERS = (
     *((32, 32), (32, 48), (80,)),
     *((112, 48), (96, 64), (80, 80), (48, 96), (96,)),
     *((176, 160), (176, 160)),
@@ -51,7 +51,7 @@ def inception(config: InceptionConfig, shape: Shape, classes: int) -> nn.Module:
     channels = in_channels
     stages: list[nn.Module] = [branch(96, kernel=3)]
     channels = config.activated(config.units(96))
-    for block in BLOCKS:
+    for block in BLOCK_FILTERS:
         if len(block) == 1:
             stages.append(Parallel(branch(block[0], kernel=3, stride=2), pooling(3)))
             channels += config.activated(config.units(block[0]))

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from gosgd.trainers.models.base import ModelConfig
 
-SHALLOW_GAIN = math.sqrt(1 / 3)
+SHALLOW_INIT_GAIN = math.sqrt(1 / 3)
 
 
 class MaxMin(nn.Module):
@@ -63,16 +63,16 @@ def normalization(config: ModelConfig, channels: int, spatial: bool) -> nn.Modul
             return nn.GroupNorm(group_norm_groups(channels), channels)
 
 
-def hidden_gain(config: ModelConfig) -> float:
+def hidden_init_gain(config: ModelConfig) -> float:
     """Return the weight initialization gain for hidden layers."""
     if not config.deep and config.normalization == "none":
-        return SHALLOW_GAIN
+        return SHALLOW_INIT_GAIN
     if config.activation == "leaky_relu":
         return math.sqrt(2 / (1 + config.slope**2))
     return ACTIVATIONS[config.activation][1]
 
 
-def initialize(layer: nn.Conv2d | nn.Linear, gain: float) -> None:
+def init_weights(layer: nn.Conv2d | nn.Linear, gain: float) -> None:
     """Initialize the weights uniformly with variance gain² / fan_in, and zero the bias."""
     bound = gain * math.sqrt(3 / layer.weight[0].numel())
     nn.init.uniform_(layer.weight, -bound, bound)
@@ -83,22 +83,22 @@ def initialize(layer: nn.Conv2d | nn.Linear, gain: float) -> None:
 def convolution(config: ModelConfig, inputs: int, outputs: int, kernel: int, stride: int = 1) -> nn.Conv2d:
     """Initialized convolution with padding: [N, inputs, H, W] -> [N, outputs, ⌈H / stride⌉, ⌈W / stride⌉].
 
-    An even kernel has no padding here and needs `even_padding` before it.
+    An even kernel has no padding here and needs `even_kernel_padding` before it.
     """
     bias = config.normalization == "none"
     layer = nn.Conv2d(inputs, outputs, kernel, stride, padding=kernel // 2 if kernel % 2 else 0, bias=bias)
-    initialize(layer, hidden_gain(config))
+    init_weights(layer, hidden_init_gain(config))
     return layer
 
 
-def even_padding(kernel: int) -> nn.Module:
+def even_kernel_padding(kernel: int) -> nn.Module:
     """Return asymmetric "same" padding for an even kernel size, with the extra zeros at the bottom and right."""
     return nn.ZeroPad2d((kernel // 2 - 1, kernel // 2, kernel // 2 - 1, kernel // 2))
 
 
 def linear(config: ModelConfig, inputs: int, outputs: int) -> nn.Linear:
     layer = nn.Linear(inputs, outputs, bias=config.normalization == "none")
-    initialize(layer, hidden_gain(config))
+    init_weights(layer, hidden_init_gain(config))
     return layer
 
 
@@ -147,7 +147,7 @@ def head(config: ModelConfig, features: int, hidden: Sequence[int], classes: int
             )
             in_features = config.activated(config.units(base_channels))
     stages["classifier"] = classifier = nn.Linear(in_features, classes)
-    initialize(classifier, SHALLOW_GAIN)
+    init_weights(classifier, SHALLOW_INIT_GAIN)
     return nn.Sequential(stages)
 
 
@@ -157,14 +157,14 @@ def assemble_model(stages: Sequence[nn.Module], classifier: nn.Module) -> nn.Seq
     return nn.Sequential(modules)
 
 
-def convolution_stacks(
+def build_conv_net(
     config: ModelConfig,
     image: tuple[int, int, int],
     stacks: Sequence[Sequence[tuple[int, int]]],
     window: int,
     hidden: Sequence[int],
     classes: int,
-    last_pooling: bool = True,
+    pool_after_last: bool = True,
 ) -> nn.Sequential:
     """Stacks of convolutions with max pooling after each stack, then `head`: [N, C, H, W] -> logits [N, classes].
 
@@ -173,15 +173,15 @@ def convolution_stacks(
         stacks: (filters, kernel size) of each convolution.
         window: size of the pooling window.
         hidden: units of the fully connected layers before the classifier.
-        last_pooling: whether pooling also follows the last stack.
+        pool_after_last: whether pooling also follows the last stack.
     """
     channels, height, width = image
-    num_poolings = len(stacks) if last_pooling else len(stacks) - 1
+    num_poolings = len(stacks) if pool_after_last else len(stacks) - 1
     stages: list[nn.Module] = []
     for stack_index, stack in enumerate(stacks):
         for base_channels, kernel in stack:
             if kernel % 2 == 0:
-                stages.append(even_padding(kernel))
+                stages.append(even_kernel_padding(kernel))
             stages.append(
                 with_norm_and_activation(config, convolution(config, channels, config.units(base_channels), kernel))
             )

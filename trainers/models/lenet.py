@@ -8,8 +8,8 @@ from pydantic import ValidationInfo, field_validator
 from torch import nn
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape, image_shape
-from gosgd.trainers.models.layers import convolution_stacks
+from gosgd.trainers.models.base import MODELS, ModelConfig, PositiveCount, Shape, image_shape
+from gosgd.trainers.models.layers import build_conv_net
 from gosgd.utils.errors import UserError
 
 
@@ -23,13 +23,13 @@ class LeNetConfig(ModelConfig):
     """
 
     name: Literal["lenet"] = "lenet"
-    filters: list[Count] = Field([64, 64, 64], min_length=1)
-    kernels: list[Count] = Field([5, 5, 5], validate_default=True)
+    filters: list[PositiveCount] = Field([64, 64, 64], min_length=1)
+    kernels: list[PositiveCount] = Field([5, 5, 5], validate_default=True)
     pool: Literal[2, 3] = 3
 
     @field_validator("kernels")
     @classmethod
-    def _one_odd_kernel_per_convolution(cls, kernels: list[int], info: ValidationInfo) -> list[int]:
+    def _check_kernel_sizes(cls, kernels: list[int], info: ValidationInfo) -> list[int]:
         filters = info.data.get("filters", kernels)
         if len(kernels) != len(filters):
             raise UserError(
@@ -49,4 +49,4 @@ def lenet(config: LeNetConfig, shape: Shape, classes: int) -> nn.Module:
     """
     input_shape = image_shape(shape, config.name, min_side=max(config.kernels))
     conv_stacks = [[convolution] for convolution in zip(config.filters, config.kernels, strict=True)]
-    return convolution_stacks(config, input_shape, conv_stacks, config.pool, [], classes)
+    return build_conv_net(config, input_shape, conv_stacks, config.pool, [], classes)

@@ -8,7 +8,7 @@ from typing import Literal
 from torch import nn
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape
+from gosgd.trainers.models.base import MODELS, ModelConfig, PositiveCount, Shape
 from gosgd.trainers.models.layers import assemble_model, head
 
 
@@ -20,7 +20,7 @@ class MlpConfig(ModelConfig):
     """
 
     name: Literal["mlp"] = "mlp"
-    hidden: list[Count] = Field([512, 512])
+    hidden: list[PositiveCount] = Field([512, 512])
 
 
 @MODELS.register(MlpConfig)

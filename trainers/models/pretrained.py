@@ -11,8 +11,8 @@ from torch import nn
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.models.base import MODELS, Shape, check_data
-from gosgd.trainers.models.pretrained_images import classifier_names, load_classifier, use_weldon
+from gosgd.trainers.models.base import MODELS, Shape, check_shape_and_classes
+from gosgd.trainers.models.pretrained_images import classifier_names, install_weldon_head, load_classifier
 from gosgd.utils.errors import UserError
 
 
@@ -86,13 +86,13 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     is_image_model = len(shape) == 3
     with torch.device("cpu"):  # transformers rejects `meta` as the default device
         if is_image_model:
-            check_data(shape, classes)
+            check_shape_and_classes(shape, classes)
             model = load_classifier(key, name, shape[0], classes, config.dtype, config.trust_remote_code)
         else:
             model = _load_causal_lm(config, key, name, device if base_path is None else torch.device("cpu"))
-            _check_data(model, config, shape, classes)
+            _check_vocab_and_context(model, config, shape, classes)
         if config.classifier == "weldon":
-            use_weldon(model)
+            install_weldon_head(model)
         if config.gradient_checkpointing:
             _enable_checkpointing(model)
         if base_path is not None:
@@ -105,7 +105,7 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     return trainable_model
 
 
-def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
+def image_model_from_config(config: PretrainedConfig, folder: Path) -> nn.Module:
     """Build a randomly initialized image model from the config in `folder`, without loading pretrained weights."""
     transformers = hub.require("transformers", "model 'pretrained'")
     hub.require_timm_if_needed("the final model", str(folder))
@@ -116,7 +116,7 @@ def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
         saved_config, dtype=getattr(torch, config.dtype), trust_remote_code=config.trust_remote_code
     )
     if config.classifier == "weldon":
-        use_weldon(model)
+        install_weldon_head(model)
     return model
 
 
@@ -162,7 +162,7 @@ def _check_is_causal_lm(config: Any, key: str, name: str) -> None:
     )
 
 
-def _check_data(model: Any, config: PretrainedConfig, shape: Shape, classes: int) -> None:
+def _check_vocab_and_context(model: Any, config: PretrainedConfig, shape: Shape, classes: int) -> None:
     vocab_size = len(model.get_input_embeddings().weight)
     if classes > vocab_size:
         raise UserError(

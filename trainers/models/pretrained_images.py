@@ -68,7 +68,7 @@ def classifier_names(model: Any) -> list[str]:
     return [name for name, count in tensor_counts.items() if 0 < count < max(tensor_counts.values())]
 
 
-def use_weldon(model: Any) -> None:
+def install_weldon_head(model: Any) -> None:
     """Apply the linear classifier at each position, and replace average pooling by max+min pooling.
 
     The weights are halved, so that the sum of the maximum and minimum scores keeps the original logit scale.

@@ -7,10 +7,10 @@ from typing import ClassVar, Literal
 from torch import nn
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Normalization, Shape, image_shape
-from gosgd.trainers.models.layers import convolution_stacks
+from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, PositiveCount, Shape, image_shape
+from gosgd.trainers.models.layers import build_conv_net
 
-STACKS = [[(filters, 3)] * count for filters, count in ((64, 2), (128, 2), (256, 3), (512, 3), (512, 3))]
+CONV_STACKS = [[(filters, 3)] * count for filters, count in ((64, 2), (128, 2), (256, 3), (512, 3), (512, 3))]
 
 
 class Vgg16Config(ModelConfig):
@@ -25,11 +25,11 @@ class Vgg16Config(ModelConfig):
 
     name: Literal["vgg16"] = "vgg16"
     normalization: Normalization = "batch"
-    hidden: list[Count] = Field([512, 512])
+    hidden: list[PositiveCount] = Field([512, 512])
 
 
 @MODELS.register(Vgg16Config)
 def vgg16(config: Vgg16Config, shape: Shape, classes: int) -> nn.Module:
     """Thirteen 3×3 convolutions in five stages, each ending in 2×2 max pooling, then fully connected layers."""
     input_shape = image_shape(shape, config.name, min_side=3)
-    return convolution_stacks(config, input_shape, STACKS, 2, config.hidden, classes)
+    return build_conv_net(config, input_shape, CONV_STACKS, 2, config.hidden, classes)

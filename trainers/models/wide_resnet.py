@@ -7,7 +7,7 @@ from typing import ClassVar, Literal
 from pydantic import field_validator
 from torch import Tensor, nn
 
-from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Normalization, Shape, image_shape
+from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, PositiveCount, Shape, image_shape
 from gosgd.trainers.models.layers import activation, assemble_model, convolution, dropout, head, normalization
 from gosgd.utils.errors import UserError
 
@@ -26,8 +26,8 @@ class WideResNetConfig(ModelConfig):
 
     name: Literal["wide_resnet"] = "wide_resnet"
     normalization: Normalization = "batch"
-    depth: Count = 16
-    k: Count = 4
+    depth: PositiveCount = 16
+    k: PositiveCount = 4
 
     @field_validator("depth")
     @classmethod

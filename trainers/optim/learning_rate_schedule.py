@@ -176,7 +176,7 @@ def _build_custom_schedule(config: Custom) -> Schedule:
     return lr_factor
 
 
-class LearningRate:
+class LearningRateScheduler:
     """Learning rate scheduler that sets each parameter group's `lr` to `initial_lr` times the schedule's factor.
 
     `initial_lr` is copied from `lr` on the first call, and is then saved with the optimizer state.

@@ -16,7 +16,13 @@ from gosgd.configs.schema_base import Field
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
 from gosgd.gossip.weights.orthogonalization import batch_by_shape, iteration_dtype, orthogonalize
 from gosgd.gossip.weights.sharded_replicas import is_sharded, local_part, shard_like
-from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, parameter_groups, supports_fused_kernels
+from gosgd.trainers.optim.optimizers import (
+    OPTIMIZERS,
+    AdamWConfig,
+    ParamGroup,
+    parameter_groups,
+    supports_fused_kernels,
+)
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -55,7 +61,7 @@ class MuonAdamW(Optimizer):
 
     def __init__(
         self,
-        model: nn.Module | Sequence[Group],
+        model: nn.Module | Sequence[ParamGroup],
         lr: float = 1e-3,
         *,
         betas: tuple[float, float] = (0.9, 0.999),
@@ -67,8 +73,8 @@ class MuonAdamW(Optimizer):
         exclude: Sequence[str] = (),
     ) -> None:
         hyperparameters = {"lr": lr, "eps": eps, "weight_decay": weight_decay, "adamw_lr_factor": adamw_lr_factor}
-        _check_below(math.inf, hyperparameters)
-        _check_below(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
+        _check_option_range(math.inf, hyperparameters)
+        _check_option_range(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
         if decay not in ("all", "weights"):
             raise UserError(f"got decay={decay!r}, expected 'all' or 'weights'")
         groups = parameter_groups(_resolve_param_groups(model, exclude), weight_decay, decay)
@@ -79,7 +85,7 @@ class MuonAdamW(Optimizer):
         # With this flag, GradScaler lets `step` skip overflowed updates, which avoids a GPU sync.
         self._step_supports_amp_scaling = fused
 
-    def add_param_group(self, param_group: Group) -> None:
+    def add_param_group(self, param_group: ParamGroup) -> None:
         """Add parameters for AdamW, or for Muon if the group has `"muon": True`."""
         super().add_param_group(param_group)
         new_group = self.param_groups[-1]
@@ -108,11 +114,13 @@ class MuonAdamW(Optimizer):
         return loss
 
     def _update_with_muon(
-        self, group: Group, matrices: list[Tensor], scale: Tensor | None, found_inf: Tensor | None
+        self, group: ParamGroup, matrices: list[Tensor], scale: Tensor | None, found_inf: Tensor | None
     ) -> None:
         for batch in batch_by_shape(matrices):
             dtype = iteration_dtype(batch[0].device)
-            directions = [self._direction(matrix, group["momentum"], scale, found_inf).to(dtype) for matrix in batch]
+            directions = [
+                self._nesterov_direction(matrix, group["momentum"], scale, found_inf).to(dtype) for matrix in batch
+            ]
             updates = orthogonalize(torch.stack([_full_tensor(direction) for direction in directions]))
             decay_rate = group["lr"] * group["weight_decay"]
             if found_inf is not None:
@@ -123,7 +131,9 @@ class MuonAdamW(Optimizer):
             for matrix, update in zip(batch, updates, strict=True):
                 local_part(matrix).mul_(1 - decay_rate).sub_(local_part(shard_like(matrix, update)), alpha=step_size)
 
-    def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, found_inf: Tensor | None) -> Tensor:
+    def _nesterov_direction(
+        self, matrix: Tensor, momentum: float, scale: Tensor | None, found_inf: Tensor | None
+    ) -> Tensor:
         """Update the momentum buffer and return the Nesterov update direction."""
         state = self.state[matrix]
         if not state:
@@ -142,7 +152,7 @@ class MuonAdamW(Optimizer):
         return gradient.lerp(momentum_buffer, momentum)
 
     def _update_with_adamw(
-        self, group: Group, parameters: list[Any], grad_scale: Tensor | None, found_inf: Tensor | None
+        self, group: ParamGroup, parameters: list[Any], grad_scale: Tensor | None, found_inf: Tensor | None
     ) -> None:
         states = [self.state[parameter] for parameter in parameters]
         for parameter, state in zip(parameters, states, strict=True):
@@ -180,13 +190,13 @@ def _full_tensor(tensor: Any) -> Tensor:
     return full_tensor
 
 
-def _check_below(limit: float, options: dict[str, float]) -> None:
+def _check_option_range(limit: float, options: dict[str, float]) -> None:
     for name, value in options.items():
         if not 0 <= value < limit:
             raise UserError(f"got {name}={value}, expected 0 <= {name} < {limit}")
 
 
-def _resolve_param_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) -> list[Group]:
+def _resolve_param_groups(model: nn.Module | Sequence[ParamGroup], exclude: Sequence[str]) -> list[ParamGroup]:
     """Build parameter groups from a model, or validate groups that the user passed."""
     if isinstance(model, nn.Module):
         patterns = [exclude] if isinstance(exclude, str) else exclude
@@ -204,7 +214,7 @@ def _resolve_param_groups(model: nn.Module | Sequence[Group], exclude: Sequence[
     return groups
 
 
-def _split_muon_group(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
+def _split_muon_group(groups: list[ParamGroup], model: nn.Module, exclude: Sequence[str]) -> list[ParamGroup]:
     """Move the model's hidden weight matrices into a new first parameter group for Muon, and log the split."""
     named_matrices = hidden_matrices(model, exclude)
     matrices = set(named_matrices.values())
@@ -237,12 +247,12 @@ class MuonConfig(AdamWConfig):
     adamw_lr_factor: float = Field(1.0, gt=0)
     exclude: list[str] = Field([])
 
-    def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
+    def split(self, groups: list[ParamGroup], model: nn.Module) -> list[ParamGroup]:
         return _split_muon_group(groups, model, self.exclude)
 
 
 @OPTIMIZERS.register(MuonConfig)
-def muon(config: MuonConfig, groups: list[Group]) -> Optimizer:
+def muon(config: MuonConfig, groups: list[ParamGroup]) -> Optimizer:
     """Muon (Jordan et al. 2024) for the matrices of hidden layers, and AdamW for the other parameters."""
     return MuonAdamW(
         groups,

@@ -27,7 +27,7 @@ from gosgd.trainers.optim.parameter_patterns import GroupOptions, assign_groups
 from gosgd.utils.errors import InvalidKeyError, UserError, suggestion
 from gosgd.utils.patches import patch
 
-Group = dict[str, Any]
+ParamGroup = dict[str, Any]
 _GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "exclude")
 
 
@@ -42,21 +42,21 @@ class CustomOptimizer(Custom):
         description="parameter groups as for the built-in optimizers, unless the optimizer has such an argument itself",
     )
 
-    def matched_groups(self) -> list[GroupOptions]:
+    def parse_pattern_groups(self) -> list[GroupOptions]:
         """Parse `groups` as pattern-based parameter groups. Return [] if it is meant for the custom constructor."""
         entries = self.groups if isinstance(self.groups, list) else []
         has_patterns = all(isinstance(entry, dict) and isinstance(entry.get("match"), str) for entry in entries)
-        return [GroupOptions(**entry) for entry in entries] if has_patterns and not self._takes_groups() else []
+        return [GroupOptions(**entry) for entry in entries] if has_patterns and not self._has_groups_argument() else []
 
-    def _takes_groups(self) -> bool:
+    def _has_groups_argument(self) -> bool:
         return "groups" in list(signature(import_callable("optimizer", self.path)).parameters)[1:]
 
     def options(self) -> dict[str, Any]:
-        trainer_uses_groups = self.matched_groups() or (self.groups == [] and not self._takes_groups())
+        trainer_uses_groups = self.parse_pattern_groups() or (self.groups == [] and not self._has_groups_argument())
         return super().options() | ({} if self.groups is None or trainer_uses_groups else {"groups": self.groups})
 
 
-OPTIMIZERS: Registry[Callable[[Any, list[Group]], Optimizer]] = Registry("optimizer", custom=CustomOptimizer)
+OPTIMIZERS: Registry[Callable[[Any, list[ParamGroup]], Optimizer]] = Registry("optimizer", custom=CustomOptimizer)
 
 
 class OptimizerConfig(Config):
@@ -84,12 +84,12 @@ class OptimizerConfig(Config):
     def _check_groups(self) -> Self:
         for index, group in enumerate(self.groups):
             try:
-                self.options_of_group(group)
+                self.resolve_group_options(group)
             except UserError as error:
                 raise InvalidKeyError(("groups", index), str(error)) from None
         return self
 
-    def options_of_group(self, group: GroupOptions) -> Group:
+    def resolve_group_options(self, group: GroupOptions) -> ParamGroup:
         """Validate an `optimizer.groups` entry and convert it to torch parameter group options."""
         base_options = {name: value for name, value in self if name not in _GLOBAL_ONLY_OPTIONS}
         _check_option_names(group, base_options)
@@ -103,7 +103,7 @@ class OptimizerConfig(Config):
             options["betas"] = (options.pop("beta1", merged["beta1"]), options.pop("beta2", merged["beta2"]))
         return options
 
-    def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
+    def split(self, groups: list[ParamGroup], model: nn.Module) -> list[ParamGroup]:
         """Hook for optimizers such as Muon to regroup parameters by layer type. Returns `groups` by default."""
         return groups
 
@@ -131,7 +131,7 @@ class SgdConfig(OptimizerConfig):
 
     @field_validator("nesterov")
     @classmethod
-    def _needs_momentum(cls, nesterov: bool, info: ValidationInfo) -> bool:
+    def _check_nesterov_momentum(cls, nesterov: bool, info: ValidationInfo) -> bool:
         if nesterov and info.data.get("momentum") == 0:
             raise UserError(
                 "Nesterov momentum needs momentum above 0, got momentum 0; set momentum to 0.9, for example"
@@ -162,7 +162,7 @@ class AdamWConfig(AdamConfig):
     weight_decay: float = Field(0.01, ge=0)
 
 
-def supports_fused_kernels(groups: list[Group], sharded: bool = False) -> bool:
+def supports_fused_kernels(groups: list[ParamGroup], sharded: bool = False) -> bool:
     """Whether torch has fused kernels for all parameters; torch itself checks this only in the first step.
 
     Args:
@@ -175,11 +175,11 @@ def supports_fused_kernels(groups: list[Group], sharded: bool = False) -> bool:
 
 
 @OPTIMIZERS.register(SgdConfig)
-def sgd(config: SgdConfig, groups: list[Group]) -> Optimizer:
+def sgd(config: SgdConfig, groups: list[ParamGroup]) -> Optimizer:
     """Stochastic gradient descent with optional (Nesterov) momentum."""
     fused = supports_fused_kernels(groups) or None
     optimizer = SGD(groups, fused=fused, lr=float(config.lr), momentum=config.momentum, nesterov=config.nesterov)
-    return _with_momentum_buffers(optimizer)
+    return _init_momentum_buffers(optimizer)
 
 
 def _adam_kwargs(config: AdamConfig) -> dict[str, Any]:
@@ -187,20 +187,20 @@ def _adam_kwargs(config: AdamConfig) -> dict[str, Any]:
 
 
 @OPTIMIZERS.register(AdamConfig)
-def adam(config: AdamConfig, groups: list[Group]) -> Optimizer:
+def adam(config: AdamConfig, groups: list[ParamGroup]) -> Optimizer:
     """Adam (Kingma and Ba 2015)."""
     return Adam(groups, fused=supports_fused_kernels(groups, sharded=True) or None, **_adam_kwargs(config))
 
 
 @OPTIMIZERS.register(AdamWConfig)
-def adamw(config: AdamWConfig, groups: list[Group]) -> Optimizer:
+def adamw(config: AdamWConfig, groups: list[ParamGroup]) -> Optimizer:
     """AdamW (Loshchilov and Hutter 2019)."""
     return AdamW(groups, fused=supports_fused_kernels(groups, sharded=True) or None, **_adam_kwargs(config))
 
 
 def parameter_groups(
-    parameters: Iterable[Tensor] | Iterable[Group], weight_decay: float, decay: Literal["all", "weights"]
-) -> list[Group]:
+    parameters: Iterable[Tensor] | Iterable[ParamGroup], weight_decay: float, decay: Literal["all", "weights"]
+) -> list[ParamGroup]:
     """Build parameter groups from the trainable parameters, and set each group's weight decay.
 
     Args:
@@ -213,9 +213,9 @@ def parameter_groups(
     Raises:
         UserError: there is no trainable parameter.
     """
-    groups: list[Group] = []
+    groups: list[ParamGroup] = []
     for entry in _as_groups(parameters):
-        group: Group = dict(entry)
+        group: ParamGroup = dict(entry)
         trainable = [tensor for tensor in group.pop("params") if tensor.requires_grad]
         group_weight_decay = group.get("weight_decay", weight_decay)
         if group.pop("decay", "all" if "weight_decay" in group else decay) == "all":
@@ -229,21 +229,21 @@ def parameter_groups(
     return groups
 
 
-def _as_groups(parameters: Iterable[Tensor] | Iterable[Group]) -> list[Group]:
+def _as_groups(parameters: Iterable[Tensor] | Iterable[ParamGroup]) -> list[ParamGroup]:
     entries: list[Any] = list(parameters)
     return entries if entries and isinstance(entries[0], dict) else [{"params": entries}]
 
 
 def build(
     config: OptimizerConfig | Custom,
-    parameters: Iterable[Tensor] | Iterable[Group],
+    parameters: Iterable[Tensor] | Iterable[ParamGroup],
     model: nn.Module | None = None,
 ) -> Optimizer:
     """Build an optimizer for the parameters that require gradients.
 
     Args:
         config: options of a registered optimizer, or of a custom class, which is called with `parameters` and the
-            options. The schedule is applied by `LearningRate`.
+            options. The schedule is applied by `LearningRateScheduler`.
         model: the model that owns the parameters. It is needed to apply `config.groups` and to find Muon's hidden
             matrices. Without a model, Muon updates only groups with `"muon": True`.
 
@@ -257,25 +257,28 @@ def build(
         if model is not None:
             parameters = config.split(_as_groups(parameters), model)
             if config.groups:
-                parameters = _split_by_patterns(parameters, model, config.groups, config.options_of_group)
+                parameters = _split_by_patterns(parameters, model, config.groups, config.resolve_group_options)
         groups = parameter_groups(parameters, config.weight_decay, config.decay)
-        return _with_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
-    pattern_groups = config.matched_groups() if isinstance(config, CustomOptimizer) else []
+        return _init_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
+    pattern_groups = config.parse_pattern_groups() if isinstance(config, CustomOptimizer) else []
     if pattern_groups and model is not None:
         parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
     optimizer = _build_custom_optimizer(config, parameters)
     for index, group in enumerate(pattern_groups):  # validate the options, because torch ignores unknown keys
         _check_option_names(group, optimizer.defaults, f"optimizer.groups.{index}.")
-    return _with_momentum_buffers(optimizer)
+    return _init_momentum_buffers(optimizer)
 
 
 def _split_by_patterns(
-    groups: list[Group], model: nn.Module, pattern_groups: list[GroupOptions], options: Callable[[GroupOptions], Group]
-) -> list[Group]:
+    groups: list[ParamGroup],
+    model: nn.Module,
+    pattern_groups: list[GroupOptions],
+    options: Callable[[GroupOptions], ParamGroup],
+) -> list[ParamGroup]:
     """Split groups by name pattern. Unmatched parameters come first, because the first group's `lr` is logged."""
     group_index = assign_groups(model, pattern_groups)
     names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-    overrides_by_group: dict[int | None, Group] = {None: {}}
+    overrides_by_group: dict[int | None, ParamGroup] = {None: {}}
     overrides_by_group.update(enumerate(map(options, pattern_groups)))
     subgroups = []
     for index, overrides in overrides_by_group.items():
@@ -286,7 +289,7 @@ def _split_by_patterns(
     return subgroups
 
 
-def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
+def _init_momentum_buffers(optimizer: Optimizer) -> Optimizer:
     """Initialize the momentum buffers of a fused SGD with zeros, which gives the same first step.
 
     torch creates the buffers of all parameters in the first step. That fails if some parameters receive their first
@@ -308,7 +311,7 @@ def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def _build_custom_optimizer(config: Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> Optimizer:
+def _build_custom_optimizer(config: Custom, parameters: Iterable[Tensor] | Iterable[ParamGroup]) -> Optimizer:
     optimizer = OPTIMIZERS.create(config, parameters)
     if not isinstance(optimizer, Optimizer):
         raise UserError(
@@ -381,5 +384,5 @@ def restore(
         group.update(overrides)
         if "lr" in overrides:
             group["initial_lr"] = overrides["lr"]  # the schedule computes `lr` from `initial_lr`
-    _with_momentum_buffers(optimizer)
+    _init_momentum_buffers(optimizer)
     return True

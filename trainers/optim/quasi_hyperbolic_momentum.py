@@ -13,7 +13,7 @@ from torch.optim.sgd import sgd
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption
-from gosgd.trainers.optim.optimizers import OPTIMIZERS, Group, OptimizerConfig, supports_fused_kernels
+from gosgd.trainers.optim.optimizers import OPTIMIZERS, OptimizerConfig, ParamGroup, supports_fused_kernels
 
 
 class QHM(Optimizer):
@@ -70,7 +70,7 @@ class QHM(Optimizer):
                 loss = closure()
         for group in self.param_groups:
             momentum, nu = group["momentum"], group["nu"]
-            self._rescale(group, nu / ((1 - nu) * momentum))
+            self._rescale_momentum_buffers(group, nu / ((1 - nu) * momentum))
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
             sgd(
                 parameters,
@@ -89,7 +89,7 @@ class QHM(Optimizer):
             )
         return loss
 
-    def _rescale(self, group: Group, scale: float) -> None:
+    def _rescale_momentum_buffers(self, group: ParamGroup, scale: float) -> None:
         """Rescale the momentum buffers after `nu` or `momentum` changes. They hold `scale` times the moving average."""
         old_scale = group.get("scale", scale)
         if old_scale not in (0, scale):
@@ -121,6 +121,6 @@ class QhmConfig(OptimizerConfig):
 
 
 @OPTIMIZERS.register(QhmConfig)
-def qhm(config: QhmConfig, groups: list[Group]) -> Optimizer:
+def qhm(config: QhmConfig, groups: list[ParamGroup]) -> Optimizer:
     """Quasi-hyperbolic momentum (Ma and Yarats 2018): better than `sgd` for gossip with small batches."""
     return QHM(groups, lr=float(config.lr), momentum=config.momentum, nu=config.nu)

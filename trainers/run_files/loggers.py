@@ -133,7 +133,7 @@ def flatten_scalars(metrics: dict[str, Any]) -> dict[str, float]:
     }
 
 
-def check(names: list[str]) -> None:
+def check_logger_names(names: list[str]) -> None:
     """Raise `UserError` if a logger in `run.loggers` is unknown, not installed, or cannot be imported or called."""
     for name in names:
         if ":" in name:
@@ -168,13 +168,13 @@ def tensorboard(
 
     with SummaryWriter(str(directory.tensorboard / series), flush_secs=10) as writer:
         if config is not None and writer.file_writer is not None:
-            writer.file_writer.add_summary(_hyperparameters(config, f"{directory.path.name}-{directory.identity}"))
+            writer.file_writer.add_summary(_hparams_summary(config, f"{directory.path.name}-{directory.identity}"))
         for step, timestamp, metrics in lines:
             for name, value in metrics.items():
                 writer.add_scalar(name, value, step, walltime=timestamp)
 
 
-def _hyperparameters(config: dict[str, Any], trial_id: str) -> Any:
+def _hparams_summary(config: dict[str, Any], trial_id: str) -> Any:
     """Build the hparams protobuf directly, because with `add_hparams` TensorBoard shows only one run's keys."""
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
 
@@ -228,14 +228,18 @@ def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord])
         tags = {"series": series_id, "group": group}
         run_id = client.create_run(experiment_id, run_name=f"{group}/{series}", tags=tags).info.run_id
         config = flatten(yaml.safe_load(directory.resolved.read_text()))
-        client.log_batch(run_id, params=[Param(mlflow_name(name), str(value)) for name, value in config.items()])
+        client.log_batch(
+            run_id, params=[Param(sanitize_mlflow_key(name), str(value)) for name, value in config.items()]
+        )
     for step, timestamp, metrics in lines:
-        batch = [Metric(mlflow_name(name), value, int(1000 * timestamp), step) for name, value in metrics.items()]
+        batch = [
+            Metric(sanitize_mlflow_key(name), value, int(1000 * timestamp), step) for name, value in metrics.items()
+        ]
         client.log_batch(run_id, batch)
     client.set_terminated(run_id)
 
 
-def mlflow_name(name: str) -> str:
+def sanitize_mlflow_key(name: str) -> str:
     """Replace characters that MLflow rejects, as in `recall@5` or `features.*`, with underscores."""
     return re.sub(r"[^\w/. -]", "_", name)
 

@@ -44,7 +44,7 @@ import torch
 import yaml
 
 from gosgd.configs import stored_objects
-from gosgd.configs.loader import RESOLVED as RESOLVED
+from gosgd.configs.loader import RESOLVED_CONFIG_FILE as RESOLVED_CONFIG_FILE
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
@@ -83,7 +83,7 @@ class RunDirectory:
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
-        self.resolved = self.path / RESOLVED  # config file with all defaults filled in
+        self.resolved = self.path / RESOLVED_CONFIG_FILE  # config file with all defaults filled in
         self._original_config_file = self.path / "config.yaml"
         self._environment_file = self.path / "env.json"
         self.metrics = self.path / "metrics.jsonl"
@@ -96,7 +96,7 @@ class RunDirectory:
         self.final = self.path / "final"
         self.best = self.path / "best"
         self.summary = self.final / "summary.json"
-        self.local_layers = self.final / "local"
+        self.personal_layers_dir = self.final / "local"
         self.unwritten_summary: dict[str, Any] | None = None
         self.secret = self.path / "secret"
         self._job_file = self.path / "job.json"
@@ -110,7 +110,7 @@ class RunDirectory:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
             NewerFormatError: a later release wrote the directory, its summary, a snapshot or a trace.
         """
-        ancestor = self._nearest_existing()
+        ancestor = self._nearest_existing_ancestor()
         if not ancestor.is_dir():
             raise UserError(f"run.dir: got {ancestor}, which is a file; expected a directory")
         if not os.access(ancestor, os.W_OK | os.X_OK):
@@ -141,12 +141,12 @@ class RunDirectory:
             trace.check_versions(self.traces)
         self._must_be_new_run = not resume
 
-    def _nearest_existing(self) -> Path:
+    def _nearest_existing_ancestor(self) -> Path:
         return next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
 
     def check_room(self, model_bytes: int, setting: str) -> None:
         """Raise `UserError` if the disk has no room for the model. `setting` is the option to name in the message."""
-        usage = shutil.disk_usage(self._nearest_existing())
+        usage = shutil.disk_usage(self._nearest_existing_ancestor())
         if usage.total and usage.free < model_bytes:  # a file system without a limit, such as ramfs, reports no size
             raise UserError(
                 f"{setting}: got {self.path} with {size(usage.free)} free, expected {size(model_bytes)} for the model,"
@@ -171,7 +171,7 @@ class RunDirectory:
         """
         self._created_directory = False  # a directory from an earlier call may hold checkpoints and must survive
         try:
-            with self._disk_errors():
+            with self._wrap_disk_errors():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 with contextlib.suppress(FileExistsError):
                     self.path.mkdir(mode=0o700)
@@ -196,7 +196,7 @@ class RunDirectory:
             return None
 
     @contextlib.contextmanager
-    def _disk_errors(self) -> Iterator[None]:
+    def _wrap_disk_errors(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
@@ -221,7 +221,7 @@ class RunDirectory:
             stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
         shutil.rmtree(self.traces, ignore_errors=True)  # communication traces cannot continue across a resume
         job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
-        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job_info
+        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | describe_environment() | job_info
         for name, text in (
             (self.resolved.name, dump(loaded_config.config)),  # written first: this file marks the folder as a run
             (self._original_config_file.name, loaded_config.text),
@@ -271,7 +271,7 @@ class RunDirectory:
         except (OSError, ValueError):
             return ""
 
-    def add_to_environment(self, **entries: Any) -> None:
+    def update_env_file(self, **entries: Any) -> None:
         """Add entries to `env.json`, unless the disk is full."""
         text = json.dumps(self.read_environment() | entries, indent=2) + "\n"
         with contextlib.suppress(OSError):
@@ -280,7 +280,7 @@ class RunDirectory:
     def add_notice(self, text: str) -> None:
         """Record a message for the launcher to print. `env.json` keeps only the most recent messages."""
         notices = [*self.notices(), (time.time(), text)]
-        self.add_to_environment(notices=notices[-_MAX_NOTICES:])
+        self.update_env_file(notices=notices[-_MAX_NOTICES:])
 
     def notices(self) -> list[tuple[float, str]]:
         """Return the latest job's `add_notice` messages as (timestamp, text) pairs, oldest first."""
@@ -359,7 +359,7 @@ class RunDirectory:
             UserError: the disk is full.
         """
         job_json = json.dumps({"job": str(job.path), "folder": str(Path.cwd())})
-        with self._disk_errors():
+        with self._wrap_disk_errors():
             write_atomically(self._job_file, lambda temp_path: temp_path.write_text(job_json + "\n"))
 
     def remove_job_file(self, job: ShmDirectory) -> None:
@@ -457,7 +457,7 @@ def read_last_line(path: Path) -> dict[str, Any]:
     return records[-1] if records else {}
 
 
-def environment() -> dict[str, Any]:
+def describe_environment() -> dict[str, Any]:
     """Command line, machine and package versions, for reproducing a run."""
     return {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),

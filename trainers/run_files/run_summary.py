@@ -22,7 +22,7 @@ class Deviation(TypedDict):
     reason: str
 
 
-class Coverage(TypedDict):
+class WorkerCoverage(TypedDict):
     """The number of workers included in an aggregated result, and the ranks that are missing."""
 
     workers: int
@@ -53,8 +53,8 @@ class RunSummary(TypedDict):
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]
     held_out: NotRequired[str]  # name of the evaluation split: "test" or "validation"
-    eval_local: NotRequired[Coverage]  # workers whose local models were evaluated
-    pooled_sets: NotRequired[Coverage]  # workers whose test sets the final metrics include
+    eval_local: NotRequired[WorkerCoverage]  # workers whose local models were evaluated
+    pooled_sets: NotRequired[WorkerCoverage]  # workers whose test sets the final metrics include
 
 
 def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
@@ -62,7 +62,7 @@ def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
 
 
-def summarize(
+def build_run_summary(
     name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, start_time: float
 ) -> RunSummary:
     """Build a summary with the job's step counts and throughput. Call this before its shared memory is released.

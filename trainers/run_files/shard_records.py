@@ -39,7 +39,7 @@ def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class
             path.unlink(missing_ok=True)
 
 
-def read_results(directory: RunDirectory) -> list[ShardResult]:
+def read_shard_results(directory: RunDirectory) -> list[ShardResult]:
     """Return a finished job's per-shard results in rank order, or [] if the data was not partitioned."""
     step_fractions = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
     final_step = directory.read_environment().get("steps", 0)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.schema_base import Config
-from gosgd.configs.user_code_location import message
+from gosgd.configs.user_code_location import format_user_error
 from gosgd.regularizers.layer_selection import call, eval_mode
 from gosgd.regularizers.padding import MASK_ARGUMENT
 from gosgd.trainers.data.base import Data
@@ -88,7 +88,7 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
         except Exception as error:  # the user's code may raise anything
             raise UserError(
                 f"got a model ({type(model).__name__}) that does not accept {_describe_inputs(batch)}:"
-                f" {type(error).__name__}: {message(error, whole=False)}"
+                f" {type(error).__name__}: {format_user_error(error, whole=False)}"
             ) from error
         if data is not None and data.renumbering and not task.has_classes:
             # Reject one output for more than two classes: the model would regress on class indices, not target values.
@@ -125,7 +125,7 @@ def _describe_inputs(batch: Batch) -> str:
 TASKS: Registry[Callable[[Any, Data], Task]] = Registry("task")
 
 
-def logits_of(outputs: Any, expected: str) -> Tensor:
+def extract_logits(outputs: Any, expected: str) -> Tensor:
     """Extract the logits from a model output, which is a tensor or has a `logits` attribute as in transformers."""
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, Tensor):

@@ -11,7 +11,7 @@ from torch.nn import functional
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, get_targets
-from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of
+from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, extract_logits
 from gosgd.utils.errors import UserError
 
 _MIN_CLASSES_FOR_TOP_5 = 100
@@ -66,9 +66,9 @@ class Classification(Task):
         self._smoothing = config.label_smoothing
         self._weights = None if weights is None else torch.tensor(weights)
 
-    def _logits(self, outputs: Any, targets: Tensor) -> Tensor:
+    def _validated_logits(self, outputs: Any, targets: Tensor) -> Tensor:
         expected_shape = f"[{len(targets)}, {self._classes or 'classes'}]"
-        logits = logits_of(outputs, expected_shape)
+        logits = extract_logits(outputs, expected_shape)
         if logits.dim() != 2 or len(logits) != len(targets) or logits.shape[1] != (self._classes or logits.shape[1]):
             raise UserError(
                 f"got {list(logits.shape)} from the model for {len(targets)} samples, expected logits {expected_shape}"
@@ -77,14 +77,14 @@ class Classification(Task):
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         targets = get_targets(batch)
-        logits = self._logits(outputs, targets)
-        weights = self._weights_on(logits.device)
+        logits = self._validated_logits(outputs, targets)
+        weights = self._class_weights_on_device(logits.device)
         if weights is None:
             return functional.cross_entropy(logits, targets, label_smoothing=self._smoothing)
         loss_sum = functional.cross_entropy(logits, targets, weights, reduction="sum", label_smoothing=self._smoothing)
         return loss_sum / weights[targets].sum().clamp_min(torch.finfo(weights.dtype).tiny)
 
-    def _weights_on(self, device: torch.device) -> Tensor | None:
+    def _class_weights_on_device(self, device: torch.device) -> Tensor | None:
         if self._weights is not None:
             self._weights = self._weights.to(device)
         return self._weights
@@ -92,7 +92,7 @@ class Classification(Task):
     def weight(self, batch: Batch) -> int | Tensor:
         """Return the sum of the samples' class weights, or the batch size without class weights."""
         targets = get_targets(batch)
-        weights = self._weights_on(targets.device)
+        weights = self._class_weights_on_device(targets.device)
         return self.count(batch) if weights is None else weights[targets].sum()
 
     def weighs_samples_equally(self) -> bool:
@@ -100,11 +100,11 @@ class Classification(Task):
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
         targets = get_targets(batch)
-        return functional.cross_entropy(self._logits(outputs, targets), targets, reduction="sum")
+        return functional.cross_entropy(self._validated_logits(outputs, targets), targets, reduction="sum")
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
         targets = get_targets(batch)
-        logits = self._logits(outputs, targets)
+        logits = self._validated_logits(outputs, targets)
         correct_counts = {"accuracy": (logits.argmax(1) == targets).sum()}
         if self._top_k > 1:
             top_classes = logits.topk(min(self._top_k, logits.shape[1])).indices

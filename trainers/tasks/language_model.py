@@ -13,8 +13,8 @@ from torch.nn import functional
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.data.text.token_sequences import NextTokenData
-from gosgd.trainers.tasks.base import IGNORE_INDEX, TASKS, Task, TaskConfig, logits_of
-from gosgd.trainers.tasks.router_loss import RoutedOutputs, forward_with_router_loss, router_weight
+from gosgd.trainers.tasks.base import IGNORE_INDEX, TASKS, Task, TaskConfig, extract_logits
+from gosgd.trainers.tasks.router_loss import MoeOutputs, forward_with_router_loss, router_loss_coefficient
 from gosgd.utils.errors import UserError
 
 
@@ -38,14 +38,14 @@ class LanguageModel(Task):
     def forward(self, model: nn.Module, batch: Batch) -> Any:
         if isinstance(batch, dict):
             return model(**batch)
-        if router_loss_weight := router_weight(model):
+        if router_loss_weight := router_loss_coefficient(model):
             return forward_with_router_loss(model, batch[0], batch[1], router_loss_weight)
         return super().forward(model, batch)
 
     def _cross_entropy(self, outputs: Any, batch: Batch, reduction: str) -> Tensor:
         targets = get_targets(batch)
         expected_shape = f"[{', '.join(map(str, targets.shape))}, {self._vocabulary or 'vocabulary'}]"
-        logits = logits_of(outputs, expected_shape)
+        logits = extract_logits(outputs, expected_shape)
         if logits.shape[:-1] != targets.shape or logits.shape[-1] < self._vocabulary:
             raise UserError(
                 f"got shape {list(logits.shape)} from the model, expected logits {expected_shape} of the next tokens"
@@ -58,7 +58,7 @@ class LanguageModel(Task):
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         """Return the mean per-token cross-entropy, plus the router loss for mixture-of-experts models."""
-        if isinstance(outputs, RoutedOutputs):
+        if isinstance(outputs, MoeOutputs):
             return self._cross_entropy(outputs, batch, "mean") + outputs.router_loss
         if not isinstance(batch, dict):
             return self._cross_entropy(outputs, batch, "mean")

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.data.preprocessing import TargetScale
-from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of
+from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, extract_logits
 from gosgd.utils.errors import UserError
 
 
@@ -47,7 +47,7 @@ class Regression(Task):
         """Return the residuals [N, K] in standardized target units."""
         targets = get_targets(batch)
         shape = (len(targets), self._scale.shape[1])
-        predictions = logits_of(outputs, str(list(shape)))
+        predictions = extract_logits(outputs, str(list(shape)))
         if predictions.shape[:1] != shape[:1] or predictions.numel() != targets.numel():
             raise UserError(
                 f"got {list(predictions.shape)} from the model for {len(targets)} samples, expected {list(shape)}: one"
@@ -74,11 +74,11 @@ class Regression(Task):
 
 def predict_in_target_units(model: nn.Module, scale: TargetScale) -> None:
     """Undo target standardization with a forward hook, which preserves the model's class and state dict keys."""
-    model.register_forward_hook(partial(_unscale, scale))
+    model.register_forward_hook(partial(_undo_standardization, scale))
 
 
-def _unscale(scale: TargetScale, model: nn.Module, inputs: Any, outputs: Any) -> Any:
-    standardized = logits_of(outputs, "[N, targets]")
+def _undo_standardization(scale: TargetScale, model: nn.Module, inputs: Any, outputs: Any) -> Any:
+    standardized = extract_logits(outputs, "[N, targets]")
     mean, std = torch.tensor([scale.mean, scale.std], dtype=torch.float64, device=standardized.device)
     predictions = (standardized.reshape(-1, len(mean)) * std + mean).reshape(standardized.shape)
     if isinstance(outputs, Tensor):

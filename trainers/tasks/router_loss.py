@@ -12,14 +12,14 @@ from gosgd.trainers.data.batch import IGNORE_INDEX
 
 
 @dataclass
-class RoutedOutputs:
+class MoeOutputs:
     """Outputs of a mixture-of-experts model. `router_loss` is already multiplied by its coefficient."""
 
     logits: Tensor
     router_loss: Tensor
 
 
-def router_weight(model: Any) -> float:
+def router_loss_coefficient(model: Any) -> float:
     """Return the weight of the router loss if the model's configuration sets `output_router_logits`, else 0."""
     model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
     if isinstance(model, DistributedDataParallel):
@@ -37,4 +37,4 @@ def forward_with_router_loss(model: nn.Module, inputs: Tensor, targets: Tensor, 
     token_mask = (targets != IGNORE_INDEX).flip(1).cumsum(1).flip(1) > 0
     outputs = model(inputs, attention_mask=token_mask.long())
     loss = getattr(outputs, "aux_loss", None)  # None for models that balance their experts without an auxiliary loss
-    return RoutedOutputs(outputs.logits, weight * loss) if isinstance(loss, Tensor) else outputs
+    return MoeOutputs(outputs.logits, weight * loss) if isinstance(loss, Tensor) else outputs

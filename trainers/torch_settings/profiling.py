@@ -31,12 +31,12 @@ class ProfileOptions(Config):
     steps: int = Field(default=5, ge=1, le=1000)
 
 
-class Profile:
+class StepProfiler:
     """Profiles a range of training steps and writes a Chrome trace to `path`. Disabled if `options` is None."""
 
     def __init__(self, options: ProfileOptions | None = None, path: Path | None = None) -> None:
-        self._options, self._path = options, path
-        self._steps = 0
+        self._options, self._trace_path = options, path
+        self._step_count = 0
         self._profiler: profile | None = None
 
     def begin(self) -> None:
@@ -44,16 +44,16 @@ class Profile:
         options = self._options
         if options is None:
             return
-        if self._steps == options.start:
+        if self._step_count == options.start:
             activities = [ProfilerActivity.CPU]
             if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
                 activities.append(ProfilerActivity.CUDA)
             # acc_events avoids torch 2.10's warning that events are cleared when another trace starts.
             self._profiler = profile(activities=activities, acc_events=True)
             self._profiler.start()
-        elif self._steps == options.start + options.steps:
+        elif self._step_count == options.start + options.steps:
             self.end()
-        self._steps += 1
+        self._step_count += 1
 
     def end(self) -> None:
         """Stop the profiler, if it is running, and write the trace."""
@@ -63,14 +63,14 @@ class Profile:
             torch.cuda.synchronize()
         profiler, self._profiler, self._options = self._profiler, None, None
         profiler.stop()
-        assert self._path is not None
+        assert self._trace_path is not None
         try:
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            profiler.export_chrome_trace(str(self._path))
+            self._trace_path.parent.mkdir(mode=0o700, exist_ok=True)
+            profiler.export_chrome_trace(str(self._trace_path))
         except (OSError, RuntimeError) as error:
-            _log.warning("%s: the profiler trace could not be written: %s", self._path, error)
+            _log.warning("%s: the profiler trace could not be written: %s", self._trace_path, error)
             return
-        _log.info("%s: trace written; open it at ui.perfetto.dev", self._path)
+        _log.info("%s: trace written; open it at ui.perfetto.dev", self._trace_path)
 
     def range(self, name: str) -> contextlib.AbstractContextManager[object]:
         """Context that labels a part of a step in the trace."""

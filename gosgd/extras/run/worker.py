@@ -32,7 +32,7 @@ from gosgd.extras.run.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.extras.run.synchronous.strategy import Synchronous
 from gosgd.extras.run.terminal import NOTE
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
-from gosgd.gossip.runtime.job import Job, provide_job
+from gosgd.gossip.runtime.job import Job, register_job_factory
 from gosgd.gossip.runtime.lifecycle.listener import register_listener_factory
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -87,7 +87,7 @@ class ScriptWorker(ScriptProcess):
                     self._thread_draws.install()
         unfinished_files.remove_unfinished(ranks)
         keep_working_directories(ranks)
-        provide_job(trainings.job_of_next)
+        register_job_factory(trainings.job_of_next)
         register_listener_factory(trainings.adopt)
         ranks.on_announcement = self._update_protection
         self._update_protection()

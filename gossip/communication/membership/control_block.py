@@ -23,7 +23,7 @@ from gosgd.gossip.communication.membership.member import State as State
 from gosgd.gossip.communication.membership.member import WorkerId as WorkerId
 
 WORD_BYTES = 8
-MASK = (1 << 64) - 1
+UINT64_MASK = (1 << 64) - 1
 MAGIC = 0x676F736764_0001
 
 
@@ -36,7 +36,7 @@ class ControlBlock(Protocol):
 
 
 HEADER_SIZE = 48
-VALID = 0  # set to MAGIC once the model's size and fingerprint are written
+MAGIC_INDEX = 0  # set to MAGIC once the model's size and fingerprint are written
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
 PROCESS_STEPS = 3  # local steps taken by this process
@@ -44,8 +44,8 @@ INITIAL_MASS = 4  # initial push-sum weight, in mass units
 MINTED_MASS = 5  # push-sum weight that the worker added to the job because its own had almost reached zero
 NUMEL = 6  # number of elements in the flat weight vector
 FINGERPRINT = 7  # hash that identifies the model
-PUBLISHING = 8  # number of weight blocks that the worker has started to publish
-PUBLISHED = 9  # number of weight blocks that the worker has finished publishing
+PUBLISH_STARTED = 8  # number of weight blocks that the worker has started to publish
+PUBLISH_COUNT = 9  # number of weight blocks that the worker has finished publishing
 FINAL_MODEL = 10  # a `FinalModel` value
 STEP_NS = 11  # for `rho: auto`: duration of a local step
 MESSAGE_NS = 12  # for `rho: auto`: time to send one message and merge one message
@@ -57,7 +57,7 @@ STEPS_BEFORE_RESUME = 17  # total steps of all workers before the job was resume
 JOB_PHASE = 18  # a `JobPhase` value
 READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; fixed once the worker is visible
 LOST_STEPS = 20  # steps lost because all workers failed; set by the worker that restarted training
-PUBLISHED_AT = 21  # global step at which the weights were last published
+PUBLISHED_STEP = 21  # global step at which the weights were last published
 BOOTSTRAP_PEER = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
 UPDATE_WEIGHT = 23  # sum of the worker's relative push-sum weight over its steps, scaled by `WEIGHT_SCALE`
 MASS_CLAIM = 24  # push-sum weight held + sent - received, modulo 2^64 (see compensation.py)
@@ -65,19 +65,19 @@ MASS_CLAIM_CHECKSUM = 25  # `MASS_CLAIM` plus a checksum of the peers included i
 NOTE_COUNT = 26  # number of membership messages posted (see balanced_sync/quorum.py)
 HEARTBEAT = 27  # heartbeat counter (see failure_detector.py)
 LOCAL_BATCH_SIZE = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
-PUBLICATION = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # start of the (step, mass) pairs of published blocks
+SNAPSHOT_METADATA = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # start of the (step, mass) pairs of published blocks
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16
 
 ANNOUNCEMENT_SIZE = 16
-GIVEN_UP_MASS = 1  # offset of the total mass of lost messages to this rank
-DETAILS = 2
+LOST_MASS = 1  # offset of the total mass of lost messages to this rank
+DETAILS_OFFSET = 2
 DETAILS_SIZE = 4
 SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
-TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
+TRANSFER_NS = DETAILS_OFFSET + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 
-SLOT_INDEX = (1 << 32) - 1
+SLOT_INDEX_MASK = (1 << 32) - 1
 """Mask that extracts the buffer index from a message's packed slot descriptor (see vector_layout.py)."""
 ON_GPU = 1 << 40
 """Flag in a message's packed slot descriptor: the buffer is in the sender's GPU memory."""
@@ -88,9 +88,9 @@ RECEIVED_MASS = 1  # offset of the double-buffered running total of received mas
 _SEQUENCE_BITS = 40
 _SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
 _GENERATION_MASK = (1 << 22) - 1
-FLAG = 1 << 62
+RECLAIM_OR_PARITY_BIT = 1 << 62
 """Set in an announcement if the sender reclaimed the message. In an acknowledgement, it is the double-buffer index."""
-GIVEN_UP = 1 << 63
+LOST_BIT = 1 << 63
 """Announcement flag: the receiver has exited, and the sender cannot tell whether it read the message."""
 
 
@@ -109,12 +109,12 @@ class MailboxLayout(NamedTuple):
         return rank * self.blocks + block
 
 
-def size(num_mailboxes: int) -> int:
+def word_count(num_mailboxes: int) -> int:
     """Return the size of a control block in 64-bit words."""
     return HEADER_SIZE + num_mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
-def blocks(words: int, capacity: int) -> int:
+def infer_block_count(words: int, capacity: int) -> int:
     """Infer the number of weight blocks from a control block's size. Returns 0 if the size is too small."""
     return max(0, words - HEADER_SIZE) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
@@ -126,7 +126,7 @@ def announcement_index(mailbox: int) -> int:
 
 def details_index(mailbox: int, sequence: int) -> int:
     """Return the word index of the details of message number `sequence`."""
-    return announcement_index(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
+    return announcement_index(mailbox) + DETAILS_OFFSET + DETAILS_SIZE * (sequence & 1)
 
 
 def acknowledgement_index(num_mailboxes: int, mailbox: int) -> int:
@@ -134,7 +134,7 @@ def acknowledgement_index(num_mailboxes: int, mailbox: int) -> int:
     return HEADER_SIZE + num_mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
-def pack(sequence: int, generation: int) -> int:
+def pack_sequence(sequence: int, generation: int) -> int:
     """Pack a message sequence number and the peer's generation into one word."""
     assert 0 <= sequence <= _SEQUENCE_MASK and 0 <= generation <= _GENERATION_MASK
     return generation << _SEQUENCE_BITS | sequence

@@ -52,7 +52,7 @@ class Liveness(Enum):
 class HeartbeatSource(Protocol[Process]):
     """Source of heartbeats and exit notifications for the failure detector. All methods are non-blocking."""
 
-    def add_beat(self) -> None:
+    def advance_heartbeat(self) -> None:
         """Advance this process's heartbeat."""
 
     def read_heartbeat(self, process: Process, /) -> object:
@@ -69,7 +69,7 @@ class HeartbeatSource(Protocol[Process]):
 class _HeartbeatState:
     """Heartbeat state of a monitored process, with the result of the latest TCP probe since its last heartbeat."""
 
-    beat: object
+    heartbeat: object
     checked_at: float
     silent_s: float = 0.0
     probe_result: Liveness | None = None
@@ -114,7 +114,7 @@ class FailureDetector(Generic[Process]):
 
     def _heartbeat_loop(self, interval_s: float) -> None:
         while not self._stop_event.is_set():
-            self._heartbeats.add_beat()
+            self._heartbeats.advance_heartbeat()
             if self._listener is None:
                 self._stop_event.wait(interval_s)
                 continue
@@ -141,12 +141,12 @@ class FailureDetector(Generic[Process]):
         return process in self._heartbeat_states and self._heartbeat_states[process].probe_result is not None
 
     def _check_heartbeat(self, process: Process) -> _HeartbeatState:
-        now, beat = time.monotonic(), self._heartbeats.read_heartbeat(process)
-        state = self._heartbeat_states.setdefault(process, _HeartbeatState(beat, now))
+        now, heartbeat = time.monotonic(), self._heartbeats.read_heartbeat(process)
+        state = self._heartbeat_states.setdefault(process, _HeartbeatState(heartbeat, now))
         state.silent_s += min(now - state.checked_at, self._max_check_gap_s)
         state.checked_at = now
-        if beat not in (None, state.beat):
-            state.beat, state.silent_s, state.probe_result = beat, 0.0, None
+        if heartbeat not in (None, state.heartbeat):
+            state.heartbeat, state.silent_s, state.probe_result = heartbeat, 0.0, None
         return state
 
     def test(self, process: Process, address: Address | None) -> None:

@@ -27,7 +27,7 @@ def map_uint64_array(path: Path, count: int, create: bool = False) -> memoryview
 
 
 def control_block_bytes(capacity: int, blocks: int) -> int:
-    return control_block.size(capacity * blocks) * control_block.WORD_BYTES
+    return control_block.word_count(capacity * blocks) * control_block.WORD_BYTES
 
 
 def enable_partition_simulation(directory: ShmDirectory) -> memoryview:
@@ -52,36 +52,38 @@ class JobMembers(MemberTable):
         self._blocks = blocks
         self.board = map_uint64_array(directory.path / "board", self.capacity)  # shared restart counters, by rank
         partition_file = directory.path / _PARTITION_FILE
-        self._sides = map_uint64_array(partition_file, self.capacity) if partition_file.exists() else None
+        self._partition_ids = map_uint64_array(partition_file, self.capacity) if partition_file.exists() else None
         self._fence = load_fence()
-        self._cached_board = bytes(control_block.WORD_BYTES * self.capacity)
+        self._cached_counters = bytes(control_block.WORD_BYTES * self.capacity)
         self._generation_counts = [0] * self.capacity
         self._workers_by_rank: dict[int, list[WorkerId]] = {}
         self._words: dict[WorkerId, memoryview] = {}
-        self._probes: dict[WorkerId, LockProbe | None] = {}
+        self._lock_probes: dict[WorkerId, LockProbe | None] = {}
 
     @property
     def blocks(self) -> int:
         """Number of blocks that the weights are split into, or 1 until a worker has joined."""
         if not self._blocks:
             file_sizes = [file.stat().st_size for file in self.directory.path.glob("*.words")]
-            self._blocks = control_block.blocks(max(file_sizes, default=0) // control_block.WORD_BYTES, self.capacity)
+            self._blocks = control_block.infer_block_count(
+                max(file_sizes, default=0) // control_block.WORD_BYTES, self.capacity
+            )
         return self._blocks or 1
 
     @property
-    def _size(self) -> int:
-        return control_block.size(self.capacity * self.blocks)
+    def _word_count(self) -> int:
+        return control_block.word_count(self.capacity * self.blocks)
 
     def generations(self) -> Sequence[int]:
-        if self.board.tobytes() != self._cached_board:
+        if self.board.tobytes() != self._cached_counters:
             self._fence()
-            self._cached_board = self.board.tobytes()
-            for rank, count in enumerate(memoryview(self._cached_board).cast("Q")):
+            self._cached_counters = self.board.tobytes()
+            for rank, count in enumerate(memoryview(self._cached_counters).cast("Q")):
                 if count > self._generation_counts[rank]:
-                    self._add(rank, count)
+                    self._track_new_processes(rank, count)
         return self._generation_counts
 
-    def _add(self, rank: int, generation_count: int) -> None:
+    def _track_new_processes(self, rank: int, generation_count: int) -> None:
         """Register a rank's new processes. A process always creates its lock file before it becomes visible."""
         newest_id = WorkerId(rank, generation_count - 1)
         if not self.file(newest_id, "lock").exists():
@@ -98,11 +100,11 @@ class JobMembers(MemberTable):
         else:
             predecessors = [worker_id for worker_id in self.workers_with_file(rank, "lock") if worker_id < newest_id]
         for worker_id in {*self._workers_by_rank.get(rank, ())} - {*predecessors}:
-            self._forget(worker_id)
+            self._forget_worker(worker_id)
         self._generation_counts[rank] = generation_count
         self._workers_by_rank[rank] = [*predecessors, newest_id]
         for worker_id in predecessors:
-            self._archive(worker_id)
+            self._release_files(worker_id)
         for worker_id in self._workers_by_rank[rank]:
             self.open(worker_id)
 
@@ -114,10 +116,10 @@ class JobMembers(MemberTable):
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
         return [worker_id for worker_id in self._workers_by_rank.get(rank, ()) if worker_id.generation < count]
 
-    def _forget(self, worker_id: WorkerId) -> None:
+    def _forget_worker(self, worker_id: WorkerId) -> None:
         """Stop tracking an exited worker whose files have been removed."""
-        self._archive(worker_id)
-        del self._probes[worker_id]
+        self._release_files(worker_id)
+        del self._lock_probes[worker_id]
         self._words.pop(worker_id, None)
 
     def all_words(self) -> list[ControlBlock]:
@@ -131,13 +133,13 @@ class JobMembers(MemberTable):
     def open(self, member: WorkerId) -> ControlBlock:
         """Return a worker's control block, or zeros if the file is invalid or was never completely created."""
         if member not in self._words:
-            self._words[member] = self._map(member)
-            if member in self._probes and self._probes[member] is None:
-                self._archive(member)
+            self._words[member] = self._map_control_block(member)
+            if member in self._lock_probes and self._lock_probes[member] is None:
+                self._release_files(member)
         return self._words[member]
 
-    def _map(self, worker_id: WorkerId) -> memoryview:
-        size, file = self._size, self.file(worker_id, "words")
+    def _map_control_block(self, worker_id: WorkerId) -> memoryview:
+        size, file = self._word_count, self.file(worker_id, "words")
         zeroed_block = memoryview(bytes(control_block.WORD_BYTES * size)).cast("Q")
         try:
             available_words = min(size, file.stat().st_size // control_block.WORD_BYTES)
@@ -148,7 +150,7 @@ class JobMembers(MemberTable):
             if open_file_limit.limit_reached(error):
                 raise
             return zeroed_block  # the worker died while creating the file
-        if mapped_block[control_block.VALID] not in (0, control_block.MAGIC):
+        if mapped_block[control_block.MAGIC_INDEX] not in (0, control_block.MAGIC):
             _log.warning(
                 "worker %d: left out of the exchange, because its shared-memory header is invalid (it begins with"
                 " %#x); training continues without this worker",
@@ -164,32 +166,32 @@ class JobMembers(MemberTable):
 
     def dead(self, member: WorkerId) -> bool:
         """Return whether the worker's process has exited, as shown by its released lock."""
-        if member not in self._probes:
+        if member not in self._lock_probes:
             try:
-                self._probes[member] = LockProbe(self.file(member, "lock"))
+                self._lock_probes[member] = LockProbe(self.file(member, "lock"))
             except FileNotFoundError:
-                self._probes[member] = None
-        probe = self._probes[member]
+                self._lock_probes[member] = None
+        probe = self._lock_probes[member]
         if probe is None:
             return True
         if probe.held():
             return False
-        self._archive(member)
+        self._release_files(member)
         return True
 
     def close(self) -> None:
         """Close the workers' lock files. `dead` reopens them on demand."""
-        for worker_id, probe in [*self._probes.items()]:
+        for worker_id, probe in [*self._lock_probes.items()]:
             if probe is not None:
                 probe.close()
-                del self._probes[worker_id]
+                del self._lock_probes[worker_id]
 
-    def _archive(self, worker_id: WorkerId) -> None:
+    def _release_files(self, worker_id: WorkerId) -> None:
         """Replace an exited worker's mapped control block with a copy, to free the mapping's file descriptor."""
-        probe = self._probes.get(worker_id)
+        probe = self._lock_probes.get(worker_id)
         if probe is not None:
             probe.close()
-        self._probes[worker_id] = None
+        self._lock_probes[worker_id] = None
         control_words = self._words.get(worker_id)
         if control_words is not None and not control_words.readonly:
             self._words[worker_id] = memoryview(bytes(control_words)).cast("Q")

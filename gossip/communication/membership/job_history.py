@@ -18,7 +18,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.utils.atomic_files import write_shm_text
 
-_FILE = "history.json"
+_HISTORY_FILE = "history.json"
 _MAX_TRACKED_GENERATIONS = 4
 """Number of recent generations per rank whose steps are counted separately, because late updates may still arrive."""
 
@@ -58,7 +58,7 @@ class JobHistory:
     """Step counts of all past and present workers of a job. Thread-safe."""
 
     def __init__(self) -> None:
-        self._ranks: dict[int, _RankHistory] = {}
+        self._rank_histories: dict[int, _RankHistory] = {}
         self._lock = threading.Lock()
         self.steps = 0  # total local steps of all workers
         self.earlier_steps = 0  # steps taken before the job was resumed
@@ -73,35 +73,35 @@ class JobHistory:
         return history
 
     @property
-    def contained_steps(self) -> int:
+    def steps_in_weights(self) -> int:
         """Total steps reflected in the weights: includes steps before a resume, and excludes lost steps."""
         return self.steps + self.earlier_steps - self.lost_steps
 
-    def steps_of(self, worker_id: WorkerId) -> int | None:
+    def worker_steps(self, worker_id: WorkerId) -> int | None:
         """Return a worker's step count, or None if the worker is unknown or no longer counted separately."""
-        history = self._ranks.get(worker_id.rank)
+        history = self._rank_histories.get(worker_id.rank)
         return None if history is None else history.steps.get(worker_id.generation)
 
     def steps_of_rank(self, rank: int) -> int:
         """Return a rank's total steps across all restarts."""
-        return self._ranks[rank].total if rank in self._ranks else 0
+        return self._rank_histories[rank].total if rank in self._rank_histories else 0
 
     def has_ended(self, worker_id: WorkerId) -> bool:
         """Return whether a worker has exited or its rank has been reassigned."""
-        history = self._ranks.get(worker_id.rank)
+        history = self._rank_histories.get(worker_id.rank)
         return history is not None and worker_id.generation < history.ended
 
     def generations(self) -> dict[int, int]:
         """Map each rank that has been used to its latest generation plus one."""
         with self._lock:
-            return {rank: max(history.steps) + 1 for rank, history in self._ranks.items() if history.steps}
+            return {rank: max(history.steps) + 1 for rank, history in self._rank_histories.items() if history.steps}
 
     def ranks_with_other_workers(self, worker_ids: set[WorkerId]) -> set[int]:
         """Return the ranks that have ever been held by a worker outside the given set."""
         with self._lock:
             return {
                 rank
-                for rank, history in self._ranks.items()
+                for rank, history in self._rank_histories.items()
                 if history.first or any(WorkerId(rank, generation) not in worker_ids for generation in history.steps)
             }
 
@@ -109,13 +109,13 @@ class JobHistory:
         """Record a worker's current status. `ended` means that its process has definitely exited."""
         steps = status.process_steps
         with self._lock:
-            self._merge_job(status.earlier_steps, status.lost_steps, status.job_phase)
-            recorded_steps = self.steps_of(member)
+            self._merge_job_counters(status.earlier_steps, status.lost_steps, status.job_phase)
+            recorded_steps = self.worker_steps(member)
             if recorded_steps is None or ended:
                 update = _RankHistory(ended=member.generation + 1 if ended else 0, steps={member.generation: steps})
                 self._merge_rank(member.rank, update)
             elif steps > recorded_steps:  # fast path, taken after every step
-                self._ranks[member.rank].steps[member.generation] = steps
+                self._rank_histories[member.rank].steps[member.generation] = steps
                 self.steps += steps - recorded_steps
 
     def to_record(self) -> dict[str, Any]:
@@ -123,21 +123,21 @@ class JobHistory:
         with self._lock:
             ranks = [
                 [rank, history.first, history.compacted_steps, history.ended, sorted(history.steps.items())]
-                for rank, history in sorted(self._ranks.items())
+                for rank, history in sorted(self._rank_histories.items())
             ]
             return {"earlier": self.earlier_steps, "lost": self.lost_steps, "phase": self.phase, "ranks": ranks}
 
     def merge(self, record: Mapping[str, Any]) -> None:
         """Merge in another history that was serialized with `to_record`."""
         with self._lock:
-            self._merge_job(record["earlier"], record["lost"], record["phase"])
+            self._merge_job_counters(record["earlier"], record["lost"], record["phase"])
             for rank, first_generation, compacted_steps, ended, steps in record["ranks"]:
                 self._merge_rank(rank, _RankHistory(first_generation, compacted_steps, ended, dict(steps)))
 
     def load(self, directory: ShmDirectory) -> None:
         """Merge in the history file that the workers on this host share."""
         try:
-            text = (directory.path / _FILE).read_text()
+            text = (directory.path / _HISTORY_FILE).read_text()
         except FileNotFoundError:
             return
         self.merge(json.loads(text))
@@ -148,15 +148,15 @@ class JobHistory:
         Concurrent saves may overwrite each other. This is harmless, because the next save restores the lost values.
         """
         self.load(directory)
-        write_shm_text(directory.path / _FILE, json.dumps(self.to_record()))
+        write_shm_text(directory.path / _HISTORY_FILE, json.dumps(self.to_record()))
 
-    def _merge_job(self, earlier_steps: int, lost_steps: int, phase: int) -> None:
+    def _merge_job_counters(self, earlier_steps: int, lost_steps: int, phase: int) -> None:
         self.earlier_steps = max(self.earlier_steps, earlier_steps)
         self.lost_steps = max(self.lost_steps, lost_steps)
         self.phase = max(self.phase, phase)
 
     def _merge_rank(self, rank: int, update: _RankHistory) -> None:
-        history = self._ranks.setdefault(rank, _RankHistory())
+        history = self._rank_histories.setdefault(rank, _RankHistory())
         previous_total = history.total
         history.merge(update)
         self.steps += history.total - previous_total

@@ -88,7 +88,7 @@ class JobView:
 
     def steps_on_all_hosts(self) -> int:
         """Return the total steps of all hosts according to the saved `JobHistory`, or 0 in a single-host job."""
-        return JobHistory.read(self._directory).contained_steps
+        return JobHistory.read(self._directory).steps_in_weights
 
     def position(self) -> int:
         """Return the job's progress in local steps, summed over workers (global step * initial workers if in sync)."""
@@ -119,7 +119,7 @@ class JobView:
 
     # ---- evaluation
 
-    def _evaluated(self) -> list[WorkerId]:
+    def _evaluated_workers(self) -> list[WorkerId]:
         return [worker_id for worker_id in self.members() if self._table.evaluated_here(worker_id)]
 
     def evaluates(self, member: WorkerId, among: Container[int] | None = None) -> bool:
@@ -129,7 +129,7 @@ class JobView:
             among: the ranks that are able to evaluate; all by default.
         """
         lower_ranked_ids = [
-            other for other in self._evaluated() if other < member and (among is None or other.rank in among)
+            other for other in self._evaluated_workers() if other < member and (among is None or other.rank in among)
         ]
         return not any(self.trains(other) for other in lower_ranked_ids)
 
@@ -138,7 +138,7 @@ class JobView:
 
         Workers that left early on a signal are included only if all workers did.
         """
-        members = [member for member in self._evaluated() if self.status(member).gone or not self.dead(member)]
+        members = [member for member in self._evaluated_workers() if self.status(member).gone or not self.dead(member)]
         remaining_ids = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
         return remaining_ids or members
 
@@ -150,7 +150,7 @@ class JobView:
         """
         return all(
             self.status(worker_id).published_at >= job_step
-            for worker_id in self._evaluated()
+            for worker_id in self._evaluated_workers()
             if self.status(worker_id).state == State.ACTIVE and self.trains(worker_id)
             if on_host_of is None or self._table.same_host(worker_id, on_host_of)
         )

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from gosgd.gossip.communication.membership import open_file_limit
 
-_FLOCK = "hhqqi"  # struct flock of Linux: type, whence, start, length, pid
+_FLOCK_STRUCT_FORMAT = "hhqqi"  # struct flock of Linux: type, whence, start, length, pid
 
 _locked_descriptors: dict[Path, int] = {}
 """Descriptors of locked files. Closing another descriptor of the same file would release its lock."""
@@ -95,9 +95,9 @@ class LockProbe:
         """Whether the process that locked the file is alive."""
         if self._held_by_self:
             return True
-        request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+        request = struct.pack(_FLOCK_STRUCT_FORMAT, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         response = fcntl.fcntl(self._descriptor, fcntl.F_GETLK, request)
-        return bool(struct.unpack(_FLOCK, response)[0] != fcntl.F_UNLCK)
+        return bool(struct.unpack(_FLOCK_STRUCT_FORMAT, response)[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
         if not self._held_by_self:

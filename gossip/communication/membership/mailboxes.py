@@ -9,7 +9,13 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, GIVEN_UP, MASK, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.control_block import (
+    LOST_BIT,
+    RECLAIM_OR_PARITY_BIT,
+    UINT64_MASK,
+    ControlBlock,
+    MailboxLayout,
+)
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 
@@ -19,19 +25,21 @@ class Announcement(NamedTuple):
 
     sequence: int  # 1-based message number within the mailbox, or 0 if the mailbox has never been used
     generation: int  # restart count of the intended receiver
-    taken_back: bool  # the sender took the message back, because the receiver exited without reading it
+    is_reclaimed: bool  # the sender took the message back, because the receiver exited without reading it
     given_up: bool  # the message counts as lost, because the receiver exited and may or may not have read it
 
     @classmethod
     def decode(cls, word: int) -> Announcement:
         sequence = control_block.unpack_sequence(word)
         generation = control_block.unpack_generation(word)
-        return cls(sequence, generation, taken_back=bool(word & FLAG), given_up=bool(word & GIVEN_UP))
+        return cls(
+            sequence, generation, is_reclaimed=bool(word & RECLAIM_OR_PARITY_BIT), given_up=bool(word & LOST_BIT)
+        )
 
     @property
     def outstanding(self) -> bool:
         """Whether a message has been sent and has been neither reclaimed nor written off as lost."""
-        return self.sequence > 0 and not self.taken_back and not self.given_up
+        return self.sequence > 0 and not self.is_reclaimed and not self.given_up
 
 
 class MessageDetails(NamedTuple):
@@ -39,7 +47,7 @@ class MessageDetails(NamedTuple):
 
     shares: int  # push-sum weight of the message
     step: int  # the sender's step at send time
-    location: int  # packed buffer index and wire format
+    slot_descriptor: int  # packed buffer index and wire format
 
 
 class MailboxReader:
@@ -51,17 +59,17 @@ class MailboxReader:
         self._control_block = words
         self._mailboxes = mailboxes
 
-    def announced(self) -> list[tuple[int, int]]:
+    def used_outboxes(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever sent a message."""
-        return self._nonzero(control_block.announcement_index(0), control_block.ANNOUNCEMENT_SIZE)
+        return self._used_mailboxes(control_block.announcement_index(0), control_block.ANNOUNCEMENT_SIZE)
 
-    def acknowledged(self) -> list[tuple[int, int]]:
+    def used_inboxes(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever received a message."""
-        return self._nonzero(
+        return self._used_mailboxes(
             control_block.acknowledgement_index(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
 
-    def _nonzero(self, offset: int, stride: int) -> list[tuple[int, int]]:
+    def _used_mailboxes(self, offset: int, stride: int) -> list[tuple[int, int]]:
         control_words, indices = self._control_block, range(offset, offset + stride * self._mailboxes.total, stride)
         return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if control_words[index]]
 
@@ -75,8 +83,8 @@ class MailboxReader:
         offset = control_block.details_index(self._mailboxes.of(rank, block), sequence)
         mass_units = self._control_block[offset + control_block.MASS]
         step = self._control_block[offset + control_block.SENDER_STEP]
-        location = self._control_block[offset + control_block.SLOT]
-        return MessageDetails(mass_units, step, location)
+        slot_descriptor = self._control_block[offset + control_block.SLOT]
+        return MessageDetails(mass_units, step, slot_descriptor)
 
     def transfer_s(self, rank: int, block: int) -> float:
         """Return the network transfer time of the latest message, or 0 if the sender is on this host."""
@@ -91,7 +99,7 @@ class MailboxReader:
         """Return whether the worker has acknowledged this message or a later message in the same mailbox."""
         mailbox = self._mailboxes.of(sender.rank, block)
         word = self._control_block[control_block.acknowledgement_index(self._mailboxes.total, mailbox)]
-        return word & ~FLAG >= control_block.pack(sequence, sender.generation)
+        return word & ~RECLAIM_OR_PARITY_BIT >= control_block.pack_sequence(sequence, sender.generation)
 
     def sent_mass(self, rank: int, block: int, sequence: int) -> int:
         """Return the total mass sent to a rank, up to and including message number `sequence`."""
@@ -105,13 +113,13 @@ class MailboxReader:
         word = self._control_block[index]
         if not word:
             return 0
-        buffer_index = 1 if word & FLAG else 0
+        buffer_index = 1 if word & RECLAIM_OR_PARITY_BIT else 0
         return self._control_block[index + control_block.RECEIVED_MASS + buffer_index]
 
-    def abandoned_mass(self, rank: int, block: int) -> int:
+    def total_lost_mass(self, rank: int, block: int) -> int:
         """Return the total mass of the messages to a rank that were written off as lost."""
         return self._control_block[
-            control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.GIVEN_UP_MASS
+            control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOST_MASS
         ]
 
 
@@ -130,12 +138,12 @@ class MailboxWriter:
         """Notify the receiver of a message. `sent_mass` is the mailbox's total sent mass, including this message."""
         mailbox = self._mailboxes.of(receiver.rank, block)
         offset = control_block.details_index(mailbox, sequence)
-        self._control_block[offset + control_block.SLOT] = details.location
+        self._control_block[offset + control_block.SLOT] = details.slot_descriptor
         self._control_block[offset + control_block.MASS] = details.shares
         self._control_block[offset + control_block.SENDER_STEP] = details.step
-        self._control_block[offset + control_block.SENT_MASS] = sent_mass & MASK
+        self._control_block[offset + control_block.SENT_MASS] = sent_mass & UINT64_MASK
         self._fence()
-        self._control_block[control_block.announcement_index(mailbox)] = control_block.pack(
+        self._control_block[control_block.announcement_index(mailbox)] = control_block.pack_sequence(
             sequence, receiver.generation
         )
 
@@ -149,24 +157,26 @@ class MailboxWriter:
         """
         index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
         buffer_index = ack_count % 2
-        self._control_block[index + control_block.RECEIVED_MASS + buffer_index] = received_mass & MASK
+        self._control_block[index + control_block.RECEIVED_MASS + buffer_index] = received_mass & UINT64_MASK
         self._fence()
-        self._control_block[index] = control_block.pack(sequence, sender.generation) | (FLAG if buffer_index else 0)
+        self._control_block[index] = control_block.pack_sequence(sequence, sender.generation) | (
+            RECLAIM_OR_PARITY_BIT if buffer_index else 0
+        )
 
-    def take_back(self, receiver: WorkerId, block: int, sequence: int) -> None:
+    def mark_reclaimed(self, receiver: WorkerId, block: int, sequence: int) -> None:
         """Mark an unread message as reclaimed, meaning that the sender has merged it back into its own weights."""
         index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
-        self._control_block[index] = control_block.pack(sequence, receiver.generation) | FLAG
+        self._control_block[index] = control_block.pack_sequence(sequence, receiver.generation) | RECLAIM_OR_PARITY_BIT
 
-    def give_up(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
+    def mark_lost(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
         index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
-        lost_mass_index = index + control_block.GIVEN_UP_MASS
-        self._control_block[lost_mass_index] = (self._control_block[lost_mass_index] + mass_units) & MASK
+        lost_mass_index = index + control_block.LOST_MASS
+        self._control_block[lost_mass_index] = (self._control_block[lost_mass_index] + mass_units) & UINT64_MASK
         self._fence()
-        self._control_block[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
+        self._control_block[index] = control_block.pack_sequence(sequence, receiver.generation) | LOST_BIT
 
 
-def sent_messages(words: ControlBlock, capacity: int, blocks: int) -> int:
+def count_sent_messages(words: ControlBlock, capacity: int, blocks: int) -> int:
     """Return how many messages a worker has sent, by summing the sequence numbers of its mailboxes."""
     reader = MailboxReader(words, MailboxLayout(capacity, blocks))
     return sum(reader.announcement(rank, block).sequence for rank in range(capacity) for block in range(blocks))

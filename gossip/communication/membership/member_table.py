@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
-from gosgd.gossip.communication.membership.status import WorkerStatus, contained_steps
+from gosgd.gossip.communication.membership.status import WorkerStatus, steps_in_weights
 
 
 class MemberTable(ABC):
@@ -100,5 +100,5 @@ class MemberTable(ABC):
                 and subtract the steps lost because all workers failed.
         """
         if earlier:
-            return contained_steps(self.all_words())
+            return steps_in_weights(self.all_words())
         return sum(status.process_steps for status in self.all_statuses())

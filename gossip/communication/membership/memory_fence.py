@@ -15,7 +15,7 @@ from functools import cache
 from gosgd.utils.errors import UserError
 
 _SEQUENTIALLY_CONSISTENT = 5  # C11 memory_order_seq_cst
-_STRONGLY_ORDERED = {"x86_64", "amd64", "i686", "i386"}
+_STRONGLY_ORDERED_CPUS = {"x86_64", "amd64", "i686", "i386"}
 
 
 def _no_op_fence() -> None:
@@ -34,7 +34,7 @@ def load(machine: str | None = None, library: str | None = None) -> Callable[[],
         UserError: the CPU reorders stores and libatomic is not installed.
     """
     machine = machine or platform.machine()
-    if machine.lower() in _STRONGLY_ORDERED:
+    if machine.lower() in _STRONGLY_ORDERED_CPUS:
         return _no_op_fence
     library_name = library or ctypes.util.find_library("atomic") or "libatomic.so.1"
     try:

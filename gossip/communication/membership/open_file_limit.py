@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from gosgd.utils.errors import UserError
 
 _MAX_OPEN_FILES = 65536
-_BASE_FILES = 24
+_BASE_FILE_COUNT = 24
 """File descriptors that a worker needs regardless of its peers: stdio, logs, metrics, shared memory and data."""
 _FILES_PER_PEER = 3
 """File descriptors per peer, excluding message slots: control block, lock file and published weights."""
@@ -34,10 +34,10 @@ def raise_soft_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
 
 
-def check(workers: int, slots: int) -> None:
+def check_hard_limit(workers: int, slots: int) -> None:
     """Raise `UserError` if the hard open-file limit is too low for `workers` local workers with `slots` slots each."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    required_files = _BASE_FILES + slots + (workers - 1) * (_FILES_PER_PEER + slots)
+    required_files = _BASE_FILE_COUNT + slots + (workers - 1) * (_FILES_PER_PEER + slots)
     if hard_limit != resource.RLIM_INFINITY and hard_limit < required_files:
         raise UserError(
             f"got a hard limit of {hard_limit:,} open files for a process, expected {required_files:,} or more for"

@@ -46,7 +46,7 @@ class SnapshotStorage(Protocol):
         """Return the ring buffer of a worker's published weights, shape [blocks + 1, block_size]."""
 
 
-def newest(published: int, block: int, blocks: int) -> int:
+def latest_sequence(published: int, block: int, blocks: int) -> int:
     """Return the 1-based sequence number of a block's latest version after `published` writes, or <= 0 if none."""
     return published - (published - 1 - block) % blocks
 
@@ -65,16 +65,16 @@ class PublicationReader:
             ring_buffer = self._transport.publication(member)  # for a remote worker, this also starts the download
         except (FileNotFoundError, ValueError):  # nothing is published yet, or the model size differs
             return None
-        sequence = newest(control_words[control_block.PUBLISHED], block, len(ring_buffer) - 1)
+        sequence = latest_sequence(control_words[control_block.PUBLISH_COUNT], block, len(ring_buffer) - 1)
         if sequence <= 0:
             return None
         self._fence()
         ring_index = sequence % len(ring_buffer)
-        metadata_index = control_block.PUBLICATION + 2 * ring_index
+        metadata_index = control_block.SNAPSHOT_METADATA + 2 * ring_index
 
         def intact() -> bool:
             self._fence()
-            return control_words[control_block.PUBLISHING] < sequence + len(ring_buffer)
+            return control_words[control_block.PUBLISH_STARTED] < sequence + len(ring_buffer)
 
         length = max(0, self._transport.words[control_block.NUMEL] - block * ring_buffer.shape[1])
         return PublishedWeights(
@@ -110,26 +110,26 @@ class Publisher(PublicationReader):
 
     def __init__(self, transport: SnapshotStorage) -> None:
         super().__init__(transport)
-        self._ring = transport.publication(transport.me, create=True)
-        self.blocks = len(self._ring) - 1
-        self._size = self._ring.shape[1]
+        self._ring_buffer = transport.publication(transport.me, create=True)
+        self.blocks = len(self._ring_buffer) - 1
+        self._block_size = self._ring_buffer.shape[1]
 
     def publish(self, vector: Tensor, step: int, masses: Sequence[int] = ()) -> None:
         """Publish a copy of `vector` [D], the weights after `step`, with the mass of every block."""
         control_words = self._transport.words
         for block, mass in enumerate(masses or [0] * self.blocks):
-            start = block * self._size
-            sequence = control_words[control_block.PUBLISHED] + 1
-            control_words[control_block.PUBLISHING] = sequence
+            start = block * self._block_size
+            sequence = control_words[control_block.PUBLISH_COUNT] + 1
+            control_words[control_block.PUBLISH_STARTED] = sequence
             self._fence()
-            ring_index = sequence % len(self._ring)
-            block_weights = vector[start : start + self._size]
-            self._ring[ring_index, : len(block_weights)].copy_(block_weights)
-            metadata_index = control_block.PUBLICATION + 2 * ring_index
+            ring_index = sequence % len(self._ring_buffer)
+            block_weights = vector[start : start + self._block_size]
+            self._ring_buffer[ring_index, : len(block_weights)].copy_(block_weights)
+            metadata_index = control_block.SNAPSHOT_METADATA + 2 * ring_index
             control_words[metadata_index] = step
             control_words[metadata_index + 1] = mass
             self._fence()
-            control_words[control_block.PUBLISHED] = sequence
+            control_words[control_block.PUBLISH_COUNT] = sequence
 
 
 def try_create_publisher(transport: SnapshotStorage) -> Publisher | None:

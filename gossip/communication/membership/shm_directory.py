@@ -36,9 +36,9 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.utils.atomic_files import write_shm_text
 from gosgd.utils.errors import DISK_FULL, UserError
 
-PREFIX = "gosgd-"
-SPILL_PREFIX = f"{PREFIX}tensors-"
-SHM_DIR = "GOSGD_SHM_DIR"
+DIRECTORY_PREFIX = "gosgd-"
+SPILL_PREFIX = f"{DIRECTORY_PREFIX}tensors-"
+SHM_DIR_ENV = "GOSGD_SHM_DIR"
 """Environment variable that overrides /dev/shm as the parent of the shared-memory directories."""
 
 _OWNER_LOCK = "owner.lock"
@@ -48,12 +48,12 @@ _ABANDONED_RANK_PREFIX = "without-"
 _SHARD_PREFIX = "shard-"
 _TENSOR_LOCATION_FILE = "tensors"
 """File that stores the path of the on-disk spill directory. It is empty if the tensors are in shared memory."""
-_TENSOR_FILE_KINDS = ("slot-", "published", "initial", "fetched")
+_TENSOR_FILE_SUFFIXES = ("slot-", "published", "initial", "fetched")
 _CREATION_GRACE_S = 60  # grace period before cleanup may remove a directory that is still being created
 
 
 def root() -> Path:
-    return Path(os.environ.get(SHM_DIR, "/dev/shm"))
+    return Path(os.environ.get(SHM_DIR_ENV, "/dev/shm"))
 
 
 def existing_root() -> Path:
@@ -124,7 +124,7 @@ class ShmDirectory:
     @classmethod
     def find_or_create(cls, token: str, capacity: int, founders: int) -> ShmDirectory:
         """Open or create the job's directory on this host. `token` is an unguessable name that all workers share."""
-        path = root() / f"{PREFIX}{token}"
+        path = root() / f"{DIRECTORY_PREFIX}{token}"
         while not path.is_dir():
             try:
                 return cls.create(capacity, founders, token)
@@ -153,7 +153,7 @@ class ShmDirectory:
         return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD_PREFIX) else self
 
     def file(self, member: WorkerId, kind: str) -> Path:
-        folder = self.tensors if kind.startswith(_TENSOR_FILE_KINDS) else self.path
+        folder = self.tensors if kind.startswith(_TENSOR_FILE_SUFFIXES) else self.path
         return folder / f"{member.rank}-{member.generation}.{kind}"
 
     def glob(self, pattern: str) -> list[Path]:
@@ -162,7 +162,7 @@ class ShmDirectory:
 
     @property
     def tensors(self) -> Path:
-        """The folder for messages, published weights and other tensors; see `place_tensors`."""
+        """The folder for messages, published weights and other tensors; see `set_tensor_location`."""
         top_dir = self.top_level_directory().path
         spill_dir = _spill_directory(top_dir)
         if spill_dir is None:
@@ -174,10 +174,10 @@ class ShmDirectory:
         return folder
 
     def has_tensor_location(self) -> bool:
-        """Return whether a process has called `place_tensors`."""
+        """Return whether a process has called `set_tensor_location`."""
         return (self.top_level_directory().path / _TENSOR_LOCATION_FILE).exists()
 
-    def place_tensors(self, where: Path) -> bool:
+    def set_tensor_location(self, where: Path) -> bool:
         """Store the job's tensors under `where`, unless a location is already set. Returns whether this call set it.
 
         Every process calls this before mapping a tensor. It also locks an on-disk location against `remove_stale`.
@@ -199,11 +199,11 @@ class ShmDirectory:
         parent_dir = existing_root()
         remove_stale()
         token = token or secrets.token_hex(12)
-        temp_dir = parent_dir / f".{PREFIX}{secrets.token_hex(12)}"
+        temp_dir = parent_dir / f".{DIRECTORY_PREFIX}{secrets.token_hex(12)}"
         try:
             _init_directory(temp_dir, capacity, founders)
             lock(temp_dir / _OWNER_LOCK)
-            path = parent_dir / f"{PREFIX}{token}"
+            path = parent_dir / f"{DIRECTORY_PREFIX}{token}"
             temp_dir.rename(path)
             track_renamed_lock(temp_dir / _OWNER_LOCK, path / _OWNER_LOCK)
         except BaseException as error:  # including KeyboardInterrupt
@@ -255,7 +255,7 @@ class ShmDirectory:
             return False
         return True
 
-    def give_up(self, rank: int) -> None:
+    def abandon_rank(self, rank: int) -> None:
         """Record that the initial worker with this rank will never start, so that its peers stop waiting for it."""
         (self.path / f"{_ABANDONED_RANK_PREFIX}{rank}").touch(mode=0o600)
 
@@ -311,7 +311,7 @@ class ShmDirectory:
         except OSError:
             hidden_path = self.path
         _unlock_spill_directory(hidden_path)
-        _remove(hidden_path)
+        _remove_with_spill_directory(hidden_path)
         unlock(self.path / _OWNER_LOCK)
         unlock(self.path)
 
@@ -342,7 +342,7 @@ def _unlock_spill_directory(path: Path) -> None:
         unlock(spill_dir)
 
 
-def _remove(path: Path) -> None:
+def _remove_with_spill_directory(path: Path) -> None:
     if (spill_dir := _spill_directory(path)) is not None:
         shutil.rmtree(spill_dir, ignore_errors=True)
     shutil.rmtree(path, ignore_errors=True)
@@ -366,7 +366,7 @@ def _check_private(path: Path) -> None:
         )
 
 
-def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
+def remove_stale(where: Path | None = None, prefix: str = DIRECTORY_PREFIX) -> list[Path]:
     """Remove this user's shared-memory directories that no live process uses, and return their paths."""
     where = where or root()
     removed_paths = []
@@ -378,7 +378,7 @@ def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
                 continue
         except OSError:
             continue
-        _remove(path)
+        _remove_with_spill_directory(path)
         removed_paths.append(path)
     return removed_paths
 

@@ -12,17 +12,17 @@ from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import (
     HELD_MASS,
     LOST_STEPS,
-    MASK,
     PROCESS_STEPS,
     STATE,
     STEP,
     STEPS_BEFORE_RESUME,
+    UINT64_MASK,
     ControlBlock,
 )
 from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason
 
-_NANOSECONDS = 1e9
-_JOINING = int(State.JOINING)
+_NS_PER_SECOND = 1e9
+_JOINING_STATE = int(State.JOINING)
 _NEXT_STATES: dict[int, set[State]] = {
     State.ABSENT: {State.STARTING},
     State.STARTING: {State.JOINING, State.ACTIVE, State.GONE},
@@ -99,7 +99,7 @@ class WorkerStatus:
     def model(self) -> ModelIdentity | None:
         """Size and fingerprint of the worker's model, or None if the worker has not written them yet."""
         header = self._control_block
-        if not header[control_block.VALID]:
+        if not header[control_block.MAGIC_INDEX]:
             return None
         return ModelIdentity(header[control_block.NUMEL], header[control_block.FINGERPRINT])
 
@@ -149,7 +149,7 @@ class WorkerStatus:
     @property
     def published_at(self) -> int:
         """Global step at which the worker last published its weights."""
-        return self._control_block[control_block.PUBLISHED_AT]
+        return self._control_block[control_block.PUBLISHED_STEP]
 
     def has_published(self, job_step: int) -> bool:
         """Return whether the worker last published its weights at exactly this global step."""
@@ -187,30 +187,34 @@ class WorkerStatus:
     def claim(self, checksum: int) -> int | None:
         """Return the mass held + sent - received, modulo 2^64, or None on a checksum mismatch or a torn read."""
         claim = self._control_block[control_block.MASS_CLAIM]
-        return claim if self._control_block[control_block.MASS_CLAIM_CHECKSUM] == (claim + checksum) & MASK else None
+        return (
+            claim
+            if self._control_block[control_block.MASS_CLAIM_CHECKSUM] == (claim + checksum) & UINT64_MASK
+            else None
+        )
 
     # ---- timings for `rho: auto` and `period: auto`, which are 0 until measured
 
     @property
     def step_s(self) -> float:
         """Duration of a local step, excluding communication."""
-        return self._control_block[control_block.STEP_NS] / _NANOSECONDS
+        return self._control_block[control_block.STEP_NS] / _NS_PER_SECOND
 
     @property
     def message_s(self) -> float:
         """Time that the worker needs to send one message and merge one message."""
-        return self._control_block[control_block.MESSAGE_NS] / _NANOSECONDS
+        return self._control_block[control_block.MESSAGE_NS] / _NS_PER_SECOND
 
     @property
     def link_interval_s(self) -> float:
         """Shortest interval between messages from one remote peer that the worker's network link can sustain."""
-        return self._control_block[control_block.LINK_INTERVAL_NS] / _NANOSECONDS
+        return self._control_block[control_block.LINK_INTERVAL_NS] / _NS_PER_SECOND
 
 
 # The functions below run after every step, so they index the control block directly. Properties would be slower.
 
 
-def contained_steps(control_blocks: Iterable[ControlBlock]) -> int:
+def steps_in_weights(control_blocks: Iterable[ControlBlock]) -> int:
     """Return the steps reflected in the weights: this run's steps, plus steps before a resume, minus lost steps."""
     total_steps = resumed_steps = lost_steps = 0
     for header in control_blocks:
@@ -235,7 +239,7 @@ def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
 def any_joining(statuses: Iterable[WorkerStatus]) -> bool:
     """Return whether any of the workers is waiting for weights."""
     for status in statuses:  # noqa: SIM110 (a generator takes twice as long)
-        if status._control_block[STATE] == _JOINING:
+        if status._control_block[STATE] == _JOINING_STATE:
             return True
     return False
 
@@ -257,14 +261,14 @@ class OwnStatus(WorkerStatus):
 
     def become_starting(self, model: ModelIdentity) -> None:
         """Write the model's size and fingerprint, and mark the control block as valid."""
-        self._enter(State.STARTING)
+        self._transition_to(State.STARTING)
         self._control_block[control_block.NUMEL] = model.dimension
         self._control_block[control_block.FINGERPRINT] = model.fingerprint
-        self._control_block[control_block.VALID] = control_block.MAGIC
+        self._control_block[control_block.MAGIC_INDEX] = control_block.MAGIC
 
     def become_joining(self) -> None:
         """Enter the JOINING state, which signals the peers to send their weights to this worker."""
-        self._enter(State.JOINING)
+        self._transition_to(State.JOINING)
 
     def become_active(self) -> None:
         """Start exchanging messages. A joining worker needs weights first, or it would spread an untrained model."""
@@ -273,17 +277,17 @@ class OwnStatus(WorkerStatus):
                 f"a joining worker cannot become active without weights; blocks {sorted(self._missing_blocks)} have"
                 " not arrived"
             )
-        self._enter(State.ACTIVE)
+        self._transition_to(State.ACTIVE)
 
     def become_leaving(self) -> None:
         """Enter the LEAVING state, which signals the peers to send no more push-sum weight to this worker."""
-        self._enter(State.LEAVING)
+        self._transition_to(State.LEAVING)
 
     def become_gone(self) -> None:
         """Enter the GONE state, which signals the peers that this worker will read no more messages."""
-        self._enter(State.GONE)
+        self._transition_to(State.GONE)
 
-    def _enter(self, state: State) -> None:
+    def _transition_to(self, state: State) -> None:
         current_state = self.state
         if state == current_state:
             return
@@ -295,7 +299,7 @@ class OwnStatus(WorkerStatus):
 
     # ---- receiving weights while joining
 
-    def lacks(self, block: int) -> bool:
+    def is_missing_block(self, block: int) -> bool:
         """Return whether this worker is joining and has not received the given weight block yet."""
         return self.state == State.JOINING and block in self._missing_blocks
 
@@ -312,14 +316,14 @@ class OwnStatus(WorkerStatus):
         if not self._missing_blocks:
             self.become_active()
 
-    def begin_again(self) -> None:
+    def activate_with_local_weights(self) -> None:
         """Become active with weights provided by the caller, for example because no live peer has any."""
         self._missing_blocks.clear()
         self.become_active()
 
     # ---- setters
 
-    def set_finish(self, reason: int) -> None:
+    def set_stop_reason(self, reason: int) -> None:
         """Record why this worker stopped training, as a `StopReason` value."""
         self._control_block[control_block.STOP_REASON] = reason
 
@@ -329,7 +333,7 @@ class OwnStatus(WorkerStatus):
     def set_final_model(self, value: FinalModel) -> None:
         self._control_block[control_block.FINAL_MODEL] = value
 
-    def set_sponsor(self, rank: int | None) -> None:
+    def set_bootstrap_peer(self, rank: int | None) -> None:
         self._control_block[control_block.BOOTSTRAP_PEER] = 0 if rank is None else rank + 1
 
     def set_reads_gpu(self, reads: bool) -> None:
@@ -340,7 +344,7 @@ class OwnStatus(WorkerStatus):
         """Increment the membership message counter. Call this after the message has been written."""
         self._control_block[control_block.NOTE_COUNT] += 1
 
-    def add_beat(self) -> None:
+    def advance_heartbeat(self) -> None:
         """Increment the heartbeat counter. Only one thread may call this."""
         self._control_block[control_block.HEARTBEAT] += 1
 
@@ -349,7 +353,7 @@ class OwnStatus(WorkerStatus):
         header[STEP] = step
         header[PROCESS_STEPS] = process_steps
 
-    def set_part(self, samples: int) -> None:
+    def set_local_batch_size(self, samples: int) -> None:
         """Record the local batch size, plus 1 because 0 means unset. Once it is set, `step` is the global step."""
         self._control_block[control_block.LOCAL_BATCH_SIZE] = samples + 1
 
@@ -361,7 +365,7 @@ class OwnStatus(WorkerStatus):
 
     def set_published_at(self, job_step: int) -> None:
         """Record the global step of the published weights. Call this after they have been written."""
-        self._control_block[control_block.PUBLISHED_AT] = job_step
+        self._control_block[control_block.PUBLISHED_STEP] = job_step
 
     def set_initial_mass(self, mass_units: int) -> None:
         """Record the worker's starting mass. Call this before `Transport.appear`."""
@@ -379,19 +383,19 @@ class OwnStatus(WorkerStatus):
     def set_update_weight(self, weight: float) -> None:
         self._control_block[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
 
-    def set_claim(self, mass_units: int, checksum: int) -> None:
+    def set_mass_claim(self, mass_units: int, checksum: int) -> None:
         """Publish this worker's mass held + sent - received, with a checksum of the peers included in that sum."""
-        self._control_block[control_block.MASS_CLAIM] = mass_units & MASK
-        self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (mass_units + checksum) & MASK
+        self._control_block[control_block.MASS_CLAIM] = mass_units & UINT64_MASK
+        self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (mass_units + checksum) & UINT64_MASK
 
-    def set_costs(self, step_s: float, message_s: float) -> None:
+    def set_timings(self, step_s: float, message_s: float) -> None:
         """Record the step time and the message time, each clamped to at least 1 ns because 0 means unmeasured."""
-        self._control_block[control_block.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
+        self._control_block[control_block.MESSAGE_NS] = max(1, round(message_s * _NS_PER_SECOND))
         self.set_step_s(step_s)
 
     def set_step_s(self, step_s: float) -> None:
         """Record the step time, clamped to at least 1 ns because 0 means unmeasured."""
-        self._control_block[control_block.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
+        self._control_block[control_block.STEP_NS] = max(1, round(step_s * _NS_PER_SECOND))
 
     def set_link_interval_s(self, seconds: float) -> None:
-        self._control_block[control_block.LINK_INTERVAL_NS] = round(seconds * _NANOSECONDS)
+        self._control_block[control_block.LINK_INTERVAL_NS] = round(seconds * _NS_PER_SECOND)

@@ -12,7 +12,7 @@ from gosgd.gossip.communication.membership.shm_directory import map_file
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
 from gosgd.utils.atomic_files import write_atomically
 
-_CURRENT, _NUMEL, _PARAMETERS, _START_VERSION, _FINGERPRINT, _DTYPE, _HEADER = range(7)
+_ACTIVE_BITS, _NUMEL, _NUM_PARAMETERS, _START_VERSION, _FINGERPRINT, _DTYPE, _HEADER_SIZE = range(7)
 _DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
 _WORD_BYTES = 8
 _ALIGNMENT = 64
@@ -47,15 +47,20 @@ class CentralVariable:
 
     def __init__(self, mapped_file: Any, ranks: int) -> None:
         metadata = memoryview(mapped_file)[: _WORD_BYTES * _num_metadata_words(ranks)].cast("Q")
-        self._header, self.left = metadata[:_HEADER], metadata[_HEADER : _HEADER + ranks]
-        record0_start, record1_start = _HEADER + ranks, _HEADER + 3 * ranks
-        self._records, self._ranks = (metadata[record0_start:record1_start], metadata[record1_start:]), ranks
+        self._header, self.has_left = metadata[:_HEADER_SIZE], metadata[_HEADER_SIZE : _HEADER_SIZE + ranks]
+        record0_start, record1_start = _HEADER_SIZE + ranks, _HEADER_SIZE + 3 * ranks
+        self._request_records, self._num_ranks = (
+            (metadata[record0_start:record1_start], metadata[record1_start:]),
+            ranks,
+        )
         numel, dtype = self._header[_NUMEL], _DTYPES[self._header[_DTYPE]]
         self._vectors = [
-            torch.frombuffer(mapped_file, dtype=dtype, count=numel, offset=_offset(numel * dtype.itemsize, ranks, n))
+            torch.frombuffer(
+                mapped_file, dtype=dtype, count=numel, offset=_vector_offset(numel * dtype.itemsize, ranks, n)
+            )
             for n in (0, 1)
         ]
-        self.parameters, self.model = self._header[_PARAMETERS], (numel, self._header[_FINGERPRINT])
+        self.parameters, self.model = self._header[_NUM_PARAMETERS], (numel, self._header[_FINGERPRINT])
 
     @classmethod
     def create(cls, path: Path, start: Snapshot, ranks: int) -> CentralVariable:
@@ -64,9 +69,13 @@ class CentralVariable:
 
         def write(temp_path: Path) -> CentralVariable:
             temp_path.unlink()  # `map_file` reserves the memory only for a new file
-            mapped_file = map_file(temp_path, size(vector.nbytes, ranks), create=True)
-            header = memoryview(mapped_file)[: _WORD_BYTES * _HEADER].cast("Q")
-            header[_NUMEL], header[_PARAMETERS], header[_START_VERSION] = len(vector), start.parameters, start.version
+            mapped_file = map_file(temp_path, file_bytes(vector.nbytes, ranks), create=True)
+            header = memoryview(mapped_file)[: _WORD_BYTES * _HEADER_SIZE].cast("Q")
+            header[_NUMEL], header[_NUM_PARAMETERS], header[_START_VERSION] = (
+                len(vector),
+                start.parameters,
+                start.version,
+            )
             header[_FINGERPRINT], header[_DTYPE] = start.fingerprint, _DTYPES.index(vector.dtype)
             variable = cls(mapped_file, ranks)
             variable.vector.copy_(vector)
@@ -87,21 +96,21 @@ class CentralVariable:
     @property
     def vector(self) -> Tensor:
         """The current central weights, shape [D]."""
-        return self._vectors[self._header[_CURRENT] >> 1]
+        return self._vectors[self._header[_ACTIVE_BITS] >> 1]
 
     @property
     def _next_vector(self) -> Tensor:
         """Buffer for the next central weights, shape [D]."""
-        return self._vectors[1 - (self._header[_CURRENT] >> 1)]
+        return self._vectors[1 - (self._header[_ACTIVE_BITS] >> 1)]
 
     @property
-    def _record(self) -> memoryview:
-        return self._records[self._header[_CURRENT] & 1]
+    def _active_record(self) -> memoryview:
+        return self._request_records[self._header[_ACTIVE_BITS] & 1]
 
     @property
     def moves(self) -> int:
         """Number of operations (updates and fetches) that the server has applied in this job."""
-        return int(max(self._record[self._ranks :]))
+        return int(max(self._active_record[self._num_ranks :]))
 
     @property
     def version(self) -> int:
@@ -113,7 +122,7 @@ class CentralVariable:
 
     def last(self, rank: int) -> tuple[int, int]:
         """Return the id of a rank's last applied request, and the sequence number of that operation."""
-        return self._record[rank], self._record[self._ranks + rank]
+        return self._active_record[rank], self._active_record[self._num_ranks + rank]
 
     def elastic(self, buffer: Tensor, alpha: float, rank: int, request: int) -> int:
         """EASGD update: buffer -= center; center += alpha * buffer. Returns the 1-based operation number."""
@@ -137,27 +146,27 @@ class CentralVariable:
 
     def _commit(self, rank: int, request_id: int, changed: bool) -> int:
         """Atomically activate the new request record and, if `changed`, the new central weights."""
-        active_bits, op_number = self._header[_CURRENT], self.moves + 1
-        record = self._records[1 - (active_bits & 1)]
-        record[:] = self._record
-        record[rank], record[self._ranks + rank] = request_id, op_number
-        self._header[_CURRENT] = active_bits ^ (0b11 if changed else 0b01)
+        active_bits, op_number = self._header[_ACTIVE_BITS], self.moves + 1
+        record = self._request_records[1 - (active_bits & 1)]
+        record[:] = self._active_record
+        record[rank], record[self._num_ranks + rank] = request_id, op_number
+        self._header[_ACTIVE_BITS] = active_bits ^ (0b11 if changed else 0b01)
         return op_number
 
 
-def size(vector: int, ranks: int) -> int:
-    return _offset(vector, ranks, 2)
+def file_bytes(vector: int, ranks: int) -> int:
+    return _vector_offset(vector, ranks, 2)
 
 
 def _num_metadata_words(ranks: int) -> int:
-    return _HEADER + 5 * ranks
+    return _HEADER_SIZE + 5 * ranks
 
 
-def _offset(vector_bytes: int, ranks: int, index: int) -> int:
-    return _aligned(_WORD_BYTES * _num_metadata_words(ranks)) + index * _aligned(vector_bytes)
+def _vector_offset(vector_bytes: int, ranks: int, index: int) -> int:
+    return _align_up(_WORD_BYTES * _num_metadata_words(ranks)) + index * _align_up(vector_bytes)
 
 
-def _aligned(count: int) -> int:
+def _align_up(count: int) -> int:
     return -(-count // _ALIGNMENT) * _ALIGNMENT
 
 

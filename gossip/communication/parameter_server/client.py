@@ -27,7 +27,7 @@ _RETRY_DELAY_S = 0.01
 _LOG_INTERVAL_S = 5.0
 _CONNECT_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 10.0
-_BYTES_PER_S = 4e8  # assumed server throughput under load, used to extend an interrupted worker's grace period
+_SERVER_BYTES_PER_S = 4e8  # assumed server throughput under load, used to extend an interrupted worker's grace period
 _GENERATION_SHIFT = 40  # a request id stores the worker's generation above this many counter bits
 
 
@@ -37,7 +37,7 @@ class LocalAddress:
     grace_s = 0.5  # how long an interrupted worker keeps waiting for a response
 
     def __init__(self, transport: Transport, is_alive: Callable[[], bool] = lambda: True) -> None:
-        self._job, self._alive = transport.directory.path, is_alive
+        self._shm_path, self._is_server_alive = transport.directory.path, is_alive
 
     def connect(self) -> tuple[socket.socket, bytes]:
         """Make one connection attempt, and return the socket and the job's authentication key.
@@ -46,14 +46,14 @@ class LocalAddress:
             OSError: the server is currently down.
             ServerLostError: the server will not be restarted.
         """
-        if (self._job / protocol.FINISHED).exists():
+        if (self._shm_path / protocol.FINISHED_FILE).exists():
             raise ServerLostError("all workers have left the job: there is nothing left to join")
-        if not self._alive() or not self._job.exists():
+        if not self._is_server_alive() or not self._shm_path.exists():
             raise ServerLostError("the parameter server has exited and will not be restarted")
         sock = socket.socket(socket.AF_UNIX)
         try:
-            sock.connect(str(self._job / protocol.SOCKET))
-            return sock, (self._job / protocol.KEY).read_bytes()
+            sock.connect(str(self._shm_path / protocol.SOCKET_FILE))
+            return sock, (self._shm_path / protocol.KEY_FILE).read_bytes()
         except OSError:
             sock.close()
             raise
@@ -71,7 +71,7 @@ class RemoteAddress:
 
     def connect(self) -> tuple[socket.socket, bytes]:
         if self._address is None:
-            self._address = self._look_up()
+            self._address = self._look_up_address()
         try:
             sock = socket.create_connection(self._address, _CONNECT_TIMEOUT_S)
         except OSError as error:
@@ -87,11 +87,11 @@ class RemoteAddress:
         self._failing_since = None
         return sock, self._hosts.key
 
-    def _look_up(self) -> tuple[str, int]:
+    def _look_up_address(self) -> tuple[str, int]:
         try:
-            if not self._hosts.has(protocol.ADDRESS):
+            if not self._hosts.has(protocol.ADDRESS_KEY):
                 raise ConnectionRefusedError("worker 0 has not started the server yet")
-            address, port = self._hosts.get(protocol.ADDRESS, _LOOKUP_TIMEOUT_S)
+            address, port = self._hosts.get(protocol.ADDRESS_KEY, _LOOKUP_TIMEOUT_S)
         except (DistError, TimeoutError, RuntimeError) as error:
             raise ServerLostError(
                 "the parameter server is lost and will not be restarted: worker 0 and torchrun's rendezvous store are"
@@ -116,7 +116,7 @@ class _InterruptibleWait:
     def __init__(
         self, warn: Callable[..., None], description: str, interrupted: Callable[[], bool], grace_s: float = 0.0
     ) -> None:
-        self._warn, self._awaited, self._interrupted, self._grace_s = warn, description, interrupted, grace_s
+        self._warn, self._description, self._interrupted, self._grace_s = warn, description, interrupted, grace_s
         self._start_time = self._logged_at = time.monotonic()
         self._deadline = math.inf
 
@@ -125,7 +125,7 @@ class _InterruptibleWait:
         now = time.monotonic()
         if now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
-            self._warn("has waited %.0f s for %s", now - self._start_time, self._awaited)
+            self._warn("has waited %.0f s for %s", now - self._start_time, self._description)
         if self._interrupted():
             self._deadline = min(self._deadline, now + self._grace_s)
             if now >= self._deadline:
@@ -161,19 +161,19 @@ class CentralClient:
         snapshot_s: float = 0.0,
     ) -> None:
         self._transport = transport
-        self._parameters = parameters
+        self._num_parameters = parameters
         self._address = address
         self._wait_for_restart = patient
-        self._snapshot_s = snapshot_s
+        self._snapshot_interval_s = snapshot_s
         self._rank = transport.me.rank
         self._channel: SocketChannel | None = None
         self._interrupted: Callable[[], bool] = lambda: False
-        self._gave_up = False
-        self._leaving = False
+        self._request_cancelled = False
+        self._is_leaving = False
         self._request_id = transport.me.generation << _GENERATION_SHIFT
         self._peer_steps = (0, 0, 0)
         self.before = (0, 0, 0)  # step counters of this rank's previous processes
-        path = transport.directory.tensors / protocol.buffer(self._rank)
+        path = transport.directory.tensors / protocol.buffer_file_name(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.version = 0
         self.requests = 0
@@ -189,7 +189,7 @@ class CentralClient:
             interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
-        response = self._call_server("join", vector, version=version, parameters=self._parameters)
+        response = self._call_server("join", vector, version=version, parameters=self._num_parameters)
         if response is not None:
             self.before, self.job_step = response["before"], response["job_step"]
             self.requests, self.waited_s = 0, 0.0  # reset, so that the start-up wait is not counted as latency
@@ -216,7 +216,7 @@ class CentralClient:
         If interrupted, read the server's shared-memory file directly, or return None if it is not on this host.
         """
         if self._call_server("peek") is None:
-            path = self._transport.directory.tensors / protocol.VARIABLE
+            path = self._transport.directory.tensors / protocol.WEIGHTS_FILE
             if (variable := CentralVariable.open(path, self._transport.capacity)) is None:
                 return None
             # Avoid the shared buffer, because the server may still execute the abandoned request and overwrite it.
@@ -232,13 +232,13 @@ class CentralClient:
         Returns:
             Whether this is the last worker. The last worker may keep fetching until it calls `close`.
         """
-        self._leaving = not only_last
+        self._is_leaving = not only_last
         response = self._call_server("leave", only_last=only_last)
         return response is not None and bool(response["last"])
 
     def close(self) -> None:
         """Close the connection. The server treats this as a worker failure unless `leave` was called first."""
-        if self._channel is not None and self._leaving:
+        if self._channel is not None and self._is_leaving:
             with contextlib.suppress(OSError):
                 self._send({"do": "bye", "request": self._request_id})
         self._disconnect()
@@ -252,11 +252,11 @@ class CentralClient:
 
     def total_steps(self, earlier: bool) -> int:
         """Return all workers' local steps as of the last request. `earlier` includes the steps before a resume."""
-        _, local_steps, resumed_steps = self._steps()
+        _, local_steps, resumed_steps = self._step_counters()
         _, peer_steps, peer_resumed_steps = self._peer_steps
         return local_steps + peer_steps + (max(resumed_steps, peer_resumed_steps) if earlier else 0)
 
-    def _steps(self) -> tuple[int, int, int]:
+    def _step_counters(self) -> tuple[int, int, int]:
         """Return (current step, this rank's local steps across restarts, total steps before the job was resumed)."""
         status = self._transport.status
         _, previous_steps, resumed_steps = self.before
@@ -268,12 +268,12 @@ class CentralClient:
         clock = self._transport.clock
         clock.send_to_server(0 if vector is None else vector.nbytes)
         response = self._call_server(op, vector, **fields)
-        clock.receive_from_server(self.buffer.nbytes if op in protocol.ANSWERED_WITH_VECTOR else 0)
+        clock.receive_from_server(self.buffer.nbytes if op in protocol.OPS_RETURNING_WEIGHTS else 0)
         return None if response is None else int(response["number"])
 
     def _call_server(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
         """Send a request and return the response, or None if this or an earlier request was interrupted."""
-        if self._gave_up:
+        if self._request_cancelled:
             return None
         start_time = time.monotonic()
         self._request_id += 1
@@ -281,8 +281,8 @@ class CentralClient:
             response = self._answer({"do": op, "request": self._request_id, **fields}, vector)
         except BaseException as error:
             self._disconnect()
-            self._gave_up = isinstance(error, _InterruptedError)
-            if self._gave_up:
+            self._request_cancelled = isinstance(error, _InterruptedError)
+            if self._request_cancelled:
                 return None
             raise
         self.version = response["version"]
@@ -297,7 +297,7 @@ class CentralClient:
         """Send a request and wait for the response, reconnecting and resending if the connection is lost."""
         op, disconnected_at = message["do"], 0.0
         description = f"the server to answer a {op!r} request"
-        grace_s = self._address.grace_s + self.buffer.nbytes / _BYTES_PER_S
+        grace_s = self._address.grace_s + self.buffer.nbytes / _SERVER_BYTES_PER_S
         if op == "join":
             description, grace_s = "the other workers to start", 0.0
         while True:
@@ -334,7 +334,7 @@ class CentralClient:
             "dtype": str(transport.spec.dtype).removeprefix("torch."),
             "fingerprint": transport.spec.fingerprint,
             "request": self._request_id,
-            "snapshot_s": self._snapshot_s,
+            "snapshot_s": self._snapshot_interval_s,
         }
         while True:
             wait.check()
@@ -356,7 +356,7 @@ class CentralClient:
         stop_reason = self._transport.status.finish
         if self._transport.clock.simulated:
             message = message | {"simulated_seconds": self._transport.clock.now()}
-        self._channel.send(message | {"steps": self._steps(), "finished": stop_reason}, vector)
+        self._channel.send(message | {"steps": self._step_counters(), "finished": stop_reason}, vector)
 
     def _receive(self, wait: _InterruptibleWait) -> dict[str, Any]:
         assert self._channel is not None

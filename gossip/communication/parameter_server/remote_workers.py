@@ -10,7 +10,7 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.published_weights import Publisher, try_create_publisher
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
-from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_block_count
 
 
 class RemoteWorker:
@@ -24,7 +24,7 @@ class RemoteWorker:
     """
 
     def __init__(self, directory: ShmDirectory, rank: int, vector: Tensor, fingerprint: int) -> None:
-        blocks = default_blocks(len(vector))
+        blocks = default_block_count(len(vector))
         spec = VectorSpec(len(vector), vector.dtype, fingerprint=fingerprint, blocks=blocks)
         self._transport = SharedMemory(directory, rank, spec)
         self._transport.appear()
@@ -41,7 +41,7 @@ class RemoteWorker:
         # Subtract the steps that previous proxies for this worker have already counted.
         previous_statuses = [self._transport.status_of(worker_id) for worker_id in self.me.predecessors()]
         status = self._transport.status
-        status.set_finish(finished)
+        status.set_stop_reason(finished)
         status.set_steps(step, local_steps - sum(previous.process_steps for previous in previous_statuses))
         status.set_earlier_steps(resumed_steps - sum(previous.earlier_steps for previous in previous_statuses))
 

@@ -32,8 +32,8 @@ from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-START_S = 120.0  # timeout for all initial workers to join
-REPORT_S = 5.0
+START_TIMEOUT_S = 120.0  # timeout for all initial workers to join
+METRICS_INTERVAL_S = 5.0
 GRACE_S, OUTAGE_GRACE_S = 5.0, 60.0
 """How long a remote worker may take to reconnect before it counts as failed. The first value applies when its host
 closed the connection, as after a crash, and the second after a network outage."""
@@ -51,8 +51,8 @@ class _Client:
     model: tuple[int, int]  # (number of elements, model fingerprint)
     buffer: Tensor  # holds the weights of requests and responses
     channel: SocketChannel
-    expires: float = math.inf  # infinite while the worker is connected
-    offer: Snapshot | None = None  # this worker's candidate for the initial central weights
+    reconnect_by: float = math.inf  # infinite while the worker is connected
+    proposal: Snapshot | None = None  # this worker's candidate for the initial central weights
     remote: RemoteWorker | None = None  # local proxy, if the worker runs on another host
 
 
@@ -74,32 +74,34 @@ class Server:
         directory: ShmDirectory,
         restarts: bool = False,
         report: Callable[[int, dict[str, Any]], None] | None = None,
-        start_s: float = START_S,
+        start_s: float = START_TIMEOUT_S,
         folder: Path | None = None,
         listener: socket.socket | None = None,
         key: bytes = b"",
     ) -> None:
-        self._directory, self._restarts, self._report, self._folder = directory, restarts, report, folder
+        self._directory, self._restarts, self._log_metrics, self._snapshot_dir = directory, restarts, report, folder
         self._deadline = time.monotonic() + start_s
         self._members = JobMembers(directory)
         self._lock = threading.Condition()
         self._clients: dict[int, _Client] = {}
         self._failed_ranks: set[int] = set()
         # Limit local and remote handshakes separately, so that network clients cannot lock out local workers.
-        self._handshakes = {remote: threading.BoundedSemaphore(_MAX_HANDSHAKES) for remote in (False, True)}
-        self._requests: list[tuple[str, int, float, float]] = []
+        self._handshake_limits = {remote: threading.BoundedSemaphore(_MAX_HANDSHAKES) for remote in (False, True)}
+        self._request_timings: list[tuple[str, int, float, float]] = []
         self._reported_at = time.monotonic()
         self._simulated_seconds: float | None = None  # simulated time of the last request
         self._shutting_down = self._accept_failing = False
         self._job_step = 0  # global step of the snapshot that the server resumed from
         self._snapshot_s, self._saved_at, self._saved_version = 0.0, time.monotonic(), -1
         self._snapshot_thread: threading.Thread | None = None
-        self._variable = CentralVariable.open(directory.tensors / protocol.VARIABLE, directory.capacity)
-        if self._variable is not None:
-            _log.warning("parameter server: restarted, continuing after %d updates", self._variable.moves)
+        self._central = CentralVariable.open(directory.tensors / protocol.WEIGHTS_FILE, directory.capacity)
+        if self._central is not None:
+            _log.warning("parameter server: restarted, continuing after %d updates", self._central.moves)
         self._key = key or secrets.token_bytes(32)
-        write_atomically(directory.path / protocol.KEY, lambda temp_path: temp_path.write_bytes(self._key), flush=False)
-        local_listener = protocol.listen(directory.path / protocol.SOCKET)
+        write_atomically(
+            directory.path / protocol.KEY_FILE, lambda temp_path: temp_path.write_bytes(self._key), flush=False
+        )
+        local_listener = protocol.listen(directory.path / protocol.SOCKET_FILE)
         self._listeners = [local_listener] if listener is None else [local_listener, listener]
 
     def end(self) -> None:
@@ -109,28 +111,30 @@ class Server:
     def run(self, parent: int | None = None) -> None:
         """Serve until shutdown. `parent` is the descriptor of a pipe that closes when the parent process dies."""
         try:
-            while not self._finished():
+            while not self._is_job_over():
                 for ready in wait([*self._listeners, *([] if parent is None else [parent])], _POLL_S):
                     if isinstance(ready, socket.socket):
                         self._accept(ready)
                     else:
                         parent, self._shutting_down = None, True
-                if time.monotonic() - self._reported_at >= REPORT_S:
-                    self._report_requests()
+                if time.monotonic() - self._reported_at >= METRICS_INTERVAL_S:
+                    self._log_request_metrics()
                 snapshot_due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
                 if snapshot_due and (self._snapshot_thread is None or not self._snapshot_thread.is_alive()):
                     # Save in a background thread, so that the server keeps accepting connections.
-                    self._snapshot_thread = threading.Thread(target=self._save, name="gosgd-snapshot", daemon=True)
+                    self._snapshot_thread = threading.Thread(
+                        target=self._save_snapshot, name="gosgd-snapshot", daemon=True
+                    )
                     self._snapshot_thread.start()
             with contextlib.suppress(FileNotFoundError):  # the shared-memory directory may have been removed
-                (self._directory.path / protocol.FINISHED).touch(mode=0o600)
+                (self._directory.path / protocol.FINISHED_FILE).touch(mode=0o600)
         finally:
             for listener in self._listeners:
                 listener.close()
-            self._report_requests()
+            self._log_request_metrics()
             if self._snapshot_thread is not None:
                 self._snapshot_thread.join()
-            self._save()
+            self._save_snapshot()
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -142,20 +146,20 @@ class Server:
             time.sleep(_ACCEPT_RETRY_S)
             return
         self._accept_failing = False
-        if self._handshakes[channel.remote].acquire(blocking=False):
-            threading.Thread(target=self._serve, args=(channel,), name="gosgd-client", daemon=True).start()
+        if self._handshake_limits[channel.remote].acquire(blocking=False):
+            threading.Thread(target=self._serve_client, args=(channel,), name="gosgd-client", daemon=True).start()
         else:
             channel.close()
 
-    def _report_requests(self) -> None:
+    def _log_request_metrics(self) -> None:
         """Pass the request rates, lock wait times and utilization since the last call to the metrics callback."""
         with self._lock:
-            requests, self._requests = self._requests, []
+            requests, self._request_timings = self._request_timings, []
             elapsed, self._reported_at = time.monotonic() - self._reported_at, time.monotonic()
-            if self._report is None or self._variable is None or not requests:
+            if self._log_metrics is None or self._central is None or not requests:
                 return
-            version = self._variable.version
-            num_workers = sum(not self._variable.left[rank] for rank in self._clients)
+            version = self._central.version
+            num_workers = sum(not self._central.has_left[rank] for rank in self._clients)
         wait_s = {
             rank: [wait_s for _, request_rank, wait_s, _ in requests if request_rank == rank]
             for _, rank, _, _ in requests
@@ -169,32 +173,32 @@ class Server:
         }
         if self._simulated_seconds is not None:
             metrics["simulated_seconds"] = self._simulated_seconds
-        self._report(version, metrics)
+        self._log_metrics(version, metrics)
 
-    def _save(self) -> None:
+    def _save_snapshot(self) -> None:
         """Write a snapshot to disk if the central weights' version has changed since the last snapshot."""
         self._saved_at = time.monotonic()
         with self._lock:
-            if self._folder is None or self._variable is None or self._variable.version == self._saved_version:
+            if self._snapshot_dir is None or self._central is None or self._central.version == self._saved_version:
                 return
             job_step = self._members.total_steps(earlier=True) // self._directory.founders
-            snapshot = self._variable.snapshot()._replace(job_step=job_step)
+            snapshot = self._central.snapshot()._replace(job_step=job_step)
         self._saved_version = snapshot.version
-        snapshots.write(self._folder, snapshot)
+        snapshots.write(self._snapshot_dir, snapshot)
 
     # ---- membership
 
-    def _finished(self) -> bool:
+    def _is_job_over(self) -> bool:
         """Whether no worker is connected and none is expected."""
         with self._lock:
-            for client in [client for client in self._clients.values() if time.monotonic() >= client.expires]:
-                self._remove(client)
+            for client in [client for client in self._clients.values() if time.monotonic() >= client.reconnect_by]:
+                self._remove_client(client)
             return not self._clients and (self._shutting_down or all(map(self._gone, self._expected_ranks())))
 
-    def _remove(self, client: _Client) -> None:
+    def _remove_client(self, client: _Client) -> None:
         rank = client.member.rank
-        left = self._variable is not None and self._variable.left[rank] == 1
-        if not left:
+        has_left = self._central is not None and self._central.has_left[rank] == 1
+        if not has_left:
             self._failed_ranks.add(rank)
             _log.warning(
                 "parameter server: worker %d has disconnected without leaving the job; the worker has failed or lost"
@@ -202,7 +206,7 @@ class Server:
                 rank,
             )
         if client.remote is not None:
-            client.remote.leave(finished=left)
+            client.remote.leave(finished=has_left)
         del self._clients[rank]
 
     def _expected_ranks(self) -> set[int]:
@@ -212,7 +216,7 @@ class Server:
 
     def _gone(self, rank: int) -> bool:
         """Return whether a worker has left (even without notifying the server), or has failed permanently."""
-        if self._variable is not None and self._variable.left[rank] == 1:
+        if self._central is not None and self._central.has_left[rank] == 1:
             return True
         generation_count = self._members.generations()[rank]
         if (
@@ -225,7 +229,7 @@ class Server:
 
     # ---- per-connection threads
 
-    def _serve(self, channel: SocketChannel) -> None:
+    def _serve_client(self, channel: SocketChannel) -> None:
         try:
             handshake = channel.authenticate_worker(self._key)
         except (EOFError, OSError, AuthenticationError, AssertionError):
@@ -236,14 +240,14 @@ class Server:
             channel.close()
             return
         finally:
-            self._handshakes[channel.remote].release()
+            self._handshake_limits[channel.remote].release()
         grace_s = 0.0
         try:
-            client = self._register(channel, handshake)
+            client = self._register_client(channel, handshake)
             while True:
                 message = channel.receive(client.buffer)
                 if response := self._answer(client, message):
-                    channel.send(response, client.buffer if message["do"] in protocol.ANSWERED_WITH_VECTOR else None)
+                    channel.send(response, client.buffer if message["do"] in protocol.OPS_RETURNING_WEIGHTS else None)
         except (EOFError, ConnectionError):
             grace_s = GRACE_S
         except OSError as error:
@@ -258,39 +262,42 @@ class Server:
             for client in self._clients.values():
                 if client.channel is channel:
                     may_reconnect = channel.remote and not self._gone(client.member.rank)
-                    client.expires = time.monotonic() + (grace_s if may_reconnect else 0.0)
+                    client.reconnect_by = time.monotonic() + (grace_s if may_reconnect else 0.0)
             channel.close()
             self._lock.notify_all()
 
-    def _register(self, channel: SocketChannel, handshake: dict[str, Any]) -> _Client:
+    def _register_client(self, channel: SocketChannel, handshake: dict[str, Any]) -> _Client:
         """Register a connection, and send the worker the id of its last applied request."""
         worker_id, model = WorkerId(*handshake["member"]), (handshake["dimension"], handshake["fingerprint"])
         rank = worker_id.rank
         with self._lock:
-            self._check(worker_id, model)
-            while (client := self._clients.get(rank)) is not None and client.expires == math.inf:
+            self._validate_worker(worker_id, model)
+            while (client := self._clients.get(rank)) is not None and client.reconnect_by == math.inf:
                 client.channel.shut_down()  # the old connection's thread first finishes its current request
                 self._lock.wait()
             if client is not None and client.member != worker_id:
-                self._remove(client)
+                self._remove_client(client)
                 client = None
             if client is None:
-                path, dtype = self._directory.tensors / protocol.buffer(rank), getattr(torch, handshake["dtype"])
+                path, dtype = (
+                    self._directory.tensors / protocol.buffer_file_name(rank),
+                    getattr(torch, handshake["dtype"]),
+                )
                 client = _Client(worker_id, model, map_vector(path, model[0], dtype), channel)
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
-            client.channel, client.expires, self._clients[rank] = channel, math.inf, client
+            client.channel, client.reconnect_by, self._clients[rank] = channel, math.inf, client
             self._failed_ranks.discard(rank)
             self._snapshot_s = handshake["snapshot_s"]
-            request, op_number = (0, 0) if self._variable is None else self._variable.last(rank)
-            version = 0 if self._variable is None else self._variable.version
+            request, op_number = (0, 0) if self._central is None else self._central.last(rank)
+            version = 0 if self._central is None else self._central.version
         was_applied = 0 < request == handshake["request"]  # if so, resend the lost response, which is still buffered
         channel.send(
             {"request": request, "number": op_number, "version": version}, client.buffer if was_applied else None
         )
         return client
 
-    def _check(self, worker_id: WorkerId, model: tuple[int, int]) -> None:
+    def _validate_worker(self, worker_id: WorkerId, model: tuple[int, int]) -> None:
         """Raise `UserError` if a worker has an invalid rank or a different model, or has been replaced."""
         rank, old_client = worker_id.rank, self._clients.get(worker_id.rank)
         if not 0 <= rank < self._directory.capacity:
@@ -303,7 +310,7 @@ class Server:
                 f" process {old_client.member.generation} after a restart"
             )
         other_models = [client.model for client in self._clients.values() if client is not old_client]
-        if any(other != model for other in (other_models if self._variable is None else [self._variable.model])):
+        if any(other != model for other in (other_models if self._central is None else [self._central.model])):
             raise UserError(
                 f"got a different model on worker {rank}, expected the same model on every worker (names, shapes,"
                 " dtype, frozen values)"
@@ -324,26 +331,26 @@ class Server:
                 client.remote.update(message["steps"], message["finished"])
             response = self._execute_request(client, op, message)
             if op in _TIMED_REQUESTS:
-                self._requests.append((op, rank, start_time - arrival_time, time.monotonic() - start_time))
+                self._request_timings.append((op, rank, start_time - arrival_time, time.monotonic() - start_time))
                 self._simulated_seconds = message.get("simulated_seconds")
             if client.remote is not None and response:
-                response["others"] = self._steps(
+                response["others"] = self._step_counters(
                     worker_id for worker_id in self._members.all_members() if worker_id.rank != rank
                 )
                 response["phase"] = self._members.phase()
         return response
 
     def _execute_request(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
-        rank, buffer, variable = client.member.rank, client.buffer, self._variable
+        rank, buffer, variable = client.member.rank, client.buffer, self._central
         assert variable is not None, f"got {op!r} before 'join'"
         op_number, response = 0, dict[str, Any]()
         match op:
             case "join":
-                variable.left[rank] = 0
+                variable.has_left[rank] = 0
                 buffer.copy_(variable.vector)
                 worker_id = client.member if client.remote is None else client.remote.me
                 response["job_step"] = self._job_step
-                response["before"] = self._steps(
+                response["before"] = self._step_counters(
                     WorkerId(rank, generation) for generation in range(worker_id.generation)
                 )
             case "elastic":
@@ -357,9 +364,9 @@ class Server:
             case "leave":
                 response["last"] = all(map(self._gone, self._expected_ranks() - {rank}))
                 if not (response["last"] or message["only_last"]):  # the last worker leaves when it disconnects
-                    variable.left[rank] = 1
+                    variable.has_left[rank] = 1
             case "bye":
-                variable.left[rank] = 1
+                variable.has_left[rank] = 1
                 return {}
             case _:
                 raise UserError(
@@ -367,7 +374,7 @@ class Server:
                 )
         return response | {"number": op_number, "version": variable.version}
 
-    def _steps(self, worker_ids: Iterable[WorkerId]) -> list[int]:
+    def _step_counters(self, worker_ids: Iterable[WorkerId]) -> list[int]:
         """Return [highest current step, total local steps in this job, total steps before the job was resumed]."""
         statuses = [self._members.status_of(worker_id) for worker_id in worker_ids]
         step = max((status.step for status in statuses), default=0)
@@ -377,9 +384,9 @@ class Server:
 
     def _wait_for_initial_workers(self, client: _Client, message: dict[str, Any]) -> None:
         """Wait for all initial workers or a timeout, then initialize the central weights from the newest version."""
-        client.offer = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
-        while self._variable is None:
-            proposals = {rank: other.offer for rank, other in self._clients.items() if other.offer is not None}
+        client.proposal = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
+        while self._central is None:
+            proposals = {rank: other.proposal for rank, other in self._clients.items() if other.proposal is not None}
             missing_ranks = self._expected_ranks() - self._failed_ranks - {*proposals}
             if client.channel.poll():
                 raise EOFError("the worker has disconnected")
@@ -392,12 +399,14 @@ class Server:
                 )
                 # Connected workers do not count as failed, because they may still be uploading their weights.
                 self._failed_ranks |= missing_ranks - {*self._clients}
-            rank, snapshot = max(proposals.items(), key=lambda offer: (offer[1].version, -offer[0]))
+            rank, snapshot = max(proposals.items(), key=lambda proposal: (proposal[1].version, -proposal[0]))
             source = f"worker {rank}'s vector"
-            saved_snapshot = None if self._folder is None else snapshots.newest(self._folder, *client.model)
+            saved_snapshot = (
+                None if self._snapshot_dir is None else snapshots.load_newest(self._snapshot_dir, *client.model)
+            )
             if saved_snapshot is not None and saved_snapshot.version > snapshot.version:
                 snapshot, source, self._job_step = saved_snapshot, "the newest snapshot", saved_snapshot.job_step
-            path = self._directory.tensors / protocol.VARIABLE
-            self._variable = CentralVariable.create(path, snapshot, self._directory.capacity)
+            path = self._directory.tensors / protocol.WEIGHTS_FILE
+            self._central = CentralVariable.create(path, snapshot, self._directory.capacity)
             _log.info("parameter server: starting with %s, version %d", source, snapshot.version)
             self._lock.notify_all()

@@ -28,21 +28,21 @@ from gosgd.utils.stop_signals import handle_stop_signals
 from gosgd.utils.usable_processors import usable_processors
 
 _log = logging.getLogger("gosgd")
-RESTARTS = 3
+MAX_RESTARTS = 3
 _STABLE_UPTIME_S = 60.0
 _POLL_S = 0.05
-_LOCK = "central.lock"
+_LOCK_FILE = "central.lock"
 _LISTENER_FD_ENV = "GOSGD_CENTRAL_LISTENER"
 """Environment variable that passes the file descriptor of the listening socket for remote workers."""
 
-_processes: list[subprocess.Popen[bytes]] = []
+_server_processes: list[subprocess.Popen[bytes]] = []
 """Server processes started by this process. Each exits when its job ends."""
 
 
 @atexit.register
 def _reap_servers() -> None:
     """Reap exited servers, because Python would otherwise warn that they are still running."""
-    for process in _processes:
+    for process in _server_processes:
         if process.poll() is not None:
             process.communicate()  # closes the stdin pipe
 
@@ -60,9 +60,9 @@ def serve(
     directory = ShmDirectory.open(job)
     # Launchers limit each process to one thread. Use more, or updating a large model would take seconds.
     torch.set_num_threads(max(torch.get_num_threads(), usable_processors() // (directory.founders + 1)))
-    while not try_lock(directory.path / _LOCK):  # the previous server is still running
+    while not try_lock(directory.path / _LOCK_FILE):  # the previous server is still running
         time.sleep(_POLL_S)
-    if (directory.path / protocol.FINISHED).exists():
+    if (directory.path / protocol.FINISHED_FILE).exists():
         return
     network_options: dict[str, Any] = {}
     if _LISTENER_FD_ENV in os.environ:
@@ -89,7 +89,7 @@ def listen(hosts: Hosts) -> socket.socket:
         dual_stack = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if dual_stack else socket.AF_INET
         listener = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=dual_stack)
-    hosts.put(protocol.ADDRESS, [master_addr, listener.getsockname()[1]])
+    hosts.put(protocol.ADDRESS_KEY, [master_addr, listener.getsockname()[1]])
     return listener
 
 
@@ -106,32 +106,38 @@ class ServerProcess:
     def __init__(
         self, job: ShmDirectory, command: Sequence[str], folder: Path | None, restarts: int, hosts: Hosts | None = None
     ) -> None:
-        self._job, self._restarts, self._hosts = job, restarts, hosts
+        self._shm_directory, self._restarts, self._hosts = job, restarts, hosts
         self._command = [sys.executable, *command, str(job.path), *([] if folder is None else [str(folder)])]
         python_env = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
         self._environment = os.environ | python_env
         self._process: subprocess.Popen[bytes] | None = None
         self._listener: socket.socket | None = None
-        self._failures, self._start_time = 0, 0.0
+        self._failure_count, self._start_time = 0, 0.0
         self.alive()
 
     def alive(self) -> bool:
         """Start the server if it is not running. Returns False once the restart limit is exceeded."""
         if self._process is None:
-            if is_held(self._job.path / _LOCK):  # a server from before this worker's restart still serves other hosts
+            if is_held(
+                self._shm_directory.path / _LOCK_FILE
+            ):  # a server from before this worker's restart still serves other hosts
                 return True
             if self._hosts is not None:
                 self._listener = listen(self._hosts)
                 self._environment[_LISTENER_FD_ENV] = str(self._listener.fileno())
-            (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # let restarted workers resume the same job
+            (self._shm_directory.path / protocol.FINISHED_FILE).unlink(
+                missing_ok=True
+            )  # let restarted workers resume the same job
         elif (exit_code := self._process.poll()) is None:
             return True
         else:
-            self._failures = 1 if time.monotonic() - self._start_time >= _STABLE_UPTIME_S else self._failures + 1
-            if self._failures > self._restarts:
+            self._failure_count = (
+                1 if time.monotonic() - self._start_time >= _STABLE_UPTIME_S else self._failure_count + 1
+            )
+            if self._failure_count > self._restarts:
                 return False
             text = "the parameter server has failed (exit code %d); restart %d of %d"
-            _log.warning(text, exit_code, self._failures, self._restarts)
+            _log.warning(text, exit_code, self._failure_count, self._restarts)
         self._start_time = time.monotonic()
         self._process = subprocess.Popen(
             self._command,
@@ -140,7 +146,7 @@ class ServerProcess:
             env=self._environment,
             pass_fds=[] if self._listener is None else [self._listener.fileno()],
         )
-        _processes.append(self._process)
+        _server_processes.append(self._process)
         return True
 
 

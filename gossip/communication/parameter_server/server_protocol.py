@@ -24,10 +24,15 @@ from torch import Tensor
 
 from gosgd.utils.errors import UserError
 
-SOCKET, KEY, VARIABLE, FINISHED = "central.socket", "central.key", "central.variable", "central.finished"
-ADDRESS = "central"
+SOCKET_FILE, KEY_FILE, WEIGHTS_FILE, FINISHED_FILE = (
+    "central.socket",
+    "central.key",
+    "central.variable",
+    "central.finished",
+)
+ADDRESS_KEY = "central"
 """Store key under which remote workers find the server's address."""
-ANSWERED_WITH_VECTOR = ("join", "elastic", "fetch", "peek")
+OPS_RETURNING_WEIGHTS = ("join", "elastic", "fetch", "peek")
 _MAX_SOCKET_PATH = 107  # maximum length of a Unix socket path, in bytes
 _MAX_MESSAGE_BYTES = 1 << 16
 HANDSHAKE_S = 10.0  # timeout for authenticating a new connection
@@ -87,7 +92,7 @@ class SocketChannel:
 
     def send(self, message: Mapping[str, Any], vector: Tensor | None = None) -> None:
         """Send a message. `vector` is sent only to a remote peer, because a local peer reads it from shared memory."""
-        unsent_bytes = _bytes(vector) if vector is not None and self.remote else memoryview(b"")
+        unsent_bytes = _as_bytes(vector) if vector is not None and self.remote else memoryview(b"")
         self._connection.send_bytes(json.dumps({**message, "bytes": len(unsent_bytes)}).encode())
         while unsent_bytes:
             unsent_bytes = unsent_bytes[os.write(self._connection.fileno(), unsent_bytes) :]
@@ -101,7 +106,7 @@ class SocketChannel:
             UserError: the message is malformed, or its payload has the wrong size.
         """
         message = json.loads(self._connection.recv_bytes(_MAX_MESSAGE_BYTES))
-        destination = memoryview(b"") if vector is None else _bytes(vector)
+        destination = memoryview(b"") if vector is None else _as_bytes(vector)
         if not isinstance(message, dict) or message.get("bytes") not in (0, len(destination)):
             raise UserError(
                 f"invalid parameter server message {str(message)[:100]}: expected either no vector or a vector of"
@@ -131,12 +136,12 @@ class SocketChannel:
         self._connection.close()
 
 
-def buffer(rank: int) -> str:
+def buffer_file_name(rank: int) -> str:
     """Return the name of the shared-memory file through which a worker and the server pass vectors."""
     return f"central-{rank}.buffer"
 
 
-def _bytes(vector: Tensor) -> memoryview:
+def _as_bytes(vector: Tensor) -> memoryview:
     return vector.view(torch.uint8).numpy().data
 
 
@@ -152,7 +157,7 @@ def listen(path: Path) -> socket.socket:
 
 def check_socket_path(root: Path) -> None:
     """Raise `UserError` if a job's socket under `root` would exceed the length limit for Unix socket paths."""
-    length = len(os.fsencode(root / _SAMPLE_DIRECTORY_NAME / SOCKET))
+    length = len(os.fsencode(root / _SAMPLE_DIRECTORY_NAME / SOCKET_FILE))
     if length > _MAX_SOCKET_PATH:
         raise UserError(
             f"got shared-memory directory {root}, in which sockets would have paths of {length} bytes, expected at most"

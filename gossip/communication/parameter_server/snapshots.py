@@ -24,8 +24,8 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import SNAPSHOT, NewerFormatError
 
 _log = logging.getLogger("gosgd")
-_NAME = re.compile(r"version-(\d+)\.safetensors")
-_FIRST_PART = re.compile(r"part-0-of-([1-9]\d{0,3})")
+_FILE_NAME_PATTERN = re.compile(r"version-(\d+)\.safetensors")
+_FIRST_PART_PATTERN = re.compile(r"part-0-of-([1-9]\d{0,3})")
 MAX_SNAPSHOTS = 2
 
 
@@ -60,7 +60,7 @@ def check_versions(folder: Path) -> None:
             continue
 
 
-def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
+def load_newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
     """Load the newest snapshot of this model, or return None. Corrupt files are logged and skipped.
 
     Raises:
@@ -68,10 +68,10 @@ def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
     """
     check_versions(folder)
     if _list_snapshots(folder):  # prefer single-file snapshots, which were written after any in the old split format
-        return _newest_file(folder, dimension, fingerprint)
+        return _load_newest_file(folder, dimension, fingerprint)
     candidates = []
     for path in sorted(folder.glob("part-*")):
-        if match := _FIRST_PART.fullmatch(path.name):
+        if match := _FIRST_PART_PATTERN.fullmatch(path.name):
             candidates.append(_concatenate_parts(folder, int(match[1]), dimension, fingerprint))
     return max(filter(None, candidates), key=lambda snapshot: snapshot.version, default=None)
 
@@ -80,7 +80,7 @@ def _concatenate_parts(folder: Path, num_parts: int, numel: int, fingerprint: in
     """Load a snapshot in the old split format from the newest file of each part, using the lowest part version."""
     parts = []
     for index in range(num_parts):
-        part = _newest_file(folder / f"part-{index}-of-{num_parts}", numel, fingerprint)
+        part = _load_newest_file(folder / f"part-{index}-of-{num_parts}", numel, fingerprint)
         if part is None:
             _log.warning(
                 "skipping the parameter server snapshot in %s: part %d of %d is missing or unusable",
@@ -95,7 +95,7 @@ def _concatenate_parts(folder: Path, num_parts: int, numel: int, fingerprint: in
     return Snapshot(vector, parameters, min(part.version for part in parts), fingerprint)
 
 
-def _newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | None:
+def _load_newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | None:
     for version, path in _list_snapshots(folder):
         try:
             snapshot, total_numel = _read(path)
@@ -129,7 +129,7 @@ def _list_snapshots(folder: Path) -> list[tuple[int, Path]]:
     """Return (version, path) for each snapshot file, highest version first."""
     if not folder.is_dir():
         return []
-    matches = [(_NAME.fullmatch(path.name), path) for path in folder.iterdir()]
+    matches = [(_FILE_NAME_PATTERN.fullmatch(path.name), path) for path in folder.iterdir()]
     return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 
 

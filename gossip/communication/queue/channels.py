@@ -28,7 +28,7 @@ from gosgd.gossip.communication.transports.vector_layout import with_length
 
 Bytes = Any
 """Any one-dimensional byte array that supports the buffer protocol."""
-_LENGTH = struct.Struct("<Q")
+_LENGTH_PREFIX = struct.Struct("<Q")
 _THROUGHPUT_WINDOW = 9
 
 
@@ -51,7 +51,7 @@ class Channel(KnownPeer):
     seconds_per_byte: deque[float] = field(default_factory=lambda: deque(maxlen=_THROUGHPUT_WINDOW))
 
     @property
-    def drained(self) -> bool:
+    def all_acknowledged(self) -> bool:
         """Whether the peer has acknowledged all records."""
         return not self.unsent and not self.unread
 
@@ -61,7 +61,7 @@ class Channel(KnownPeer):
 
     def send(self, parts: Sequence[Bytes], ready: Event | None = None) -> None:
         """Enqueue `parts` as one record. They are copied lazily, so they must not change after the `ready` event."""
-        self.unsent.append((_LENGTH.pack(sum(map(len, parts))), ready))
+        self.unsent.append((_LENGTH_PREFIX.pack(sum(map(len, parts))), ready))
         self.unsent.extend((chunk, None) for chunk in parts)
 
 
@@ -78,13 +78,13 @@ class Channels(Peers[Channel]):
     ) -> None:
         super().__init__(transport, Channel)
         self._slot_bytes = slot_bytes
-        self._deliver = deliver
-        self._timed_bytes = timed_bytes
+        self._on_record = deliver
+        self._min_timed_bytes = timed_bytes
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         inbox_indices = (self._mailboxes.of(transport.me.rank, mailbox) for mailbox in range(transport.blocks))
         self._inboxes = [*map(control_block.announcement_index, inbox_indices)]
-        self._undiscarded = transport.ended_predecessors()
+        self._workers_to_clean_up = transport.ended_predecessors()
         self.sent_bytes = 0
         self.received_bytes = 0
 
@@ -96,20 +96,22 @@ class Channels(Peers[Channel]):
             previous_sequence, mailbox = divmod(peer.fragments_sent, self.transport.blocks)
             if mailbox in peer.unread or not _is_ready(peer.unsent[0][1]):
                 return
-            slot = self._free_slot()
+            slot = self._find_free_slot()
             slot_word = None if slot is None else self.transport.slot_word(slot, True, peer.member)
             if slot is None or slot_word is None:
                 return
             chunks = self._take_fragment(peer)
             length = sum(map(len, chunks))
-            location = with_length(slot_word, length)
-            self._write(self.transport.slot(self.transport.me, location), chunks)
+            slot_descriptor = with_length(slot_word, length)
+            self._write(self.transport.slot(self.transport.me, slot_descriptor), chunks)
             peer.unread[mailbox] = _PendingFragment(peer.fragments_sent, slot)
             peer.fragments_sent += 1
             self.sent_bytes += length
-            self._writer.announce(peer.member, mailbox, previous_sequence + 1, MessageDetails(length, 0, location), 0)
+            self._writer.announce(
+                peer.member, mailbox, previous_sequence + 1, MessageDetails(length, 0, slot_descriptor), 0
+            )
 
-    def _free_slot(self) -> int | None:
+    def _find_free_slot(self) -> int | None:
         """Return the index of a free slot. If all are in use, start allocating another slot and return None."""
         occupied_slots = {fragment.slot for peer in self.peers for fragment in peer.unread.values()}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
@@ -163,13 +165,13 @@ class Channels(Peers[Channel]):
         while peer.fragments_received in peer.early:
             peer.received += peer.early.pop(peer.fragments_received)
             peer.fragments_received += 1
-        while len(peer.received) >= _LENGTH.size:
-            end = _LENGTH.size + _LENGTH.unpack_from(peer.received)[0]
+        while len(peer.received) >= _LENGTH_PREFIX.size:
+            end = _LENGTH_PREFIX.size + _LENGTH_PREFIX.unpack_from(peer.received)[0]
             if len(peer.received) < end:
                 break
-            record = peer.received[_LENGTH.size : end]
+            record = peer.received[_LENGTH_PREFIX.size : end]
             del peer.received[:end]
-            self._deliver(peer, record)
+            self._on_record(peer, record)
 
     def _receive_fragment(self, peer: Channel, mailbox: int, announcement: Announcement) -> None:
         worker_id = self.transport.me
@@ -180,12 +182,12 @@ class Channels(Peers[Channel]):
         details = peer.mailboxes.details(worker_id.rank, mailbox, sequence)
         length = details.shares
         try:
-            slot = self.transport.slot(peer.member, details.location)
+            slot = self.transport.slot(peer.member, details.slot_descriptor)
         except FileNotFoundError:  # the sender has exited, and another worker has freed its slots
             return
         peer.early[(sequence - 1) * self.transport.blocks + mailbox] = self._read(slot, length)
         self.received_bytes += length
-        if length >= self._timed_bytes and (seconds := peer.mailboxes.transfer_s(worker_id.rank, mailbox)):
+        if length >= self._min_timed_bytes and (seconds := peer.mailboxes.transfer_s(worker_id.rank, mailbox)):
             peer.seconds_per_byte.append(seconds / length)
         self._writer.acknowledge(peer.member, mailbox, sequence, 0, sequence)
 
@@ -200,11 +202,11 @@ class Channels(Peers[Channel]):
         for peer in exited_peers:
             if peer.valid:
                 self._receive(peer)
-            self._undiscarded.append(peer.member)
+            self._workers_to_clean_up.append(peer.member)
         if exited_peers:
             self._set_peers([peer for peer in self.peers if peer not in exited_peers])
-        while self._undiscarded:
-            self.transport.discard(self._undiscarded.pop())
+        while self._workers_to_clean_up:
+            self.transport.discard(self._workers_to_clean_up.pop())
         return [peer.member for peer in exited_peers]
 
 

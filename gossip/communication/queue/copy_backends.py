@@ -94,7 +94,7 @@ class MemoryPinner:
         self._device = device
         self._driver: Driver | None = None
         self._pinned_addresses: set[int] = set()
-        self._failed = False
+        self._has_warned = False
 
     def request(self, tensor: Tensor) -> None:
         """Pin a tensor's storage in the background. It stays pinned until the tensor is freed."""
@@ -110,14 +110,14 @@ class MemoryPinner:
         try:
             was_pinned = self._register(address, base_tensor.untyped_storage().nbytes())
         except DriverError as error:
-            if not self._failed:
-                self._failed = True
+            if not self._has_warned:
+                self._has_warned = True
                 _log.warning("host memory cannot be pinned, so message copies will block the CPU: %s", error)
             return
         # Unpin when the tensor is freed, because its address may be reused.
-        weakref.finalize(base_tensor, self._unlock, address, was_pinned).atexit = False
+        weakref.finalize(base_tensor, self._unpin, address, was_pinned).atexit = False
 
-    def _unlock(self, address: int, was_pinned: bool) -> None:
+    def _unpin(self, address: int, was_pinned: bool) -> None:
         self._pinned_addresses.discard(address)
         if was_pinned:
             with contextlib.suppress(DriverError):  # the CUDA context may already be destroyed at exit
@@ -138,13 +138,13 @@ class Streams:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._page_locks = MemoryPinner(device)
+        self._pinner = MemoryPinner(device)
         self._side_streams: list[Any] = [torch.Stream(device), torch.Stream(device)]
 
     def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
         for tensor in (to, of):
             if tensor.device.type == "cpu":
-                self._page_locks.request(tensor)
+                self._pinner.request(tensor)
         with self._stream(stream_index) if stream_index else contextlib.nullcontext():
             to.copy_(of, non_blocking=True)
 
@@ -169,10 +169,10 @@ class GpuBackend(CopyBackend):
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._copy_done_event: Event | None = None
-        self._outgoing: Tensor | None = None
-        self._incoming: Tensor | None = None
+        self._send_buffer: Tensor | None = None
+        self._receive_buffer: Tensor | None = None
         self._merge_done_event: Event | None = None
-        self._last_step: list[Event] = []
+        self._last_step_events: list[Event] = []
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
         """Copy parameters on a side stream, but buffers on the compute stream, since the forward pass changes them."""
@@ -190,9 +190,9 @@ class GpuBackend(CopyBackend):
             compute(slot)
             return self._streams.record()
         self.protect_snapshot()  # the previous transfer may still be reading the staging buffer
-        if self._outgoing is None or len(self._outgoing) < slot.nbytes:
-            self._outgoing = self._allocate(slot.nbytes)
-        message = self._outgoing[: slot.nbytes].view(slot.dtype)
+        if self._send_buffer is None or len(self._send_buffer) < slot.nbytes:
+            self._send_buffer = self._allocate(slot.nbytes)
+        message = self._send_buffer[: slot.nbytes].view(slot.dtype)
         compute(message)
         return self.snapshot(slot, message, len(message))
 
@@ -203,12 +203,12 @@ class GpuBackend(CopyBackend):
         """Return the slot if it is on the GPU. Otherwise upload it on a side stream, overlapping earlier kernels."""
         if slot.device == self._streams.device:
             return slot
-        if self._incoming is None or len(self._incoming) < slot.nbytes:
-            self._incoming = self._allocate(slot.nbytes)
+        if self._receive_buffer is None or len(self._receive_buffer) < slot.nbytes:
+            self._receive_buffer = self._allocate(slot.nbytes)
             self._merge_done_event = self._streams.record()
         if self._merge_done_event is not None:  # the previous merge may still be reading the staging buffer
             self._streams.wait(self._merge_done_event, stream_index=_RECEIVE_STREAM)
-        message = self._incoming[: slot.nbytes].view(slot.dtype)
+        message = self._receive_buffer[: slot.nbytes].view(slot.dtype)
         self._streams.copy(message, slot, stream_index=_RECEIVE_STREAM)
         self._streams.wait(self._streams.record(stream_index=_RECEIVE_STREAM))
         return message
@@ -223,15 +223,15 @@ class GpuBackend(CopyBackend):
             self._copy_done_event = None
 
     def end_step(self) -> None:
-        self._last_step = [self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)]
+        self._last_step_events = [self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)]
 
     def wait_for_last_step(self) -> None:
         """Keep the host at most one step ahead of the GPU.
 
         Otherwise up to a thousand kernels would queue up, delaying every message on both the sender and the receiver.
         """
-        while self._last_step:
-            self._last_step.pop().synchronize()
+        while self._last_step_events:
+            self._last_step_events.pop().synchronize()
 
 
 def backend_for(vector: Tensor) -> CopyBackend:

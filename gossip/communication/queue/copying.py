@@ -13,23 +13,23 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for, conversion_chunk_size
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.communication.queue.int8_rounding import Int8Quantizer
-from gosgd.gossip.weights.consensus_error import OnlineEstimate
-from gosgd.gossip.weights.divergence import Magnitude, has_fast_dot
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
+from gosgd.gossip.weights.divergence import AsyncRms, has_fast_dot
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.int8_format import Int8Layout
-from gosgd.gossip.weights.optimizer_hooks import before_step
+from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
-_OBSERVATION_STEPS = 10
+_ESTIMATE_INTERVAL_STEPS = 10
 """Steps between consensus error estimates. Estimating on every merge would double a small model's merge time."""
-_SMALL = 1 << 22
+_MIN_COMPILE_NUMEL = 1 << 22
 """Below this many elements, the compiled copy's call overhead exceeds the cost of a second pass over the weights."""
 _ROW_LENGTH = 1024
 """Row length for the fused copy, which reads each row twice and should find it in the L1 cache the second time."""
 _FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
-def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
+def _copy_and_sum_squares(weights: Tensor, slot: Tensor) -> Tensor:
     """Copy weights, and return the sum of their squares."""
     slot.copy_(weights)
     return torch.dot(weights.flatten(), weights.flatten())
@@ -56,7 +56,7 @@ class WeightCopier:
 
     Attributes:
         timer: if set, times the writes and merges.
-        can_measure: whether `write_and_measure` is supported, which requires weights on the CPU.
+        can_measure_magnitude: whether `write_and_measure` is supported, which requires weights on the CPU.
     """
 
     def __init__(
@@ -73,22 +73,24 @@ class WeightCopier:
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
         indices = range(len(flat.vector))
-        self._layouts = [Int8Layout.of(indices[span], flat.parameter_size, flat.vector.dtype) for span in parts]
+        self._int8_layouts = [Int8Layout.of(indices[span], flat.parameter_size, flat.vector.dtype) for span in parts]
         self._quantizer = Int8Quantizer(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
-        self._copy_rows = CompiledWithFallback(_fused_copy_and_square, _copy_and_square, _SMALL, compile_after)
-        self.can_measure = has_fast_dot(flat.vector) and not self.backend.asynchronous
-        self._overlaps = False
+        self._copy_rows = CompiledWithFallback(
+            _fused_copy_and_square, _copy_and_sum_squares, _MIN_COMPILE_NUMEL, compile_after
+        )
+        self.can_measure_magnitude = has_fast_dot(flat.vector) and not self.backend.asynchronous
+        self._overlap_enabled = False
         self._blocks_being_copied: set[int] = set()
-        self._estimates = [OnlineEstimate(seed=seed) for _ in parts]
-        self._observe_at = [0] * len(parts)
+        self._error_estimates = [ConsensusErrorEstimator(seed=seed) for _ in parts]
+        self._next_estimate_step = [0] * len(parts)
         self._staleness_sum = self._staleness_max = self._merge_count = 0
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
         """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
-        self._overlaps = True
-        return before_step(optimizer, lambda *_: self._protect_snapshots())
+        self._overlap_enabled = True
+        return register_eager_pre_hook(optimizer, lambda *_: self._wait_for_weight_copies())
 
-    def _protect_snapshots(self) -> None:
+    def _wait_for_weight_copies(self) -> None:
         """Make later GPU work wait for all pending weight copies."""
         self.backend.protect_snapshot()
         self._blocks_being_copied.clear()
@@ -105,16 +107,16 @@ class WeightCopier:
         weights = self._blocks[block]
         event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
         self._blocks_being_copied.add(block)
-        if not self._overlaps:
-            self._protect_snapshots()
+        if not self._overlap_enabled:
+            self._wait_for_weight_copies()
         return event
 
-    def write_and_measure(self, slot: Tensor, block: int = 0) -> Magnitude:
+    def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
         """Copy a block into a slot, and return the magnitude of its parameters without reading them a second time."""
         weights, param_count = self._blocks[block], self._parameters[block]
         if slot.dtype == torch.int8:
             self._quantize(block, slot)
-            layout = self._layouts[block]
+            layout = self._int8_layouts[block]
             head, tail = weights[: min(layout.head, param_count)], weights[len(weights) - layout.tail : param_count]
             square_sum = (
                 self._quantizer.sum_of_squares_lower_bound(layout.split_message(slot).scales)
@@ -128,10 +130,10 @@ class WeightCopier:
                 weights[:aligned_end].view(-1, _ROW_LENGTH), slot[:aligned_end].view(-1, _ROW_LENGTH)
             ).sum() + remainder.dot(remainder)
             slot[aligned_end : len(weights)].copy_(weights[aligned_end:])
-        return Magnitude(weights[:param_count], None, square_sum)
+        return AsyncRms(weights[:param_count], None, square_sum)
 
     def _quantize(self, block: int, slot: Tensor) -> None:
-        layout = self._layouts[block]
+        layout = self._int8_layouts[block]
         head, groups, tail = layout.split_block(self._blocks[block])
         message = layout.split_message(slot)
         self._quantizer.round(groups, message.values, message.scales)
@@ -150,15 +152,15 @@ class WeightCopier:
             The completion event, or None if the merge has already completed.
         """
         if block in self._blocks_being_copied:  # pending copies of other blocks do not conflict with this merge
-            self._protect_snapshots()
+            self._wait_for_weight_copies()
         if self.timer is None:
             return self._merge(slot, weight, steps, block, overwrite)
         return self.timer.run(Operation.MERGE, partial(self._merge, slot, weight, steps, block, overwrite))
 
     def _merge(self, slot: Tensor, weight: float, steps: int, block: int, overwrite: bool) -> Event | None:
-        estimate_error = weight != 1.0 and steps >= self._observe_at[block]
+        estimate_error = weight != 1.0 and steps >= self._next_estimate_step[block]
         if estimate_error:
-            self._observe_at[block] = steps + _OBSERVATION_STEPS
+            self._next_estimate_step[block] = steps + _ESTIMATE_INTERVAL_STEPS
         if overwrite:
             weight = 1.0
         message = self.backend.fetch(slot)
@@ -169,11 +171,11 @@ class WeightCopier:
         return self.backend.record()
 
     def _merge_int8(self, slot: Tensor, weight: float, block: int, estimate_error: bool) -> None:
-        layout = self._layouts[block]
+        layout = self._int8_layouts[block]
         head, groups, tail = layout.split_block(self._blocks[block])
         message = layout.split_message(slot)
         if estimate_error:
-            self._estimates[block].observe(groups.flatten(), message.values.flatten(), message.scales)
+            self._error_estimates[block].observe(groups.flatten(), message.values.flatten(), message.scales)
         self._quantizer.merge(groups, message.values, message.scales, weight)
         head.lerp_(message.head, weight)
         tail.lerp_(message.tail, weight)
@@ -182,7 +184,7 @@ class WeightCopier:
         vector, param_count = self._blocks[block], self._parameters[block]
         received = slot[: len(vector)]
         if estimate_error:
-            self._estimates[block].observe(vector[:param_count], received[:param_count])
+            self._error_estimates[block].observe(vector[:param_count], received[:param_count])
         if received.dtype == vector.dtype:
             _lerp_or_copy(vector, received, weight)
             return
@@ -215,7 +217,7 @@ class WeightCopier:
 
     def consensus_error(self, workers: int) -> float | None:
         """Return the estimated consensus error, or None until every weight block has an estimate."""
-        errors = [estimate.error(workers) for estimate in self._estimates]
+        errors = [estimate.error(workers) for estimate in self._error_estimates]
         return None if None in errors else sum(error for error in errors if error is not None)
 
     def message_distance(self) -> float | None:

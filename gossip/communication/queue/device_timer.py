@@ -40,52 +40,52 @@ class DeviceTimer:
 
     def __init__(self, backend: CopyBackend, blocks: int) -> None:
         self._backend = backend
-        self._blocks = blocks
-        self._times = {operation: deque[float](maxlen=_TIMING_WINDOW) for operation in Operation}
-        self._due = set(Operation)
-        self._timed: set[Operation] = set()
-        self._interval = 4
-        self._steps = 0
+        self._num_blocks = blocks
+        self._durations = {operation: deque[float](maxlen=_TIMING_WINDOW) for operation in Operation}
+        self._operations_to_time = set(Operation)
+        self._timed_operations: set[Operation] = set()
+        self._interval_steps = 4
+        self._steps_in_interval = 0
         self._waited_s = 0.0
-        self._merges = 0
+        self._merge_count = 0
 
     @property
     def message_s(self) -> float:
         """Estimated time to write and merge all blocks of one message. Unmeasured operations count as 0."""
-        return self._blocks * sum(map(self._seconds, Operation))
+        return self._num_blocks * sum(map(self._median_seconds, Operation))
 
-    def _seconds(self, operation: Operation) -> float:
-        times = self._times[operation]
+    def _median_seconds(self, operation: Operation) -> float:
+        times = self._durations[operation]
         return median_low(times) if times else 0.0  # the low median ignores a kernel's slow first launch
 
     def run(self, operation: Operation, request: Callable[[], Event | None]) -> Event | None:
         """Enqueue an operation and return its event. If a measurement is due, also synchronize and time it."""
         if operation is Operation.MERGE:
-            self._merges += 1
-        if operation not in self._due:
+            self._merge_count += 1
+        if operation not in self._operations_to_time:
             return request()
         call_time = time.perf_counter()
         _wait_for(self._backend.record())
         start_time = time.perf_counter()
         event = request()
         _wait_for(event)
-        self._times[operation].append(time.perf_counter() - start_time)
-        self._timed.add(operation)
+        self._durations[operation].append(time.perf_counter() - start_time)
+        self._timed_operations.add(operation)
         self._waited_s += start_time - call_time
         return event
 
     def end_step(self) -> StepTimes:
         """Return and reset this step's timings, and advance the measurement schedule."""
-        times = StepTimes(self._waited_s, self._merges * self._seconds(Operation.MERGE))
+        times = StepTimes(self._waited_s, self._merge_count * self._median_seconds(Operation.MERGE))
         self._waited_s = 0.0
-        self._merges = 0
-        self._due -= self._timed
-        self._timed.clear()
-        self._steps += 1
-        if self._steps == self._interval:
-            self._due = set(Operation)
-            self._steps = 0
-            self._interval = min(4 * self._interval, _MAX_INTERVAL_STEPS)
+        self._merge_count = 0
+        self._operations_to_time -= self._timed_operations
+        self._timed_operations.clear()
+        self._steps_in_interval += 1
+        if self._steps_in_interval == self._interval_steps:
+            self._operations_to_time = set(Operation)
+            self._steps_in_interval = 0
+            self._interval_steps = min(4 * self._interval_steps, _MAX_INTERVAL_STEPS)
         return times
 
 

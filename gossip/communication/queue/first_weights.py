@@ -21,7 +21,7 @@ def weights_are_lost(queue: Peers[Any]) -> bool:
 
     Peers that have been unreachable for a long time are ignored, because their host may never return.
     """
-    if queue.joining.awaits_members():
+    if queue.joining.awaits_remote_peers():
         return False
     return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.expected())
 

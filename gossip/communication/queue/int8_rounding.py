@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.queue.copy_backends import conversion_chunk_size
-from gosgd.gossip.weights.int8_format import GROUP
+from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
 _QUANT_MAX = 126
@@ -28,12 +28,12 @@ _SAME_WIDTH_INT = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 
 def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
-    """Quantize `weights` into `values`, in a single pass when compiled. `noise` has shape [_NOISE_GROUPS, GROUP].
+    """Quantize `weights` into `values`, in a single pass when compiled. `noise` has shape [_NOISE_GROUPS, group size].
 
     The scales are returned, because `torch.compile` cannot mutate views of one tensor that have different dtypes.
     """
     # Static sizes let the compiler unroll the inner loops and index the noise without a division.
-    torch._check(weights.shape[1] == GROUP)  # type: ignore[no-untyped-call]
+    torch._check(weights.shape[1] == QUANT_GROUP_SIZE)  # type: ignore[no-untyped-call]
     torch._check(noise.shape[0] == _NOISE_GROUPS)  # type: ignore[no-untyped-call]
     upcast = weights.to(noise.dtype)
     # `tiny` avoids dividing an all-zero group by zero. Adding it after `amax` would compile to a separate loop.
@@ -45,7 +45,7 @@ def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
 
 def _fused_merge(weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
     """Dequantize a message and merge it into `weights`, in a single pass when compiled."""
-    torch._check(weights.shape[1] == GROUP)  # type: ignore[no-untyped-call]
+    torch._check(weights.shape[1] == QUANT_GROUP_SIZE)  # type: ignore[no-untyped-call]
     upcast_weights = weights.to(scales.dtype)
     weights.copy_(upcast_weights + weight * (values * scales - upcast_weights))
 
@@ -62,17 +62,17 @@ class Int8Quantizer:
     def __init__(self, vector: Tensor, seed: int | str, compile_after: int = COMPILE_BREAK_EVEN_NUMEL) -> None:
         self._device = vector.device
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
-        self._groups = max(1, conversion_chunk_size(vector) // GROUP)
+        self._groups = max(1, conversion_chunk_size(vector) // QUANT_GROUP_SIZE)
         self._generator = random.Random(seed)
-        self._round = CompiledWithFallback(_fused_quantize, self._quantize_in_chunks, _SMALL, compile_after)
+        self._quantize = CompiledWithFallback(_fused_quantize, self._quantize_in_chunks, _SMALL, compile_after)
         self._merge = CompiledWithFallback(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
 
     @cached_property
     def _scratch(self) -> Tensor:
-        return torch.empty(self._groups, GROUP, dtype=self._dtype, device=self._device)
+        return torch.empty(self._groups, QUANT_GROUP_SIZE, dtype=self._dtype, device=self._device)
 
     @cached_property
-    def _noise(self) -> Tensor:
+    def _noise_table(self) -> Tensor:
         """Precomputed noise table: a shuffled uniform grid on (0, 1), tiled.
 
         Drawing fresh random numbers would dominate the run time. The table is read at a random offset, so every weight
@@ -80,18 +80,20 @@ class Int8Quantizer:
         """
         generator = torch.Generator().manual_seed(self._generator.getrandbits(63))
         permutation = torch.randperm(_NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
-        num_repeats = 1 + -(-max(self._groups, _NOISE_GROUPS) * GROUP // _NOISE_PERIOD)
+        num_repeats = 1 + -(-max(self._groups, _NOISE_GROUPS) * QUANT_GROUP_SIZE // _NOISE_PERIOD)
         return permutation.add_(0.5).div_(_NOISE_PERIOD).to(self._device, non_blocking=True).repeat(num_repeats)
 
     def round(self, weights: Tensor, values: Tensor, scales: Tensor) -> None:
-        """Quantize `weights` [groups, GROUP] into `values` of the same shape and `scales` [groups, 1].
+        """Quantize `weights` [groups, group size] into `values` of the same shape and `scales` [groups, 1].
 
         A non-finite weight makes its group's scale non-finite, so the receiver can detect the divergence.
         """
-        scales.copy_(self._round(weights, values, self._sample_noise(_NOISE_GROUPS)))
+        scales.copy_(self._quantize(weights, values, self._sample_noise(_NOISE_GROUPS)))
 
     def _sample_noise(self, groups: int) -> Tensor:
-        return self._noise.as_strided((groups, GROUP), (GROUP, 1), self._generator.randrange(_NOISE_PERIOD))
+        return self._noise_table.as_strided(
+            (groups, QUANT_GROUP_SIZE), (QUANT_GROUP_SIZE, 1), self._generator.randrange(_NOISE_PERIOD)
+        )
 
     def _quantize_in_chunks(self, weights: Tensor, values: Tensor, _: Tensor) -> Tensor:
         """Eager fallback that quantizes chunk by chunk in a reusable scratch buffer."""

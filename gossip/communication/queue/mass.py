@@ -1,7 +1,7 @@
 """Fixed-point arithmetic for mass, the push-sum weight of workers and messages.
 
-Mass is counted in integer units, and lambda in formulas is units / `TOTAL`. Integers are conserved exactly by every
-transfer, whereas a floating-point total would drift.
+Mass is counted in integer units, and lambda in formulas is units / `TOTAL_MASS`. Integers are conserved exactly by
+every transfer, whereas a floating-point total would drift.
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-TOTAL = 1 << 62
+TOTAL_MASS = 1 << 62
 """Total mass units in a job, which corresponds to a push-sum weight of 1."""
 LOW_MASS_THRESHOLD, MASS_TOP_UP = 1 << 20, 1 << 36
 """A worker whose push-sum weight falls below the threshold adds up to `MASS_TOP_UP` units to it. Worker failures
 destroy weight, and without a top-up the integer weight would eventually be too small to halve for a message."""
-MAX_MASS = TOTAL + TOTAL // 16
+MAX_MASS = TOTAL_MASS + TOTAL_MASS // 16
 """Upper bound on the mass that one worker can hold."""
 
 
@@ -22,11 +22,11 @@ def initial_masses(workers: int) -> list[int]:
     """Split the total mass evenly among the initial workers. The lowest ranks get the remainder."""
     if workers < 1:
         raise ValueError(f"got {workers} workers, expected at least 1")
-    mass_per_worker, remainder = divmod(TOTAL, workers)
+    mass_per_worker, remainder = divmod(TOTAL_MASS, workers)
     return [mass_per_worker + (worker < remainder) for worker in range(workers)]
 
 
-def split(mass_units: int, parts: int = 2) -> tuple[int, int]:
+def split_mass(mass_units: int, parts: int = 2) -> tuple[int, int]:
     """Split a mass exactly into (kept, sent), where the sent fraction is 1 / `parts`.
 
     The default halves the mass (thesis alg. 4). The sender keeps the remainder, so a single unit is never sent.
@@ -66,10 +66,10 @@ class MassLedger:
 
     @property
     def total(self) -> int:
-        """Accounted mass, excluding newly created mass. The protocol guarantees that this equals `TOTAL`."""
+        """Accounted mass, excluding newly created mass. The protocol guarantees that this equals `TOTAL_MASS`."""
         return sum(self.held.values()) + self.in_flight + self.lost - self.minted
 
     @property
     def balanced(self) -> bool:
         """Whether mass is exactly conserved."""
-        return self.total == TOTAL
+        return self.total == TOTAL_MASS

@@ -13,7 +13,7 @@ from collections.abc import Callable, Container, Mapping
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import MASK, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.control_block import UINT64_MASK, ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader
 from gosgd.gossip.communication.membership.member import FinalModel, WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
@@ -31,7 +31,7 @@ class _SentMass(NamedTuple):
     """Summary of the mass that a worker has sent through one mailbox."""
 
     shares: int  # total mass of all messages, except reclaimed messages
-    unread: int  # mass of the last message if it is unacknowledged, otherwise 0
+    unread_mass: int  # mass of the last message if it is unacknowledged, otherwise 0
     receiver: WorkerId  # recipient of the last message
     given_up: bool = False  # whether the last message was marked as lost
 
@@ -49,7 +49,7 @@ def _assume_same_host(worker_id: WorkerId, other: WorkerId) -> bool:
     return True
 
 
-def balance(
+def compute_ledger(
     words: Mapping[WorkerId, ControlBlock],
     live_workers: set[WorkerId],
     capacity: int,
@@ -83,39 +83,39 @@ def balance(
         status = WorkerStatus(words[worker_id])
         minted_mass += status.minted_mass
         worker_mass = status.initial_mass + status.minted_mass
-        for rank, block in {*reader.announced(), *reader.acknowledged()}:
+        for rank, block in {*reader.used_outboxes(), *reader.used_inboxes()}:
             received_mass = reader.received_mass(rank, block)
             sent = _sent_mass(readers, worker_id, rank, block)
             if rank in unknown_ranks and sent.receiver not in readers:
-                sent = sent._replace(unread=0)  # the unknown receiver may have read the message
+                sent = sent._replace(unread_mass=0)  # the unknown receiver may have read the message
             worker_mass += received_mass - sent.shares
             route = (worker_id.rank, rank, block)
             missing_mass[rank, worker_id.rank, block] -= received_mass
-            missing_mass[route] += sent.shares - sent.unread
-            max_lost_mass[route] += reader.abandoned_mass(rank, block)
+            missing_mass[route] += sent.shares - sent.unread_mass
+            max_lost_mass[route] += reader.total_lost_mass(rank, block)
             is_same_host = same_host(worker_id, sent.receiver)
-            if worker_id not in live_workers and not sent.unread and not is_same_host:
+            if worker_id not in live_workers and not sent.unread_mass and not is_same_host:
                 # Either of the last two messages may have been lost on its way to the other host.
                 max_lost_mass[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
             recoverable = worker_id in live_workers or (sent.receiver in live_workers and is_same_host)
             if recoverable and not sent.given_up:
-                in_flight += sent.unread
+                in_flight += sent.unread_mass
             else:
-                lost_mass += sent.unread
+                lost_mass += sent.unread_mass
         if worker_id in live_workers:
-            held_mass[worker_id] = worker_mass & MASK
+            held_mass[worker_id] = worker_mass & UINT64_MASK
         else:
-            lost_mass += worker_mass & MASK
+            lost_mass += worker_mass & UINT64_MASK
     untracked_mass = _unclaimed_mass(words, founders)
     for route, route_mass in missing_mass.items():
         if route[0] in unknown_ranks or route[1] in unknown_ranks:
             untracked_mass += route_mass
-        elif route_mass & MASK <= max_lost_mass[route]:
-            lost_mass += route_mass & MASK
-    if untracked_mass & MASK <= MAX_MASS:
-        lost_mass += untracked_mass & MASK
-    elif -untracked_mass & MASK <= _MAX_UNTRACKED_TOP_UP:
-        minted_mass += -untracked_mass & MASK
+        elif route_mass & UINT64_MASK <= max_lost_mass[route]:
+            lost_mass += route_mass & UINT64_MASK
+    if untracked_mass & UINT64_MASK <= MAX_MASS:
+        lost_mass += untracked_mass & UINT64_MASK
+    elif -untracked_mass & UINT64_MASK <= _MAX_UNTRACKED_TOP_UP:
+        minted_mass += -untracked_mass & UINT64_MASK
     return MassLedger(held_mass, in_flight, lost_mass, minted_mass)
 
 
@@ -137,7 +137,7 @@ def _sent_mass(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, r
         return _SentMass(0, 0, worker_id)
     total_mass = reader.sent_mass(rank, block, sequence)
     last_mass = reader.details(rank, block, sequence).shares
-    if announcement.taken_back:
+    if announcement.is_reclaimed:
         return _SentMass(total_mass - last_mass, 0, worker_id)
     receiver = WorkerId(rank, announcement.generation)
     # An acknowledgement to the sender's restarted process implies this one, because older messages are read first.
@@ -156,7 +156,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
         TimeoutError: no consistent snapshot was obtained within `attempts` tries or `timeout_s` seconds.
     """
     fence = load_fence()
-    size = control_block.size(job.capacity * job.blocks)
+    size = control_block.word_count(job.capacity * job.blocks)
     exited_workers = {
         worker_id: job.open(worker_id)
         for worker_id in job.all_members()
@@ -168,7 +168,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
     while num_attempts == 0 or (num_attempts < attempts and time.monotonic() < deadline):
         num_attempts += 1
         fence()
-        control_blocks = {worker_id: _copy(job.open(worker_id), range(size)) for worker_id in fields_before}
+        control_blocks = {worker_id: _copy_words(job.open(worker_id), range(size)) for worker_id in fields_before}
         fence()
         fields_after = _copy_mass_fields(job, exited_workers)
         if fields_after == fields_before:
@@ -185,7 +185,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
                 if WorkerStatus(control_words).final_model == FinalModel.HELD
             }
             unknown_ranks = job.ranks_with_unknown_words()
-            return balance(
+            return compute_ledger(
                 control_blocks, live_workers, job.capacity, founders, job.same_host, job.blocks, unknown_ranks
             )
         fields_before = fields_after
@@ -194,7 +194,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
     )
 
 
-def _copy(control_words: ControlBlock, indices: range) -> ControlBlock:
+def _copy_words(control_words: ControlBlock, indices: range) -> ControlBlock:
     """Copy part of a control block. A memoryview is copied in one call, to minimize races with mass transfers."""
     if isinstance(control_words, memoryview):
         return memoryview(control_words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
@@ -207,7 +207,7 @@ def _copy_mass_fields(job: MemberTable, exited_workers: Container[WorkerId]) -> 
     first_acknowledgement = control_block.acknowledgement_index(num_mailboxes, 0)
     announcements = range(control_block.HEADER_SIZE, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
     acknowledgements = range(
-        first_acknowledgement, control_block.size(num_mailboxes), control_block.ACKNOWLEDGEMENT_SIZE
+        first_acknowledgement, control_block.word_count(num_mailboxes), control_block.ACKNOWLEDGEMENT_SIZE
     )
     fields = {}
     for worker_id in job.all_members():
@@ -217,7 +217,7 @@ def _copy_mass_fields(job: MemberTable, exited_workers: Container[WorkerId]) -> 
             fields[worker_id] = _MassFields(
                 status.initial_mass,
                 status.minted_mass,
-                _copy(control_words, announcements),
-                _copy(control_words, acknowledgements),
+                _copy_words(control_words, announcements),
+                _copy_words(control_words, acknowledgements),
             )
     return fields

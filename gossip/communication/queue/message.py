@@ -36,7 +36,7 @@ class PendingSend:
 
     id: MessageId
     slot: int  # index of the message buffer
-    location: int  # packed buffer index and wire format
+    slot_descriptor: int  # packed buffer index and wire format
     shares: int  # push-sum weight of the message
     step: int  # the sender's step at send time
 

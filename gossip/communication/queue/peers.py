@@ -70,7 +70,9 @@ class Peers(ABC, Generic[PeerType]):
             if rank != self.transport.me.rank and count > known_generations:
                 worker_ids = self.transport.members_of(rank, count)
                 *replaced_peers, latest_peer = [
-                    self._peer(worker_id) for worker_id in worker_ids if worker_id.generation >= known_generations
+                    self._create_peer(worker_id)
+                    for worker_id in worker_ids
+                    if worker_id.generation >= known_generations
                 ]
                 if replaced_peers:
                     self._set_peers(self.peers + replaced_peers)
@@ -83,7 +85,7 @@ class Peers(ABC, Generic[PeerType]):
         self.peers = peers
         self.peer_statuses = [peer.status for peer in peers]
 
-    def _peer(self, worker_id: WorkerId) -> PeerType:
+    def _create_peer(self, worker_id: WorkerId) -> PeerType:
         control_block = self.transport.open(worker_id)
         seen_words = [0] * self.transport.blocks
         peer = self._peer_type(

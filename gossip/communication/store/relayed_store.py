@@ -38,19 +38,19 @@ class RelayedStore(Store):
         super().__init__()
         self._local_dir = directory.path / _LOCAL_RECORDS_DIR
         self._remote_dir = directory.path / _REMOTE_RECORDS_DIR
-        self._delivered: Mapping[str, str] = {}
+        self._remote_records: Mapping[str, str] = {}
 
     # ---- called by workers
 
     def set(self, key: str, value: str) -> None:
         """Write a value, which the supervisor relays to the other hosts."""
-        _write(self._local_dir, key, value)
+        _write_record(self._local_dir, key, value)
 
     def get(self, key: str) -> bytes:
         """Return a key's value, preferring local over relayed records. Returns empty bytes for a missing key."""
         for folder in (self._local_dir, self._remote_dir):
             with contextlib.suppress(FileNotFoundError):
-                return _file(folder, key).read_bytes()
+                return _record_path(folder, key).read_bytes()
         return b""
 
     def add(self, key: str, value: int) -> int:
@@ -86,22 +86,22 @@ class RelayedStore(Store):
 
     def deliver(self, records: Mapping[str, str]) -> None:
         """Replace the local copy of the other hosts' records."""
-        for key in self._delivered.keys() - records.keys():
-            _file(self._remote_dir, key).unlink(missing_ok=True)
+        for key in self._remote_records.keys() - records.keys():
+            _record_path(self._remote_dir, key).unlink(missing_ok=True)
         for key, value in records.items():
-            if value != self._delivered.get(key):
-                _write(self._remote_dir, key, value)
-        self._delivered = records
+            if value != self._remote_records.get(key):
+                _write_record(self._remote_dir, key, value)
+        self._remote_records = records
 
 
-def _file(folder: Path, key: str) -> Path:
+def _record_path(folder: Path, key: str) -> Path:
     return folder / quote(key, safe="")
 
 
-def _write(folder: Path, key: str, value: str) -> None:
+def _write_record(folder: Path, key: str, value: str) -> None:
     with contextlib.suppress(FileNotFoundError):  # the job has ended
         folder.mkdir(mode=0o700, exist_ok=True)
-    write_shm_text(_file(folder, key), value)
+    write_shm_text(_record_path(folder, key), value)
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,7 @@ class HostFile:
 
     def write(self, directory: ShmDirectory) -> None:
         """Write the settings file. Call this before starting the workers."""
-        _write(directory.path, _HOST_FILE, json.dumps(asdict(self)))
+        _write_record(directory.path, _HOST_FILE, json.dumps(asdict(self)))
 
 
 def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | None:

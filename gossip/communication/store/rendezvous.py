@@ -63,7 +63,7 @@ class Hosts:
         """Wait for a value written by any host, and return it. Raises `TimeoutError` if it does not arrive."""
         return Records(self.store, self.key).get(f"{self.prefix}/{name}", timeout_s)
 
-    def leaders(self) -> list[int]:
+    def lowest_ranks(self) -> list[int]:
         """The lowest rank of every host."""
         return [min(ranks) for ranks in self.ranks]
 
@@ -126,9 +126,9 @@ def _running_job_key(prefix: str) -> str:
     return f"{_RUNNING_JOB_KEY}/{prefix.rpartition('/')[2]}"
 
 
-def interface(address: str) -> str | None:
+def interface_for_address(address: str) -> str | None:
     """Return the network interface that routes to an address, or None if it is unknown."""
-    return _interfaces().get(_local_address_for(address) or "")
+    return _interfaces_by_ip().get(_local_address_for(address) or "")
 
 
 def listening_address(hosts: Hosts) -> str:
@@ -137,7 +137,7 @@ def listening_address(hosts: Hosts) -> str:
     Raises:
         UserError: MASTER_ADDR cannot be resolved or has no route.
     """
-    for address, name in _interfaces().items():
+    for address, name in _interfaces_by_ip().items():
         if name == hosts.interface and not address.startswith("fe80:"):  # link-local IPv6 needs a scope id
             return address
     master_addr = os.environ.get("MASTER_ADDR", "127.0.0.1")
@@ -168,7 +168,7 @@ def _source_address(family: int, address: str) -> str:
         return str(probe.getsockname()[0])
 
 
-def _interfaces() -> dict[str, str]:
+def _interfaces_by_ip() -> dict[str, str]:
     """Map this host's IP addresses to interface names. Only each interface's primary IPv4 address is included."""
     interface_by_ip = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:

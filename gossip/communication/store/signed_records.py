@@ -25,13 +25,13 @@ from torch.distributed import DistNetworkError, DistStoreError
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-SECRET = "GOSGD_SECRET"
+SECRET_ENV = "GOSGD_SECRET"
 """Environment variable with the secret that the workers of a job share."""
 
 _MIN_SECRET_LENGTH = 16
-_FORMAT = b"gosgd record 1"
+_RECORD_FORMAT_TAG = b"gosgd record 1"
 _POLL_S = 0.05
-_INVALID_S = 5.0
+_INVALID_RECORD_GRACE_S = 5.0
 """How long to keep waiting for a valid record after reading a record with a bad signature."""
 
 _log = logging.getLogger("gosgd")
@@ -52,7 +52,7 @@ def verify(key: bytes, name: str, record: bytes) -> Any:
 
 
 def _digest(key: bytes, name: str, payload: bytes) -> bytes:
-    parts = [_FORMAT, name.encode(), payload]
+    parts = [_RECORD_FORMAT_TAG, name.encode(), payload]
     # Length prefixes prevent an attacker from shifting bytes between the name and the value.
     message = b"".join(len(part).to_bytes(8, "big") + part for part in parts)
     return hmac.new(key, message, hashlib.sha256).hexdigest().encode()
@@ -77,7 +77,7 @@ class Records:
         """Return a record's value. Raises `ValueError` if it was tampered with or signed for another key or path."""
         return verify(self._key, path, record)
 
-    def _open(self, path: str, record: bytes) -> Any:
+    def _unseal_or_none(self, path: str, record: bytes) -> Any:
         try:
             return self._unseal(path, record)
         except ValueError:
@@ -85,29 +85,29 @@ class Records:
 
     def exists(self, name: str) -> bool:
         """Return whether a record exists, without checking its signature."""
-        return bool(self._raw(self._path(name)))
+        return bool(self._read_raw(self._store_key(name)))
 
     def read(self, name: str) -> Any:
         """Return a record's value without blocking, or None if the record is missing or invalid."""
-        path = self._path(name)
-        return self._open(path, self._raw(path))
+        path = self._store_key(name)
+        return self._unseal_or_none(path, self._read_raw(path))
 
     def put(self, name: str, value: Any) -> None:
-        path = self._path(name)
+        path = self._store_key(name)
         self._store.set(path, self._seal(path, value))
 
     def delete(self, name: str) -> None:
-        self._store.delete_key(self._path(name))
+        self._store.delete_key(self._store_key(name))
 
     def update(self, name: str, change: Callable[[Any], Any]) -> Any:
         """Atomically replace a value with `change(value)`, and return the new value.
 
         `change` receives None for a missing record, and is called again if another host writes concurrently.
         """
-        path = self._path(name)
+        path = self._store_key(name)
         while True:
-            record = self._raw(path)
-            old_value = self._open(path, record)
+            record = self._read_raw(path)
+            old_value = self._unseal_or_none(path, record)
             new_value = change(old_value)
             if new_value == old_value:
                 return new_value
@@ -118,10 +118,10 @@ class Records:
             if self._store.compare_set(path, record.decode(), signed_record) == signed_record.encode():
                 return new_value
 
-    def _path(self, name: str) -> str:
+    def _store_key(self, name: str) -> str:
         return f"{self._prefix}/{name}" if self._prefix else name
 
-    def _raw(self, path: str) -> bytes:
+    def _read_raw(self, path: str) -> bytes:
         # `get` would block on a missing key. `compare_set` returns the current value, or creates an empty value.
         return self._store.compare_set(path, "", "")
 
@@ -131,7 +131,7 @@ class Records:
         Raises:
             TimeoutError: no valid record arrived in time.
         """
-        name = self._path(name)
+        name = self._store_key(name)
         start_time = time.monotonic()
         deadline = start_time + timeout_s
         invalid_record: bytes | None = None
@@ -150,14 +150,16 @@ class Records:
                 reason = "the records found have a wrong signature"
                 if record != invalid_record:
                     _log.warning("rendezvous store: record %r is ignored: %s", name, error)
-                    grace_s = _INVALID_S if record else 0.0  # an empty record means that its writer has timed out
+                    grace_s = (
+                        _INVALID_RECORD_GRACE_S if record else 0.0
+                    )  # an empty record means that its writer has timed out
                     deadline = min(start_time + timeout_s, time.monotonic() + grace_s)
                 invalid_record = record
                 time.sleep(_POLL_S)
         raise TimeoutError(
             f"rendezvous failed: got no record {name!r} of this job in {time.monotonic() - start_time:.0f} s, {reason};"
-            f" expected all workers to have the same MASTER_ADDR, MASTER_PORT and {SECRET} (or, if {SECRET} is not set,"
-            f" the same file {secret_file()})"
+            f" expected all workers to have the same MASTER_ADDR, MASTER_PORT and {SECRET_ENV} (or, if {SECRET_ENV} is"
+            f" not set, the same file {secret_file()})"
         )
 
 
@@ -169,7 +171,7 @@ def job_key(environment: Mapping[str, str] = os.environ) -> bytes:
     """
     env_names = ("TORCHELASTIC_RUN_ID", "MASTER_ADDR", "MASTER_PORT")
     job_identity = json.dumps([environment.get(name, "") for name in env_names])
-    return hmac.new(_secret(environment), job_identity.encode(), hashlib.sha256).digest()
+    return hmac.new(_read_secret(environment), job_identity.encode(), hashlib.sha256).digest()
 
 
 def secret_file() -> Path:
@@ -181,13 +183,13 @@ def secret_file() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or home / ".local" / "state") / "gosgd" / "secret"
 
 
-def _secret(environment: Mapping[str, str]) -> bytes:
-    secret = environment.get(SECRET)
+def _read_secret(environment: Mapping[str, str]) -> bytes:
+    secret = environment.get(SECRET_ENV)
     if secret is None:
         return _load_or_create_secret(secret_file())
     if len(secret) < _MIN_SECRET_LENGTH:
         raise UserError(
-            f"got {SECRET} with {len(secret)} characters, expected at least {_MIN_SECRET_LENGTH};"
+            f"got {SECRET_ENV} with {len(secret)} characters, expected at least {_MIN_SECRET_LENGTH};"
             " one can be made with openssl rand -hex 32"
         )
     return secret.encode()
@@ -204,11 +206,13 @@ def _load_or_create_secret(path: Path) -> bytes:
         with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
             file_stat, secret = os.fstat(file.fileno()), file.read(1 << 12).strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"the secret file {path} cannot be created or read ({error}); set {SECRET} instead") from None
+        raise UserError(
+            f"the secret file {path} cannot be created or read ({error}); set {SECRET_ENV} instead"
+        ) from None
     is_private = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == os.getuid() and not file_stat.st_mode & 0o077
     if not is_private or len(secret) < _MIN_SECRET_LENGTH:
         raise UserError(
             f"the secret file {path} is readable by others or invalid, expected a file that you own with mode 0600 and"
-            f" {_MIN_SECRET_LENGTH} characters or more; delete it, so that a new one is created, or set {SECRET}"
+            f" {_MIN_SECRET_LENGTH} characters or more; delete it, so that a new one is created, or set {SECRET_ENV}"
         )
     return secret.encode()

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 _ERROR_ALREADY_REGISTERED = 712
-_PORTABLE = 1  # pins the memory for all CUDA contexts, not only the current context
+_MEMHOSTREGISTER_PORTABLE = 1  # pins the memory for all CUDA contexts, not only the current context
 
 
 class DriverError(OSError):
@@ -71,7 +71,10 @@ class Driver:
         try:
             with self.current():
                 self.call(
-                    "cuMemHostRegister_v2", ctypes.c_void_p(address), ctypes.c_size_t(size), ctypes.c_uint(_PORTABLE)
+                    "cuMemHostRegister_v2",
+                    ctypes.c_void_p(address),
+                    ctypes.c_size_t(size),
+                    ctypes.c_uint(_MEMHOSTREGISTER_PORTABLE),
                 )
         except DriverError as error:
             if error.errno != _ERROR_ALREADY_REGISTERED:

@@ -19,15 +19,15 @@ _log = logging.getLogger("gosgd")
 
 _HANDLE_BYTES = 64
 _LAZY_PEER_ACCESS = 1
-_CUDA, _CPU = 2, 1  # device types in DLPack
-_DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16), torch.bfloat16: (4, 16)}
+_DLPACK_CUDA, _DLPACK_CPU = 2, 1  # device types in DLPack
+_DL_DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16), torch.bfloat16: (4, 16)}
 _ALLOCATION_GRANULARITY = 1 << 21
 """The driver's allocation and export granularity. A smaller allocation may share its block with unrelated data."""
 
 _is_allowed = True  # cleared to disable CUDA IPC in this process
 
 
-class _Handle(ctypes.Structure):
+class _IpcMemHandle(ctypes.Structure):
     _fields_ = (("reserved", ctypes.c_char * _HANDLE_BYTES),)
 
 
@@ -43,7 +43,7 @@ class CudaIpc:
         Raises:
             DriverError: the GPU is out of memory.
         """
-        pointer, handle = ctypes.c_uint64(), _Handle()
+        pointer, handle = ctypes.c_uint64(), _IpcMemHandle()
         nbytes = -(-elements * dtype.itemsize // _ALLOCATION_GRANULARITY) * _ALLOCATION_GRANULARITY
         with self._driver.current():
             try:
@@ -74,7 +74,7 @@ class CudaIpc:
         """
         pointer = ctypes.c_uint64()
         with self._driver.current():
-            ipc_handle, flags = _Handle.from_buffer_copy(handle), ctypes.c_uint(_LAZY_PEER_ACCESS)
+            ipc_handle, flags = _IpcMemHandle.from_buffer_copy(handle), ctypes.c_uint(_LAZY_PEER_ACCESS)
             self._driver.call("cuIpcOpenMemHandle_v2", ctypes.byref(pointer), ipc_handle, flags)
         return as_tensor(pointer.value, elements, dtype, self.device)
 
@@ -105,7 +105,7 @@ def get_cuda_ipc(vector: Tensor) -> CudaIpc | None:
         return None
 
 
-class _DataType(ctypes.Structure):
+class _DLDataType(ctypes.Structure):
     _fields_ = (("code", ctypes.c_uint8), ("bits", ctypes.c_uint8), ("lanes", ctypes.c_uint16))
 
 
@@ -117,7 +117,7 @@ class _ManagedTensor(ctypes.Structure):
         ("device_type", ctypes.c_int32),
         ("device_id", ctypes.c_int32),
         ("ndim", ctypes.c_int32),
-        ("dtype", _DataType),
+        ("dtype", _DLDataType),
         ("shape", ctypes.c_void_p),
         ("strides", ctypes.c_void_p),
         ("byte_offset", ctypes.c_uint64),
@@ -134,9 +134,11 @@ def as_tensor(pointer: int, elements: int, dtype: torch.dtype, device: torch.dev
     """
     dl_tensor = _ManagedTensor()
     dl_tensor.data = pointer
-    dl_tensor.device_type, dl_tensor.device_id = (_CPU, 0) if device.type == "cpu" else (_CUDA, device.index or 0)
+    dl_tensor.device_type, dl_tensor.device_id = (
+        (_DLPACK_CPU, 0) if device.type == "cpu" else (_DLPACK_CUDA, device.index or 0)
+    )
     dl_tensor.ndim, dl_tensor.length = 1, elements
-    dl_tensor.dtype = _DataType(*_DTYPES[dtype], 1)
+    dl_tensor.dtype = _DLDataType(*_DL_DTYPES[dtype], 1)
     dl_tensor.shape = ctypes.addressof(dl_tensor) + _ManagedTensor.length.offset
     # Leak the struct on purpose: torch reads it when freeing the tensor, possibly after Python has dropped it.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(dl_tensor))

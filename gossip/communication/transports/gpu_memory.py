@@ -39,7 +39,7 @@ class GpuSlots(SlotStorage):
         super().__init__(members, me, spec)
         self._ipc = ipc
         self._extra_allocations: list[Tensor] = []
-        self.spare = 0  # GPU memory that `reserve` must keep free, in weight elements
+        self.spare_numel = 0  # GPU memory that `reserve` must keep free, in weight elements
         free_deferred_memory()
 
     def allocate(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
@@ -60,7 +60,7 @@ class GpuSlots(SlotStorage):
             pattern.copy_(expected)
             is_written = torch.equal(pattern, expected)  # also synchronizes, before peers can read the pattern
             pattern_file = self._members.file(self._worker_id, "pattern")
-            self._publish(pattern_file, handle)
+            self._write_handle(pattern_file, handle)
             return is_written and all(
                 map(self._verify_peer, sorted({*pattern_file.parent.glob("*.pattern")} - {pattern_file}))
             )
@@ -96,7 +96,7 @@ class GpuSlots(SlotStorage):
     def reserve(self, count: int) -> None:
         """Allocate `count` slots. On out-of-memory errors, halve the count until it fits, possibly down to 0."""
         try:
-            headroom = self._ipc.make(self.spare, self._spec.dtype)[0] if self.spare else None
+            headroom = self._ipc.make(self.spare_numel, self._spec.dtype)[0] if self.spare_numel else None
         except DriverError as error:
             _log.warning(
                 "worker %d: no room for message buffers in GPU memory, so messages go through host memory: %s",
@@ -121,14 +121,14 @@ class GpuSlots(SlotStorage):
         if headroom is not None:
             self._ipc.free(headroom)
         for slot, handle in allocations:
-            self._append(slot, handle)
+            self._append_slot(slot, handle)
 
     def add(self) -> None:
-        self._append(*self._ipc.make(self._spec.block_size, self._spec.dtype))
+        self._append_slot(*self._ipc.make(self._spec.block_size, self._spec.dtype))
 
-    def _append(self, slot: Tensor, handle: bytes) -> None:
+    def _append_slot(self, slot: Tensor, handle: bytes) -> None:
         self._slots[self._worker_id, self.count] = slot
-        self._publish(self._file(self._worker_id, self.count), handle)
+        self._write_handle(self._file(self._worker_id, self.count), handle)
         self.count += 1
 
     def map_all(self, worker_id: WorkerId) -> None:
@@ -137,7 +137,7 @@ class GpuSlots(SlotStorage):
             with contextlib.suppress(OSError):  # the peer may have just exited
                 self.open(worker_id, int(path.name.rpartition("-")[2]))
 
-    def _publish(self, path: Path, handle: bytes) -> None:
+    def _write_handle(self, path: Path, handle: bytes) -> None:
         write_atomically(path, lambda temp_path: temp_path.write_text(handle.hex()), flush=False)
 
     def _map(self, path: Path) -> Tensor:

@@ -20,7 +20,7 @@ class JoinPolicy:
             UserError: the worker is joining from a new host, and no remote peer responds.
         """
 
-    def awaits_members(self) -> bool:
+    def awaits_remote_peers(self) -> bool:
         """Return whether a remote peer's first response is still expected. Always False on a single host."""
         return False
 
@@ -32,10 +32,10 @@ class JoinPolicy:
         """Return whether this worker may send its weights to a joining worker. Always True on a single host."""
         return True
 
-    def offer_initial(self, weights: Tensor) -> None:
+    def offer_initial_weights(self, weights: Tensor) -> None:
         """Make the job's initial weights readable by other hosts. A no-op on a single host."""
 
-    def fetch_initial(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
+    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
         """Start downloading the job's initial weights from another host. A no-op on a single host.
 
         Args:

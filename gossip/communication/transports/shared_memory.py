@@ -10,7 +10,7 @@ import threading
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX_MASK, ControlBlock
 from gosgd.gossip.communication.membership.host_members import JobMembers, map_uint64_array
 from gosgd.gossip.communication.membership.liveness_locks import lock, unlock
 from gosgd.gossip.communication.membership.member import State, WorkerId
@@ -50,16 +50,16 @@ class SharedMemory(JobMembers, Transport):
                 f" {self.capacity}; increase run.max_workers"
             )
         self.spec = spec
-        self.reaches_all = self._sides is None
+        self.reaches_all = self._partition_ids is None
         self.me = self._claim_rank(rank, generation)
-        self._host = HostSlots(self, self.me, spec)
+        self._host_slots = HostSlots(self, self.me, spec)
         self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None
-        self._background: threading.Thread | None = None
+        self._allocator_thread: threading.Thread | None = None
         self._allocation_lock = threading.Lock()  # the network thread of `MultiHost` adds slots, too
-        self._exhausted: set[SlotStorage] = set()
-        self._notes: dict[int, tuple[tuple[int, int], str]] = {}
+        self._full_storages: set[SlotStorage] = set()
+        self._note_cache: dict[int, tuple[tuple[int, int], str]] = {}
         try:
-            control_words = map_uint64_array(self.file(self.me, "words"), self._size, create=True)
+            control_words = map_uint64_array(self.file(self.me, "words"), self._word_count, create=True)
             self.words: ControlBlock = control_words
             self._words[self.me] = control_words
             self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
@@ -76,19 +76,19 @@ class SharedMemory(JobMembers, Transport):
 
     @property
     def _storage(self) -> SlotStorage:
-        return self._gpu if self._gpu is not None and self._gpu.count else self._host
+        return self._gpu if self._gpu is not None and self._gpu.count else self._host_slots
 
     def leave_room(self, elements: int) -> None:
         if self._gpu is not None:
-            self._gpu.spare = elements
+            self._gpu.spare_numel = elements
 
     def reserve(self) -> None:
         if self._storage.count:
             return
         if self._gpu is not None and all(self.status_of(worker_id).reads_gpu for worker_id in self._live_workers()):
             self._gpu.reserve(self.spec.slots)
-        while self._storage.count < self.spec.slots and self._storage is self._host:
-            self._host.add()
+        while self._storage.count < self.spec.slots and self._storage is self._host_slots:
+            self._host_slots.add()
 
     def _live_workers(self) -> list[WorkerId]:
         return [self.me, *(worker_id for worker_id in self.members() if not self.dead(worker_id))]
@@ -113,7 +113,7 @@ class SharedMemory(JobMembers, Transport):
 
     def reachable(self, member: WorkerId) -> bool:
         """Return False if a simulated network partition separates the peer from this worker."""
-        partition_ids = self._sides
+        partition_ids = self._partition_ids
         return partition_ids is None or partition_ids[member.rank] == partition_ids[self.me.rank]
 
     def check(self, member: WorkerId) -> None:
@@ -133,11 +133,11 @@ class SharedMemory(JobMembers, Transport):
     def note_of(self, member: WorkerId) -> str:
         """Return a rank's latest membership message. The file is reread only if the message counter has changed."""
         version = member.generation, self.status_of(member).notes
-        cached_version, text = self._notes.get(member.rank, (None, ""))
+        cached_version, text = self._note_cache.get(member.rank, (None, ""))
         if version != cached_version:
             with contextlib.suppress(FileNotFoundError):  # the worker has posted nothing, or the job has ended
                 text = (self.directory.path / f"note-{member.rank}").read_text()
-            self._notes[member.rank] = version, text
+            self._note_cache[member.rank] = version, text
         return text
 
     def map_slots(self, member: WorkerId) -> None:
@@ -149,9 +149,9 @@ class SharedMemory(JobMembers, Transport):
         word = self.spec.encode(slot, exact)
         if self._storage is self._gpu and self.status_of(receiver).reads_gpu:
             return word | ON_GPU
-        if slot < self._host.count:
+        if slot < self._host_slots.count:
             return word
-        self._add_slots(self._host, self.slots(), f"worker {receiver.rank} cannot read GPU memory")
+        self._add_slots(self._host_slots, self.slots(), f"worker {receiver.rank} cannot read GPU memory")
         return None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
@@ -160,9 +160,9 @@ class SharedMemory(JobMembers, Transport):
         Raises:
             SlotLostError: the sender exited before its GPU memory was mapped.
         """
-        index = word & SLOT_INDEX
+        index = word & SLOT_INDEX_MASK
         if not word & ON_GPU:
-            return self.spec.decode(self._host.open(member, index), word)
+            return self.spec.decode(self._host_slots.open(member, index), word)
         if self._gpu is None:
             raise ValueError(f"got a message in GPU memory from worker {member.rank}, expected one in host memory")
         try:
@@ -182,7 +182,7 @@ class SharedMemory(JobMembers, Transport):
             self._start_allocation(storage, count, reason, planned)
 
     def _start_allocation(self, storage: SlotStorage, count: int, reason: str, planned: bool) -> None:
-        if storage in self._exhausted or (self._background is not None and self._background.is_alive()):
+        if storage in self._full_storages or (self._allocator_thread is not None and self._allocator_thread.is_alive()):
             return
 
         def allocate_slots() -> None:
@@ -190,7 +190,7 @@ class SharedMemory(JobMembers, Transport):
                 while storage.count < count:
                     storage.add()
             except (UserError, OSError) as error:
-                self._exhausted.add(storage)
+                self._full_storages.add(storage)
                 _log.warning(
                     "worker %d: cannot allocate another message buffer, so messages are skipped while all existing"
                     " buffers are in use: %s",
@@ -203,10 +203,10 @@ class SharedMemory(JobMembers, Transport):
         exceeds_model_size = count > spec.blocks and not spec.slot_bytes
         level = logging.WARNING if exceeds_model_size and not planned else logging.INFO
         _log.log(level, "worker %d: %s; allocating %d MB for more message buffers", self.me.rank, reason, megabytes)
-        self._background = threading.Thread(target=allocate_slots, name="gosgd-slots", daemon=True)
-        self._background.start()
+        self._allocator_thread = threading.Thread(target=allocate_slots, name="gosgd-slots", daemon=True)
+        self._allocator_thread.start()
         if self.clock.simulated:
-            self._background.join()  # thread timing must not decide which sends a simulation skips
+            self._allocator_thread.join()  # thread timing must not decide which sends a simulation skips
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Map the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
@@ -215,7 +215,7 @@ class SharedMemory(JobMembers, Transport):
         newest complete snapshot is kept, so that the job can recover even if all workers have failed.
         """
         if create:
-            self._remove_publications(
+            self._remove_old_snapshots(
                 [worker_id for worker_id in self.workers_with_file(member.rank, "published") if worker_id < member]
             )
         shape = self.spec.blocks + 1, self.spec.block_size
@@ -223,9 +223,9 @@ class SharedMemory(JobMembers, Transport):
         # Readers skip prefaulting, because evaluation maps each file once per block and reads only that block.
         return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
-    def _remove_publications(self, old_ids: list[WorkerId]) -> None:
+    def _remove_old_snapshots(self, old_ids: list[WorkerId]) -> None:
         fully_published_ids = [
-            worker_id for worker_id in old_ids if self.open(worker_id)[control_block.PUBLISHED] >= self.spec.blocks
+            worker_id for worker_id in old_ids if self.open(worker_id)[control_block.PUBLISH_COUNT] >= self.spec.blocks
         ]
         if fully_published_ids and self.status.state < State.ACTIVE:
             old_ids.remove(fully_published_ids[-1])
@@ -234,15 +234,15 @@ class SharedMemory(JobMembers, Transport):
 
     def discard(self, member: WorkerId) -> None:
         """Delete a worker's slots. Existing mappings stay valid until they are released."""
-        self._host.discard(member)
+        self._host_slots.discard(member)
         if self._gpu is not None:
             self._gpu.discard(member)
 
     def close(self) -> None:
         """Release all mappings and then the liveness lock, after which peers consider this worker to have exited."""
-        if self._background is not None:
-            self._background.join()
-        self._host.close()
+        if self._allocator_thread is not None:
+            self._allocator_thread.join()
+        self._host_slots.close()
         if self._gpu is not None:
             self._gpu.close()
         super().close()

@@ -19,7 +19,7 @@ _BLOCK_SHIFT = 41
 _MIN_BLOCK_NUMEL = 1 << 20
 
 
-def default_blocks(dimension: int) -> int:
+def default_block_count(dimension: int) -> int:
     """Return how many blocks to split a vector into. Small vectors get one, since per-message overhead dominates."""
     return min(MAX_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 

@@ -49,8 +49,8 @@ class BaseWeights:
         self.blocks = split_into_blocks(parameters, len(weights) - parameters, matrices)
         self._outer_steps = [OuterStep(block.parameters, matrices, self._device) for block in self.blocks]
         self._compression = SignCompression(self._device)
-        self._pieces = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
-        self._final_packets = [0] * len(self.blocks)
+        self._block_chunks = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
+        self._final_packet_counts = [0] * len(self.blocks)
 
     def _empty_on_host(self, numel: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(numel, dtype=dtype, device="cpu", pin_memory=self._device.type != "cpu")
@@ -74,7 +74,7 @@ class BaseWeights:
         # Work in place if possible: on a CPU, page faults in a new buffer cost about as much as the compression.
         update = weights.sub_(base) if weights.dtype == torch.float32 else _extract_pseudo_gradient(weights, base)
         with self._outer_steps[number].applied_to(update, rule, retained_fraction(header.planes)):
-            for chunk in self._pieces[number]:
+            for chunk in self._block_chunks[number]:
                 for rotation, (scales, signs) in enumerate(zip(body.scales, body.signs, strict=True), header.rotation):
                     self._compression.compress(chunk.values(update), rotation, chunk.scales(scales), chunk.signs(signs))
         if update is weights:
@@ -94,7 +94,7 @@ class BaseWeights:
         body = block.body(self._to_device(packet), header.planes, self.vector.dtype)
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
         bit_planes = [*enumerate(zip(body.scales.float() * header.share, body.signs, strict=True), header.rotation)]
-        for chunk in self._pieces[number]:
+        for chunk in self._block_chunks[number]:
             for rotation, (scales, signs) in bit_planes:
                 values = self._compression.expand(rotation, chunk.scales(scales), chunk.signs(signs))
                 _add_to_weights_and_base(chunk.values(weights), chunk.values(base), values)
@@ -106,9 +106,9 @@ class BaseWeights:
         span = self.blocks[block_index].buffers
         self._weights[span].lerp_(received_values.to(self._weights.dtype), header.share)
         if header.final:  # use a running mean, so that the final model does not depend on arrival order
-            self._final_packets[block_index] += 1
-            self.vector[span].lerp_(received_values, 1 / self._final_packets[block_index])
-        elif not self._final_packets[block_index]:
+            self._final_packet_counts[block_index] += 1
+            self.vector[span].lerp_(received_values, 1 / self._final_packet_counts[block_index])
+        elif not self._final_packet_counts[block_index]:
             self.vector[span].lerp_(received_values, header.share)
 
     # ---- copying uncompressed weight blocks

@@ -34,7 +34,7 @@ from gosgd.gossip.methods.async_diloco.records import (
 )
 
 _log = logging.getLogger("gosgd")
-_REPORT_ROUNDS, _MIN_PACKETS_PER_REPORT = 2, 8
+_PACKETS_PER_WORKER_PER_REPORT, _MIN_PACKETS_PER_REPORT = 2, 8
 """Acknowledgements normally ride along with outgoing updates to save bandwidth. They are sent separately once two
 updates per worker (at least eight) are unacknowledged, so that peers can free their buffered copies."""
 _BOOTSTRAP_TIMEOUT_S = 30.0
@@ -74,7 +74,7 @@ class _PeerBlockState:
     Attributes:
         sent: the last sequence number sent for each origin. It is reset when the peer's block version changes.
         served_version: the peer's block version whose request for the global weights was last answered.
-        additions: the value of `PacketLog.additions` when the last report was sent.
+        total_applied: the value of `PacketLog.total_applied` when the last report was sent.
         due: whether a `BlockReport` must be sent, because this worker has a new packet or new requests.
     """
 
@@ -82,7 +82,7 @@ class _PeerBlockState:
     sent_report: BlockReport | None = None
     sent: dict[PacketOrigin, int] = field(default_factory=dict)
     served_version: int = -1
-    additions: int = 0
+    total_applied: int = 0
     due: bool = False
 
     def has(self, origin: PacketOrigin) -> int:
@@ -97,26 +97,29 @@ class _PeerDeliveryState:
     Attributes:
         changed: the blocks for which there may be something to send.
         last_fragment: after `close`, the number of fragments that the peer must read to have all this worker's packets.
-        silent_at: the peer's `_activity` count while it is suspected of hanging; None once it shows activity.
+        stalled_at_activity: the peer's `_activity_count` count while it is suspected of hanging; None once it shows
+            activity.
     """
 
-    views: list[_PeerBlockState]
+    block_states: list[_PeerBlockState]
     changed: set[int]
     reachable: bool = False
     last_fragment: int | None = None
-    silent_at: int | None = None
+    stalled_at_activity: int | None = None
 
     def reports(self) -> Iterator[BlockReport]:
-        return (block_state.received_report for block_state in self.views if block_state.received_report is not None)
+        return (
+            block_state.received_report for block_state in self.block_states if block_state.received_report is not None
+        )
 
-    def is_complete(self) -> bool:
+    def has_all_blocks(self) -> bool:
         return all(
             block_state.received_report is not None and block_state.received_report.complete
-            for block_state in self.views
+            for block_state in self.block_states
         )
 
     def can_bootstrap(self) -> bool:
-        return self.reachable and self.silent_at is None and self.is_complete()
+        return self.reachable and self.stalled_at_activity is None and self.has_all_blocks()
 
 
 class Delivery:
@@ -124,7 +127,8 @@ class Delivery:
 
     Attributes:
         logs: one packet log per block.
-        had_base: whether this worker has ever had all blocks of the global weights, which it needs to create packets.
+        had_global_weights: whether this worker has ever had all blocks of the global weights, which it needs to create
+            packets.
         closed: whether this worker has stopped creating packets.
         bootstrap_peer: the peer from which the global weights were requested.
         packets_sent: packets sent for block 0, counted once per receiver.
@@ -137,16 +141,16 @@ class Delivery:
     ) -> None:
         self._worker_id = transport.me
         self._base = base
-        self._sizes = limits
+        self._limits = limits
         self.channels = channels(transport, limits.slot_bytes, self._receive, limits.timed_bytes)
         self.logs = [PacketLog(limits.log_bytes) for _ in range(limits.blocks)]
         self._peer_states: dict[WorkerId, _PeerDeliveryState] = {}
-        self._untrimmed: set[int] = set()
+        self._blocks_to_trim: set[int] = set()
         self._peers_ahead: set[WorkerId] = set()  # peers that have evicted updates that this worker is missing
         self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
         self._bootstrap_progress = 0, 0.0  # the weight source's last activity count, and when it changed
         self.complete = False  # True while all blocks of the global weights are present
-        self.had_base = False
+        self.had_global_weights = False
         self.closed = False
         self.bootstrap_peer: WorkerId | None = None
         self.packets_sent = 0
@@ -159,17 +163,17 @@ class Delivery:
         """Start from this worker's copy of the global weights. Copies with equal checksums count as identical."""
         for log in self.logs:
             log.begin(checksum)
-        self._become_complete()
+        self._mark_all_blocks_present()
 
     def send(self, block: int, packet: Bytes) -> None:
         """Apply one of this worker's compressed updates locally, and queue it for broadcast."""
         assert self.complete and not self.closed
-        origin = self._origin(block)
-        self._add(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
+        origin = self._local_origin(block)
+        self._apply_packet(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
         self._mark_dirty(block, report=True)
 
     def record_direct_update(self, block: int) -> None:
-        self.logs[block].record_direct_update(self._origin(block))
+        self.logs[block].record_direct_update(self._local_origin(block))
 
     def close(self) -> None:
         """Tell the peers that this worker will create no more packets."""
@@ -184,15 +188,15 @@ class Delivery:
             self._resync_if_behind(now)
         if not self.complete:
             self._update_bootstrap_peer(now)
-        while self._untrimmed:
-            self._trim(self._untrimmed.pop())
+        while self._blocks_to_trim:
+            self._trim_log(self._blocks_to_trim.pop())
         for peer in self.channels.peers:
             peer_state = self._peer_states[peer.member]
             if peer_state.reachable:
                 self.channels.flush(peer)
                 if peer_state.changed and not peer.unsent:  # backpressure: queue nothing for a peer that is not reading
                     for block in sorted(peer_state.changed):
-                        self._serve(peer, peer_state.views[block], block)
+                        self._serve_requests(peer, peer_state.block_states[block], block)
                     peer_state.changed.clear()
                     self.channels.flush(peer)
 
@@ -208,7 +212,7 @@ class Delivery:
         all_sent = (
             not peer.unsent
             and not peer_state.changed
-            and all(block_state.received_report for block_state in peer_state.views)
+            and all(block_state.received_report for block_state in peer_state.block_states)
         )
         if all_sent and peer_state.last_fragment is None:  # anything sent later is only an acknowledgement
             peer_state.last_fragment = peer.fragments_sent
@@ -220,24 +224,24 @@ class Delivery:
         if (
             peer_state is None
             or peer_state.changed
-            or not (peer.drained and self.complete and peer_state.is_complete())
+            or not (peer.all_acknowledged and self.complete and peer_state.has_all_blocks())
         ):
             return False
-        return all(report.closed and self._differences(report) == (0, 0) for report in peer_state.reports())
+        return all(report.closed and self._count_unshared_packets(report) == (0, 0) for report in peer_state.reports())
 
     # ---- receiving
 
     def _receive(self, peer: Channel, data: bytearray) -> None:
         record = records.decode(data)
         if isinstance(record, Packet):
-            if self._add(record) and record.block == 0:
+            if self._apply_packet(record) and record.block == 0:
                 self.packets_received += 1
         elif isinstance(record, BlockReport):
             self._handle_report(peer.member, record)
         else:
             self._handle_base_block(record)
 
-    def _add(self, packet: Packet) -> bool:
+    def _apply_packet(self, packet: Packet) -> bool:
         is_next = self.logs[packet.block].append(packet.origin, packet.number, packet.data)
         if is_next:
             self._base.add(packet.block, packet.data)
@@ -245,7 +249,7 @@ class Delivery:
         return is_next
 
     def _handle_report(self, peer_id: WorkerId, report: BlockReport) -> None:
-        block_state = self._peer_state(peer_id).views[report.block]
+        block_state = self._peer_state(peer_id).block_states[report.block]
         is_new_version = block_state.received_report is None or block_state.received_report.edition != report.edition
         if is_new_version:
             block_state.sent = {}
@@ -260,20 +264,20 @@ class Delivery:
 
     def _handle_base_block(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
-        if log.present or record.edition != log.edition:
+        if log.has_block or record.edition != log.edition:
             return  # stale reply from a previous bootstrap peer
         self._base.load(record.block, record.data)
         for packet in log.adopt(record.streams):
             self._base.add(record.block, packet)
-        if all(log.present for log in self.logs):
-            self._become_complete()
+        if all(log.has_block for log in self.logs):
+            self._mark_all_blocks_present()
             self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
             self.bases_received += 1
         self._peers_ahead |= self._peer_states.keys()
         self._mark_all_dirty()
 
-    def _become_complete(self) -> None:
-        self.complete = self.had_base = True
+    def _mark_all_blocks_present(self) -> None:
+        self.complete = self.had_global_weights = True
         self.bootstrap_peer = None
         self._mark_all_dirty()
 
@@ -294,8 +298,8 @@ class Delivery:
             reachable = peer.valid and self.channels.transport.reachable(peer.member)
             peers_changed |= reachable != peer_state.reachable
             peer_state.reachable = reachable
-            if peer_state.silent_at is not None and peer_state.silent_at != _activity(peer):
-                peer_state.silent_at = None
+            if peer_state.stalled_at_activity is not None and peer_state.stalled_at_activity != _activity_count(peer):
+                peer_state.stalled_at_activity = None
         if len(self._peer_states) > len(peers):
             self._peer_states = {peer.member: self._peer_states[peer.member] for peer in peers}
             peers_changed = True
@@ -303,28 +307,28 @@ class Delivery:
             self._mark_all_dirty()
 
     def _mark_dirty(self, block: int, report: bool = False) -> None:
-        self._untrimmed.add(block)
+        self._blocks_to_trim.add(block)
         for peer_state in self._peer_states.values():
             peer_state.changed.add(block)
-            peer_state.views[block].due |= report
+            peer_state.block_states[block].due |= report
 
     def _mark_all_dirty(self) -> None:
         for block in range(len(self.logs)):
             self._mark_dirty(block, report=True)
 
-    def _origin(self, block: int) -> PacketOrigin:
+    def _local_origin(self, block: int) -> PacketOrigin:
         return PacketOrigin(*self._worker_id, self.logs[block].edition)
 
     # ---- sending
 
-    def _serve(self, peer: Channel, block_state: _PeerBlockState, block: int) -> None:
+    def _serve_requests(self, peer: Channel, block_state: _PeerBlockState, block: int) -> None:
         """Send a peer the updates or global weights that it has requested, then any due acknowledgements."""
         log, peer_report = self.logs[block], block_state.received_report
-        if peer_report is not None and peer_report.need == BlockRequest.PACKETS and log.present:
+        if peer_report is not None and peer_report.need == BlockRequest.PACKETS and log.has_block:
             relayed_origins = [origin for origin, count in peer_report.counts.items() if count.relay]
-            for origin in (self._origin(block), *relayed_origins):
+            for origin in (self._local_origin(block), *relayed_origins):
                 for sequence, packet in log.stream(origin).after(block_state.has(origin)):
-                    _send(peer, Packet(block, origin, sequence, packet))
+                    _send_record(peer, Packet(block, origin, sequence, packet))
                     block_state.sent[origin] = sequence
                     self.packets_sent += block == 0
         elif (
@@ -335,13 +339,13 @@ class Delivery:
         ):
             block_state.served_version = peer_report.edition
             data, ready_event = self._base.copy(block)
-            streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
-            _send(peer, BaseBlock(block, peer_report.edition, streams, data), ready_event)
+            streams = {origin: (stream.added, [*stream.buffered_packets]) for origin, stream in log.streams.items()}
+            _send_record(peer, BaseBlock(block, peer_report.edition, streams, data), ready_event)
         if self._report_is_due(block_state, block):
-            report = self._report(block, peer.member)
+            report = self._build_report(block, peer.member)
             if report != block_state.sent_report:
-                _send(peer, report)
-            block_state.sent_report, block_state.additions, block_state.due = report, log.additions, False
+                _send_record(peer, report)
+            block_state.sent_report, block_state.total_applied, block_state.due = report, log.total_applied, False
 
     def _report_is_due(self, block_state: _PeerBlockState, block: int) -> bool:
         """Return whether to send acknowledgements now. During training, most wait for the next outgoing update."""
@@ -353,18 +357,18 @@ class Delivery:
             for origin in log.streams.keys() - block_state.sent_report.counts.keys()
         ):
             return True  # a newly seen sender is not directly reachable, so ask this peer to relay its updates
-        return log.additions - block_state.additions >= max(
-            _MIN_PACKETS_PER_REPORT, _REPORT_ROUNDS * (len(self._peer_states) + 1)
+        return log.total_applied - block_state.total_applied >= max(
+            _MIN_PACKETS_PER_REPORT, _PACKETS_PER_WORKER_PER_REPORT * (len(self._peer_states) + 1)
         )
 
-    def _report(self, block: int, receiver: WorkerId) -> BlockReport:
+    def _build_report(self, block: int, receiver: WorkerId) -> BlockReport:
         log = self.logs[block]
         counts = {}
-        if log.present:
+        if log.has_block:
             request = BlockRequest.PACKETS
             for origin, stream in log.streams.items():
                 counts[origin] = PacketCounts(stream.added, stream.dropped, not self._is_direct_origin(origin, block))
-        elif sum(not earlier.present for earlier in self.logs[:block]) >= self._sizes.requests:
+        elif sum(not earlier.has_block for earlier in self.logs[:block]) >= self._limits.requests:
             request = BlockRequest.NOTHING  # fetch a few blocks at a time: peers must buffer their updates meanwhile
         else:
             request = BlockRequest.BASE if receiver == self.bootstrap_peer else BlockRequest.KEEP
@@ -374,19 +378,19 @@ class Delivery:
         """Return whether a sender's updates reach this worker directly, rather than relayed by another peer."""
         peer_state = self._peer_states.get(origin.member)
         if peer_state is None:
-            return origin == self._origin(block)
-        peer_report = peer_state.views[block].received_report
+            return origin == self._local_origin(block)
+        peer_report = peer_state.block_states[block].received_report
         return peer_state.reachable and (peer_report is None or peer_report.edition <= origin.edition)
 
     # ---- trimming the packet logs
 
-    def _trim(self, block: int) -> None:
+    def _trim_log(self, block: int) -> None:
         log = self.logs[block]
-        if not log.present:
+        if not log.has_block:
             return
         reports = []
         for peer in self.channels.peers:
-            block_state = self._peer_states[peer.member].views[block]
+            block_state = self._peer_states[peer.member].block_states[block]
             peer_report = block_state.received_report
             if peer_report is not None and peer_report.need == BlockRequest.PACKETS:
                 # A peer that needs an evicted update must refetch the weights, so buffer nothing for it.
@@ -403,12 +407,14 @@ class Delivery:
 
     def _needs_evicted_packet(self, report: BlockReport) -> bool:
         log = self.logs[report.block]
-        return log.present and any(count.dropped > log.stream(origin).added for origin, count in report.counts.items())
+        return log.has_block and any(
+            count.dropped > log.stream(origin).added for origin, count in report.counts.items()
+        )
 
     def _peer_needs_evicted_packet(self, block_state: _PeerBlockState, block: int) -> bool:
         return any(stream.dropped > block_state.has(origin) for origin, stream in self.logs[block].streams.items())
 
-    def _differences(self, report: BlockReport) -> tuple[int, int]:
+    def _count_unshared_packets(self, report: BlockReport) -> tuple[int, int]:
         """Return the number of packets applied only by this worker, and only by the reporting peer."""
         log = self.logs[report.block]
         count_diffs = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
@@ -423,22 +429,24 @@ class Delivery:
         }
         for peer_id in sorted(self._peers_ahead):
             peer_state = self._peer_states[peer_id]
-            if peer_state.can_bootstrap() and self._yields_to(peer_id, peer_state):
+            if peer_state.can_bootstrap() and self._should_adopt_from(peer_id, peer_state):
                 self.complete = False
                 for log in self.logs:
-                    log.present = False
+                    log.has_block = False
                 self._request_base(peer_id, now)
                 return
 
-    def _yields_to(self, peer_id: WorkerId, peer_state: _PeerDeliveryState) -> bool:
+    def _should_adopt_from(self, peer_id: WorkerId, peer_state: _PeerDeliveryState) -> bool:
         """Return whether to adopt the global weights of a peer that is ahead.
 
         After a long partition, both sides are ahead. The side with clearly more updates wins, or else the lower rank.
         """
-        blocks = [block for block, log in enumerate(self.logs) if log.present]
-        if not any(self._peer_needs_evicted_packet(peer_state.views[block], block) for block in blocks):
+        blocks = [block for block, log in enumerate(self.logs) if log.has_block]
+        if not any(self._peer_needs_evicted_packet(peer_state.block_states[block], block) for block in blocks):
             return True
-        differences = [self._differences(report) for report in peer_state.reports() if report.block in blocks]
+        differences = [
+            self._count_unshared_packets(report) for report in peer_state.reports() if report.block in blocks
+        ]
         local_only, peer_only = map(sum, zip(*differences, strict=True))
         return (
             peer_only > _LOWER_RANK_YIELD_RATIO * local_only
@@ -453,15 +461,15 @@ class Delivery:
         }
         if self.bootstrap_peer is not None and self.bootstrap_peer in candidates:
             bootstrap_peer = candidates.pop(self.bootstrap_peer)
-            activity = _activity(bootstrap_peer)
+            activity = _activity_count(bootstrap_peer)
             if activity != self._bootstrap_progress[0]:
                 self._bootstrap_progress = activity, now
-            fragment_transfer_s = self._sizes.slot_bytes * seconds_per_byte([bootstrap_peer])
+            fragment_transfer_s = self._limits.slot_bytes * seconds_per_byte([bootstrap_peer])
             if now - self._bootstrap_progress[1] < self._bootstrap_timeout_s + fragment_transfer_s:
                 return
-            self._peer_states[bootstrap_peer.member].silent_at = activity
+            self._peer_states[bootstrap_peer.member].stalled_at_activity = activity
             self._bootstrap_timeout_s *= 2
-            if not candidates and self.had_base:
+            if not candidates and self.had_global_weights:
                 self._keep_local_base()
                 return
         if candidates:
@@ -469,7 +477,7 @@ class Delivery:
             self._request_base(
                 min(candidates, key=lambda peer_id: (not same_host(self._worker_id, peer_id), peer_id)), now
             )
-        elif self.had_base and now - self._bootstrap_progress[1] >= self._bootstrap_timeout_s:
+        elif self.had_global_weights and now - self._bootstrap_progress[1] >= self._bootstrap_timeout_s:
             self._keep_local_base()
 
     def _keep_local_base(self) -> None:
@@ -479,24 +487,26 @@ class Delivery:
             self._worker_id.rank,
         )
         for log in self.logs:
-            log.present = True
-        self._become_complete()
+            log.has_block = True
+        self._mark_all_blocks_present()
 
     def _request_base(self, bootstrap_peer: WorkerId, now: float) -> None:
         self.bootstrap_peer = bootstrap_peer
         self._bootstrap_progress = 0, now
         for peer in self.channels.peers:  # treat other peers as stalled until they send or read something
-            self._peer_states[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
+            self._peer_states[peer.member].stalled_at_activity = (
+                None if peer.member == bootstrap_peer else _activity_count(peer)
+            )
         for log in self.logs:
-            if not log.present:
+            if not log.has_block:
                 log.edition += 1
         self._mark_all_dirty()
 
 
-def _activity(peer: Channel) -> int:
+def _activity_count(peer: Channel) -> int:
     """Return the number of fragments that a peer has sent or read."""
     return peer.fragments_received + peer.fragments_sent - len(peer.unread)
 
 
-def _send(peer: Channel, record: Record, ready_event: Event | None = None) -> None:
+def _send_record(peer: Channel, record: Record, ready_event: Event | None = None) -> None:
     peer.send(records.encode(record), ready_event)

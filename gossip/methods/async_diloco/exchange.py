@@ -26,18 +26,18 @@ from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
-from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SLOTS, AsyncDiLoCoConfig, slot_bytes
+from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SEND_BUFFERS, AsyncDiLoCoConfig, slot_bytes
 from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
-from gosgd.gossip.methods.async_diloco.sign_compression import ROTATIONS
+from gosgd.gossip.methods.async_diloco.sign_compression import NUM_ROTATIONS
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.utils.errors import UserError
 
-_FINGERPRINT = 0xD110C1
+_FINGERPRINT_SALT = 0xD110C1
 """Mixed into the model fingerprint to reject workers that use another method or packet format."""
 
 
@@ -58,11 +58,11 @@ class AsyncDiLoCo(PeerExchange):
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
         packet_sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]
-        self._period = PeriodController(self.options.period, self.options.bits, self.delivery, packet_sizes)
+        self._period_controller = PeriodController(self.options.period, self.options.bits, self.delivery, packet_sizes)
         self._schedule = BlockSchedule(packet_sizes, self.me.rank, self.job.workers)
         self._rotation_rng = random.Random(repr((self.seed, *self.me)))
         self._workers = [1] * len(weights.blocks)  # per block: the peak worker count since it was last sent
-        self._had_base = False
+        self._had_global_weights = False
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
@@ -70,8 +70,8 @@ class AsyncDiLoCo(PeerExchange):
 
     def _open_transport(self) -> Transport:
         job = self.job
-        spec = self._vector_spec(SLOTS)
-        fingerprint = spec.fingerprint ^ _FINGERPRINT
+        spec = self._vector_spec(SEND_BUFFERS)
+        fingerprint = spec.fingerprint ^ _FINGERPRINT_SALT
         spec = replace(spec, slot_bytes=slot_bytes(self.flat.vector.nbytes), fingerprint=fingerprint)
         if job.hosts is None:
             return SharedMemory(job.directory, job.rank, spec)
@@ -85,7 +85,7 @@ class AsyncDiLoCo(PeerExchange):
     @property
     def period(self) -> float:
         """The current number of local steps between two outer updates of the same block."""
-        return self._period.steps
+        return self._period_controller.steps
 
     def watch(self, optimizer: Optimizer) -> None:
         """Register an optimizer; see `Exchange.watch`. Any Muon variant turns `orthogonalize="auto"` off."""
@@ -107,7 +107,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def _begin_with_own_weights(self) -> None:
         self._base.begin()
-        self._had_base = True
+        self._had_global_weights = True
 
     # ---- training steps
 
@@ -115,16 +115,16 @@ class AsyncDiLoCo(PeerExchange):
         """Send outer updates for the blocks that are due, and apply the updates received from peers."""
         self.count_step()
         self._base.backend.wait_for_last_step()  # if the CPU ran ahead, updates would queue behind many GPU steps
-        self._period.after_step(time.monotonic(), self.options.shortest_period)
+        self._period_controller.after_step(time.monotonic(), self.options.shortest_period)
         num_workers = self._count_workers()
         self._workers = [max(worker_count, num_workers) for worker_count in self._workers]
-        if self.delivery.complete and not self._period.pauses:
+        if self.delivery.complete and not self._period_controller.is_sending_paused:
             for block in self._schedule.after_step(self.period):
-                self._send(block, self._period.bits)
+                self._send_block_update(block, self._period_controller.bits)
                 self._workers[block] = num_workers
         self._maintain()
         if not self.delivery.complete:
-            self._wait_for_base()
+            self._wait_for_global_weights()
         self._base.backend.end_step()
 
     def _count_workers(self) -> int:
@@ -135,12 +135,12 @@ class AsyncDiLoCo(PeerExchange):
             for status in statuses
         )
 
-    def _send(self, block: int, bits: int, final: bool = False) -> None:
+    def _send_block_update(self, block: int, bits: int, final: bool = False) -> None:
         worker_count = self._workers[block]
         if worker_count == 1 and not self.queue.peers:
             self._base.commit_local_weights(block)
             return
-        header = Header(1 / worker_count, bits, final, self._rotation_rng.randrange(ROTATIONS))
+        header = Header(1 / worker_count, bits, final, self._rotation_rng.randrange(NUM_ROTATIONS))
         self._base.send(block, header, self.options.rule(self.period, worker_count))
 
     def _maintain(self) -> None:
@@ -158,25 +158,25 @@ class AsyncDiLoCo(PeerExchange):
             self.status.join_again()
         elif state == State.JOINING and self.delivery.complete:
             self._activate_with_received_base()
-        elif state == State.JOINING and self._had_base and self._must_restart_from_local_base():
+        elif state == State.JOINING and self._had_global_weights and self._must_restart_from_local_base():
             self._base.reset_weights()
             self._base.begin()
-            self.status.begin_again()
+            self.status.activate_with_local_weights()
 
     def _activate_with_received_base(self) -> None:
         """Start training from the global weights that were just received from a peer."""
-        if not self._had_base:
+        if not self._had_global_weights:
             self.steps = max((peer.status.step for peer in self.queue.peers), default=self.steps)
-        self._had_base = True
+        self._had_global_weights = True
         self._base.reset_weights()  # discard steps taken while only some of the blocks had been replaced
-        self.status.begin_again()
+        self.status.activate_with_local_weights()
 
     def _must_restart_from_local_base(self) -> bool:
         """Return whether all workers are waiting for global weights, and this is the lowest rank with an old copy."""
         trained_peers = [peer for peer in self.queue.expected() if peer.status.process_steps]
         return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in trained_peers)
 
-    def _wait_for_base(self) -> None:
+    def _wait_for_global_weights(self) -> None:
         """Wait for a peer's global weights. The timeout avoids a deadlock if the peers are blocked on this rank."""
         received_bytes = -1
         start_time = deadline = time.monotonic()
@@ -236,7 +236,7 @@ class AsyncDiLoCo(PeerExchange):
             "bases_received": self.delivery.bases_received,
             "peers": len(self.queue.peers),
             "period": self.period,
-            "bits": self._period.bits,
+            "bits": self._period_controller.bits,
             **super().stats(),
         }
 
@@ -253,7 +253,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def _gets_weights_while_it_stays(self) -> bool:
         """Return whether this worker is refetching the global weights. If so, it must still join the shutdown."""
-        return self.status.state == State.JOINING and self._had_base
+        return self.status.state == State.JOINING and self._had_global_weights
 
     def _stay(self, timeout_s: float) -> None:
         self._send_last_packets(final=True)
@@ -264,9 +264,9 @@ class AsyncDiLoCo(PeerExchange):
             return
         if self.delivery.complete:
             # Error feedback cannot correct the last update, so use two bits unless a network link would delay shutdown.
-            bits = self._period.bits if seconds_per_byte(self.queue.peers) else 2
+            bits = self._period_controller.bits if seconds_per_byte(self.queue.peers) else 2
             for block in self._base.blocks:
-                self._send(block, bits, final)
+                self._send_block_update(block, bits, final)
         self._base.finish()
         self.delivery.close()
 

@@ -7,7 +7,7 @@ import statistics
 from collections import deque
 
 _PACKETS_IN_WINDOW = 4
-_WINDOWS = 6
+_NUM_WINDOWS = 6
 _GROWTH_THRESHOLD = 1.5
 """Growth factor per window that indicates instability. A linear LR warm-up stays below it after three windows."""
 
@@ -17,9 +17,9 @@ class UpdateGrowthMonitor:
 
     def __init__(self) -> None:
         self._window: list[float] = []
-        self._window_means: deque[float] = deque(maxlen=_WINDOWS)
+        self._window_means: deque[float] = deque(maxlen=_NUM_WINDOWS)
 
-    def grows(self, size: float) -> bool:
+    def detect_growth(self, size: float) -> bool:
         """Record an update's RMS magnitude, and return whether recent updates have grown exponentially."""
         self._window.append(size)
         if len(self._window) < _PACKETS_IN_WINDOW:
@@ -29,4 +29,4 @@ class UpdateGrowthMonitor:
         is_growing = all(
             later > _GROWTH_THRESHOLD * earlier > 0 for earlier, later in itertools.pairwise(self._window_means)
         )
-        return is_growing and len(self._window_means) == _WINDOWS
+        return is_growing and len(self._window_means) == _NUM_WINDOWS

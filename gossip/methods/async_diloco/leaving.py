@@ -34,10 +34,10 @@ class ShutdownProtocol:
         self._exchange = exchange
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
-        self._progress = 0, 0
+        self._last_traffic = 0, 0
         self._outdated_peers: set[WorkerId] = set()  # peers that missed updates and must not report the final model
-        self._completed = self._status.finish == StopReason.ALL_STEPS_DONE
-        self._final_model_per_host = job.elastic and self._completed
+        self._finished_all_steps = self._status.finish == StopReason.ALL_STEPS_DONE
+        self._final_model_per_host = job.elastic and self._finished_all_steps
 
     def run(self, decided: bool | None = None) -> bool:
         """Run the shutdown, and return whether this worker holds the final model.
@@ -46,7 +46,7 @@ class ShutdownProtocol:
             decided: the election result, if another shard of this worker has already determined it.
         """
         self._status.become_leaving()
-        if not self._wait_until(self._has_delivered):
+        if not self._wait_until(self._has_delivered_to_all):
             outdated_peers = {peer.member for peer in self._peers() if not self._has_delivered_to(peer)}
             _log.warning(
                 "worker %d: exiting after %.0f s, although workers %s have not received its last updates",
@@ -54,7 +54,7 @@ class ShutdownProtocol:
                 self._timeout_s,
                 sorted(worker_id.rank for worker_id in outdated_peers),
             )
-            if self._completed:
+            if self._finished_all_steps:
                 self._outdated_peers = outdated_peers
         holds_final_model = decided
         if holds_final_model is None:
@@ -75,8 +75,8 @@ class ShutdownProtocol:
                 return True
             traffic = self._channels.received_bytes, sum(peer.fragments_sent for peer in self._channels.peers)
             # Extend the deadline while a slow link makes progress, unless the worker was stopped by a signal.
-            if traffic != self._progress and self._completed:
-                self._progress = traffic
+            if traffic != self._last_traffic and self._finished_all_steps:
+                self._last_traffic = traffic
                 fragment_transfer_s = self._transport.spec.slot_bytes * seconds_per_byte(self._channels.peers)
                 self._deadline = time.monotonic() + self._timeout_s + fragment_transfer_s
             elif time.monotonic() > self._deadline:
@@ -86,17 +86,17 @@ class ShutdownProtocol:
     def _peers(self) -> list[Channel]:
         return [peer for peer in self._channels.expected() if peer.valid]
 
-    def _has_delivered(self) -> bool:
+    def _has_delivered_to_all(self) -> bool:
         """Return whether all peers have read this worker's packets, and all finished peers have the same weights."""
         return all(map(self._has_delivered_to, self._peers()))
 
     def _has_delivered_to(self, peer: Channel) -> bool:
-        if not self._completed or peer.status.finish != StopReason.ALL_STEPS_DONE:
+        if not self._finished_all_steps or peer.status.finish != StopReason.ALL_STEPS_DONE:
             return self._delivery.has_delivered(peer)
         # A peer that holds the final model is already in sync with this worker, and may have stopped reading.
         return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
-    def _is_candidate(self, worker_id: WorkerId) -> bool:
+    def _may_hold_final_model(self, worker_id: WorkerId) -> bool:
         return not self._final_model_per_host or self._transport.same_host(self._transport.me, worker_id)
 
     def _candidate_peers(self) -> list[Channel]:
@@ -104,7 +104,7 @@ class ShutdownProtocol:
         return [
             peer
             for peer in self._peers()
-            if self._is_candidate(peer.member) and peer.member not in self._outdated_peers
+            if self._may_hold_final_model(peer.member) and peer.member not in self._outdated_peers
         ]
 
     def _holds_final_model(self, allow_undecided: bool) -> bool | None:
@@ -117,7 +117,7 @@ class ShutdownProtocol:
         transport = self._transport
         # Read the peers' states before their election results, so that a winner that exits in between is not missed.
         states = {peer.member: peer.state() for peer in self._candidate_peers()}
-        for worker_id in filter(self._is_candidate, transport.members()):
+        for worker_id in filter(self._may_hold_final_model, transport.members()):
             status = transport.status_of(worker_id)
             if status.final_model == FinalModel.HELD and (worker_id in states or status.gone):
                 return False

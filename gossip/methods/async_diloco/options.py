@@ -12,29 +12,29 @@ from pydantic import Field
 from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
-from gosgd.gossip.communication_matrices import CENTER, Schedule, ShareUpdate, SyncMixing, worker_rows
+from gosgd.gossip.communication_matrices import CENTER, DiLoCoUpdate, Schedule, SyncMixing, worker_rows
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import round_bytes, split_into_blocks
 from gosgd.gossip.methods.async_diloco.period import INITIAL_PERIOD
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.utils.errors import UserError
 
-SLOTS = 16  # send buffers per worker
+SEND_BUFFERS = 16  # send buffers per worker
 RECEIVE_BUFFERS = 16
 _SLOTS_PER_MODEL_COPY = 128
 _PAGE_BYTES = 4096
 _SMALL_SLOT_BYTES, _MAX_SLOT_BYTES = 256 << 10, 32 << 20
-_TYPICAL_LOG_FRACTION = 0.25
+_PACKET_LOG_FRACTION = 0.25
 """Typical memory for unacknowledged packets, as a fraction of the model size."""
 _MIN_ORTHOGONAL_PERIOD = 6
 """Minimum automatic period, in steps, with orthogonalization. Shorter periods cost more without lowering the loss."""
-_GAIN = 0.6
+_EFFECTIVE_LR_COEFFICIENT = 0.6
 """The effective outer LR, lr / (1 - momentum), is this times sqrt(workers), since averaging shrinks noisy updates."""
-_MOMENTUM_STEPS, _MAX_MOMENTUM = 16, 0.65
+_MOMENTUM_HORIZON, _MAX_MOMENTUM = 16, 0.65
 """Outer momentum is chosen to average over about 16 local steps, but capped because high momentum delays updates."""
 _MAX_AUTO_OUTER_LR = 0.9
 """Cap on the automatic outer learning rate. Higher rates overshoot where local steps already reach the minimum."""
-_MAX_MOMENTUM_FOR_GAIN = 0.5
+_MAX_COMPENSATING_MOMENTUM = 0.5
 """With many workers, momentum is raised up to this value to make up for the cap on the outer learning rate."""
 
 
@@ -97,9 +97,9 @@ class AsyncDiLoCoConfig(MethodConfig):
     def rule(self, period: float, workers: int) -> OuterRule:
         """Return the outer optimizer's hyperparameters, resolving `auto` for this period and number of workers."""
         orthogonalize = self.orthogonalizes
-        effective_lr = _GAIN * math.sqrt(workers)
-        period_momentum = min(_MAX_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
-        lr_cap_momentum = min(_MAX_MOMENTUM_FOR_GAIN, 1 - _MAX_AUTO_OUTER_LR / effective_lr)
+        effective_lr = _EFFECTIVE_LR_COEFFICIENT * math.sqrt(workers)
+        period_momentum = min(_MAX_MOMENTUM, _MOMENTUM_HORIZON / (_MOMENTUM_HORIZON + period))
+        lr_cap_momentum = min(_MAX_COMPENSATING_MOMENTUM, 1 - _MAX_AUTO_OUTER_LR / effective_lr)
         momentum = max(period_momentum, lr_cap_momentum) if orthogonalize else 0.0
         if self.outer_momentum != "auto":
             momentum = self.outer_momentum
@@ -138,7 +138,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     def message_slots(self, dimension: int) -> int:
         """Return the total send buffer memory, in units of 1 / `MAX_BLOCKS` of the model size."""
         nbytes = dimension * torch.float32.itemsize
-        return min(SLOTS, math.ceil(SLOTS * slot_bytes(nbytes) * MAX_BLOCKS / nbytes))
+        return min(SEND_BUFFERS, math.ceil(SEND_BUFFERS * slot_bytes(nbytes) * MAX_BLOCKS / nbytes))
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
         return self.message_slots(dimension)
@@ -146,7 +146,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     def copies(self, dimension: int) -> float:
         """Return the memory overhead in model sizes: global weights, optimizer state, packet log and send buffers."""
         optimizer_copies = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
-        return 1 + optimizer_copies + _TYPICAL_LOG_FRACTION + self.message_slots(dimension) / MAX_BLOCKS
+        return 1 + optimizer_copies + _PACKET_LOG_FRACTION + self.message_slots(dimension) / MAX_BLOCKS
 
     def copies_on_device(self, dimension: int) -> float:
         """Only the global weights must be on the device."""
@@ -164,7 +164,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         return [
             SyncMixing(
                 f"a packet of worker {row}, without compression",
-                ShareUpdate(row, rows, CENTER, outer_lr / workers),
+                DiLoCoUpdate(row, rows, CENTER, outer_lr / workers),
                 Fraction(1, period),
                 offset=(row - 1) * period // workers,
             )

@@ -71,7 +71,7 @@ class OuterStep:
             slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop
         ]
         # One vector suffices with orthogonalization: matrices use only momentum, other tensors only error feedback.
-        self._states = [HostVector(self._length, device)]
+        self._host_states = [HostVector(self._length, device)]
 
     @contextlib.contextmanager
     def applied_to(self, values: Tensor, rule: OuterRule, retained_fraction: float) -> Iterator[None]:
@@ -82,9 +82,9 @@ class OuterStep:
         Args:
             retained_fraction: the expected fraction of an update that survives compression.
         """
-        if rule.momentum and not rule.orthogonalize and len(self._states) == 1:
-            self._states.append(HostVector(self._length, self._device))
-        states = [state.fetch() for state in self._states]
+        if rule.momentum and not rule.orthogonalize and len(self._host_states) == 1:
+            self._host_states.append(HostVector(self._length, self._device))
+        states = [state.fetch() for state in self._host_states]
         residual, momentum = states[0], states[-1]
         if rule.orthogonalize:
             for matrix in self._matrices:
@@ -99,11 +99,11 @@ class OuterStep:
         yield
         for span in feedback_slices:
             residual[span].copy_(_scale(values[span], rule.error_feedback))
-        for state, device_state in zip(self._states, states, strict=True):
+        for state, device_state in zip(self._host_states, states, strict=True):
             state.store(device_state)
 
     def reset_state(self) -> None:
-        for state in self._states:
+        for state in self._host_states:
             state.clear()
 
 

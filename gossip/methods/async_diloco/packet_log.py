@@ -18,18 +18,18 @@ class PacketStream:
     """The numbered sequence of compressed updates (packets) from one sender."""
 
     added: int = 0  # number of packets applied so far
-    kept: deque[Bytes] = field(default_factory=deque)
+    buffered_packets: deque[Bytes] = field(default_factory=deque)
 
     @property
     def dropped(self) -> int:
         """Sequence number of the last packet that was evicted from the buffer."""
-        return self.added - len(self.kept)
+        return self.added - len(self.buffered_packets)
 
     def after(self, number: int) -> Iterator[tuple[int, Bytes]]:
         """Yield (sequence number, packet) pairs after `number`, or nothing if the next packet was already evicted."""
         if number >= self.dropped:
             for sequence in range(number + 1, self.added + 1):
-                yield sequence, self.kept[sequence - self.dropped - 1]
+                yield sequence, self.buffered_packets[sequence - self.dropped - 1]
 
 
 class PacketLog:
@@ -39,16 +39,16 @@ class PacketLog:
         limit: maximum total size of the buffered packets, in bytes.
 
     Attributes:
-        present: whether the worker has this block of the global weights. If not, `streams` describes its old copy.
-        additions: total number of packets applied.
+        has_block: whether the worker has this block of the global weights. If not, `streams` describes its old copy.
+        total_applied: total number of packets applied.
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self._max_bytes = limit
         self.streams: dict[PacketOrigin, PacketStream] = {}
         self.edition = 0  # version of this worker's copy of the block
-        self.present = False
-        self.additions = 0
+        self.has_block = False
+        self.total_applied = 0
         self.kept_bytes = 0
 
     def stream(self, origin: PacketOrigin) -> PacketStream:
@@ -66,34 +66,35 @@ class PacketLog:
         }
         self.kept_bytes = 0
         self.edition += 1
-        self.present = True
+        self.has_block = True
 
     def append(self, origin: PacketOrigin, number: int, packet: Bytes) -> bool:
         """Buffer a packet if it has its sender's next sequence number. Return whether the caller may apply it."""
         stream = self.stream(origin)
-        if not self.present or number != stream.added + 1:
+        if not self.has_block or number != stream.added + 1:
             return False
         stream.added = number
-        stream.kept.append(packet)
+        stream.buffered_packets.append(packet)
         self.kept_bytes += len(packet)
-        self.additions += 1
+        self.total_applied += 1
         return True
 
     def record_direct_update(self, origin: PacketOrigin) -> None:
         """Count an update made while this worker had no peers. It is not buffered, so it can never be relayed."""
         stream = self.stream(origin)
-        while stream.kept:
-            self._drop(stream)
+        while stream.buffered_packets:
+            self._evict_oldest(stream)
         stream.added += 1
 
     def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
         """Switch to the packet log that came with a peer's weights. Return the packets that those weights lack."""
         old_streams = self.streams
         self.streams = {
-            origin: PacketStream(applied_count, deque(kept)) for origin, (applied_count, kept) in streams.items()
+            origin: PacketStream(applied_count, deque(buffered_packets))
+            for origin, (applied_count, buffered_packets) in streams.items()
         }
-        self.kept_bytes = sum(len(packet) for _, kept in streams.values() for packet in kept)
-        self.present = True
+        self.kept_bytes = sum(len(packet) for _, buffered_packets in streams.values() for packet in buffered_packets)
+        self.has_block = True
         missing_packets = []
         for origin, stream in old_streams.items():
             for sequence, packet in stream.after(self.stream(origin).added):
@@ -104,12 +105,12 @@ class PacketLog:
     def trim(self, min_acknowledged: Callable[[PacketOrigin], float]) -> None:
         """Evict the packets that all peers have acknowledged, and more if the buffer still exceeds its limit."""
         for origin, stream in self.streams.items():
-            if stream.kept:
+            if stream.buffered_packets:
                 acknowledged_count = min_acknowledged(origin)
-                while stream.kept and stream.dropped < acknowledged_count:
-                    self._drop(stream)
-        while self.kept_bytes > self._limit:
-            self._drop(max(self.streams.values(), key=lambda stream: len(stream.kept)))
+                while stream.buffered_packets and stream.dropped < acknowledged_count:
+                    self._evict_oldest(stream)
+        while self.kept_bytes > self._max_bytes:
+            self._evict_oldest(max(self.streams.values(), key=lambda stream: len(stream.buffered_packets)))
 
-    def _drop(self, stream: PacketStream) -> None:
-        self.kept_bytes -= len(stream.kept.popleft())
+    def _evict_oldest(self, stream: PacketStream) -> None:
+        self.kept_bytes -= len(stream.buffered_packets.popleft())

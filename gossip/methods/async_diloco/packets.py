@@ -19,7 +19,7 @@ from gosgd.gossip.methods.async_diloco.sign_compression import GROUP_SIZE, SCALE
 _MIN_BLOCKS, _MAX_BLOCKS = 8, 16
 _LARGE_BLOCK_NUMEL = 1 << 20
 _MIN_BLOCK_NUMEL = 8 * GROUP_SIZE
-_HEADER = struct.Struct("<fB?H")
+_HEADER_STRUCT = struct.Struct("<fB?H")
 
 
 class Header(NamedTuple):
@@ -32,13 +32,13 @@ class Header(NamedTuple):
 
     @classmethod
     def of(cls, packet: Tensor) -> Header:
-        return cls(*_HEADER.unpack_from(packet.numpy().data))
+        return cls(*_HEADER_STRUCT.unpack_from(packet.numpy().data))
 
     def write(self, packet: Tensor) -> None:
-        _HEADER.pack_into(packet.numpy().data, 0, *self)
+        _HEADER_STRUCT.pack_into(packet.numpy().data, 0, *self)
 
 
-class Body(NamedTuple):
+class PacketPayload(NamedTuple):
     """Views of a packet's payload: buffers [n], scales [planes, groups] and signs [planes, parameters / 8]."""
 
     buffers: Tensor
@@ -76,14 +76,14 @@ class Block(NamedTuple):
         return int(self.buffers.stop - self.buffers.start)
 
     def packet_bytes(self, bits: int, dtype: torch.dtype) -> int:
-        return _HEADER.size + self.buffer_count * dtype.itemsize + bits * compressed_bytes(self.parameter_count)
+        return _HEADER_STRUCT.size + self.buffer_count * dtype.itemsize + bits * compressed_bytes(self.parameter_count)
 
-    def body(self, packet: Tensor, bits: int, dtype: torch.dtype) -> Body:
+    def body(self, packet: Tensor, bits: int, dtype: torch.dtype) -> PacketPayload:
         """Return views of a packet's payload. The packet may be on any device."""
         scale_bytes = bits * count_groups(self.parameter_count) * SCALE_DTYPE.itemsize
-        sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, bits * self.parameter_count // 8]
+        sizes = [_HEADER_STRUCT.size, self.buffer_count * dtype.itemsize, scale_bytes, bits * self.parameter_count // 8]
         _, buffers, scales, signs = torch.split(packet, sizes)
-        return Body(buffers.view(dtype), scales.view(SCALE_DTYPE).view(bits, -1), signs.view(bits, -1))
+        return PacketPayload(buffers.view(dtype), scales.view(SCALE_DTYPE).view(bits, -1), signs.view(bits, -1))
 
 
 def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] = ()) -> list[Block]:

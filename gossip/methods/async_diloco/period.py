@@ -19,13 +19,13 @@ INITIAL_PERIOD = 10
 """Period in steps that `auto` uses, with one-bit quantization, until the bandwidth has been measured."""
 _MAX_TWO_BIT_PERIOD = 8
 """Longest period, in steps, that uses 2-bit updates. Beyond it, 1-bit updates sent twice as often train better."""
-_LINK_LOAD = 0.9
+_TARGET_UTILIZATION = 0.9
 """Target network utilization with `period="auto"`."""
-_LOAD_DURING_JOIN = 0.45
+_JOIN_UTILIZATION = 0.45
 """Target network utilization while a remote worker joins, which leaves bandwidth for sending it the global weights."""
 _MAX_DELAY_FRACTION = 0.25
 """Maximum transfer time of a block, as a fraction of the period. Longer delays can make training oscillate."""
-_TIMED_STEPS = 15
+_STEP_HISTORY_SIZE = 15
 _MAX_PAUSE_PERIODS = 2
 """Maximum number of periods for which a worker stops sending while its initial backlog drains."""
 
@@ -42,17 +42,17 @@ class BlockSchedule:
         starts = itertools.accumulate(self._size_fractions, initial=0.0)
         position = rank % workers / workers
         block, start = next((block, start) for block, start in enumerate(starts) if start > position)
-        self._next = block % len(block_sizes)
-        self._periods_left = start - position
+        self._next_block = block % len(block_sizes)
+        self._periods_until_next = start - position
 
     def after_step(self, period: float) -> list[int]:
         """Return the blocks that are due after one more step. The period may change from step to step."""
-        self._periods_left -= 1 / period
+        self._periods_until_next -= 1 / period
         due_blocks = []
-        while self._periods_left < 1e-9:  # rounding must not delay a block by a step
-            due_blocks.append(self._next)
-            self._periods_left += self._size_fractions[self._next]
-            self._next = (self._next + 1) % len(self._size_fractions)
+        while self._periods_until_next < 1e-9:  # rounding must not delay a block by a step
+            due_blocks.append(self._next_block)
+            self._periods_until_next += self._size_fractions[self._next_block]
+            self._next_block = (self._next_block + 1) % len(self._size_fractions)
         return due_blocks
 
 
@@ -77,18 +77,18 @@ class PeriodController:
         self._requested_bits = requested_bits
         self._delivery = delivery
         self._channels = delivery.channels
-        self._round_bytes = sum(packet_bytes)
-        self._target_utilization = min(_LINK_LOAD, _MAX_DELAY_FRACTION * sum(packet_bytes) / max(packet_bytes))
-        self._durations: deque[float] = deque(maxlen=_TIMED_STEPS)
-        self._stepped_at: float | None = None
-        self._overloaded = False
+        self._bytes_per_period = sum(packet_bytes)
+        self._target_utilization = min(_TARGET_UTILIZATION, _MAX_DELAY_FRACTION * sum(packet_bytes) / max(packet_bytes))
+        self._step_times_s: deque[float] = deque(maxlen=_STEP_HISTORY_SIZE)
+        self._last_step_time: float | None = None
+        self._link_overloaded = False
         self._unmeasured_steps = 0
         self._pause_steps = 0.0
         self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted  # the current communication period
         self.bits = 1 if requested_bits == "auto" else requested_bits
 
     @property
-    def pauses(self) -> bool:
+    def is_sending_paused(self) -> bool:
         """Whether sending is paused to drain the packets that were queued before the bandwidth was known.
 
         Without a pause, only the spare 10% of the bandwidth would drain the backlog, which takes ten times as long.
@@ -97,15 +97,15 @@ class PeriodController:
 
     def after_step(self, now: float, shortest_period: int) -> None:
         """Time a step, and update the period and bit width. `shortest_period` is the minimum useful period."""
-        previous_time, self._stepped_at = self._stepped_at, now
+        previous_time, self._last_step_time = self._last_step_time, now
         if previous_time is None:
             return
-        self._durations.append(now - previous_time)
-        step_s = max(statistics.median(self._durations), 1e-9)  # the median ignores evaluations and checkpoints
+        self._step_times_s.append(now - previous_time)
+        step_s = max(statistics.median(self._step_times_s), 1e-9)  # the median ignores evaluations and checkpoints
         channels = self._channels
         channels.status.set_step_s(step_s)
         peers = [peer for peer in channels.reachable() if not peer.status.finished]
-        bytes_per_period = self._round_bytes + self._delivery.overhead_bytes()
+        bytes_per_period = self._bytes_per_period + self._delivery.overhead_bytes()
         channels.status.set_link_interval_s(seconds_per_byte(peers) * bytes_per_period)
         transfer_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
         if not transfer_s and any(map(self._is_remote, peers)):
@@ -113,7 +113,7 @@ class PeriodController:
             return  # the link has not been measured yet
         self._update_pause(self.bits * transfer_s / step_s)
         peer_is_joining = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
-        utilization = min(self._target_utilization, _LOAD_DURING_JOIN) if peer_is_joining else self._target_utilization
+        utilization = min(self._target_utilization, _JOIN_UTILIZATION) if peer_is_joining else self._target_utilization
         one_bit_period = transfer_s / utilization / step_s
         if self._requested_period == "auto":
             # Send at most once per step of the slowest worker, since its unread packets can only be buffered briefly.
@@ -125,11 +125,11 @@ class PeriodController:
         self._choose_bits(one_bit_period, self._requested_period)
         sustainable_period = self.bits * one_bit_period
         if (
-            not self._overloaded
+            not self._link_overloaded
             and sustainable_period * utilization > self._requested_period
             and any(peer.unsent for peer in peers)
         ):
-            self._overloaded = True
+            self._link_overloaded = True
             _log.warning(
                 "worker %d: the network is too slow for period=%d, so the period now adapts to the bandwidth (about"
                 " %.0f steps); set period=auto",
@@ -137,7 +137,9 @@ class PeriodController:
                 self._requested_period,
                 sustainable_period,
             )
-        self.steps = max(self._requested_period, sustainable_period) if self._overloaded else self._requested_period
+        self.steps = (
+            max(self._requested_period, sustainable_period) if self._link_overloaded else self._requested_period
+        )
 
     def _update_pause(self, transfer_steps: float) -> None:
         """Start or count down the sending pause. `transfer_steps` is the transfer time of one period's packets."""

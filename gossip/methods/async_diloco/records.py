@@ -10,7 +10,7 @@ from typing import NamedTuple
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.queue.channels import Bytes
 
-_COUNT = struct.Struct("<Q")
+_LENGTH_PREFIX = struct.Struct("<Q")
 _PACKET, _REPORT, _BASE = range(3)
 
 
@@ -86,15 +86,19 @@ Record = Packet | BlockReport | BaseBlock
 def encode(record: Record) -> list[Bytes]:
     """Serialize a record as an integer header followed by its payload buffers, which are not copied."""
     if isinstance(record, Packet):
-        return [_pack([_PACKET, record.block, *record.origin, record.number]), record.data]
+        return [_pack_header([_PACKET, record.block, *record.origin, record.number]), record.data]
     if isinstance(record, BlockReport):
         *fields, counts = record
         entries = [number for origin, count in counts.items() for number in (*origin, *count)]
-        return [_pack([_REPORT, *fields, len(counts), *entries])]
+        return [_pack_header([_REPORT, *fields, len(counts), *entries])]
     header_ints = [_BASE, record.block, record.edition, len(record.streams)]
     for origin, (num_applied, packets) in record.streams.items():
         header_ints += [*origin, num_applied, len(packets), *map(len, packets)]
-    return [_pack(header_ints), *(packet for _, packets in record.streams.values() for packet in packets), record.data]
+    return [
+        _pack_header(header_ints),
+        *(packet for _, packets in record.streams.values() for packet in packets),
+        record.data,
+    ]
 
 
 def overhead_bytes(num_origins: int) -> int:
@@ -102,7 +106,7 @@ def overhead_bytes(num_origins: int) -> int:
     return 88 + 24 * num_origins
 
 
-def _pack(header_ints: list[int]) -> bytes:
+def _pack_header(header_ints: list[int]) -> bytes:
     """Pack integers with a length prefix, padded to a multiple of 8 bytes so that the payload is aligned."""
     return struct.pack(
         f"<Q{len(header_ints) + len(header_ints) % 2}I", len(header_ints), *header_ints, *[0] * (len(header_ints) % 2)
@@ -111,9 +115,9 @@ def _pack(header_ints: list[int]) -> bytes:
 
 def decode(record: bytearray) -> Record:
     """Deserialize the output of `encode`. The argument is modified in place and reused as the payload."""
-    (count,) = _COUNT.unpack_from(record)
-    header_ints = iter(struct.unpack_from(f"<{count}I", record, _COUNT.size))
-    del record[: _COUNT.size + 4 * (count + count % 2)]
+    (count,) = _LENGTH_PREFIX.unpack_from(record)
+    header_ints = iter(struct.unpack_from(f"<{count}I", record, _LENGTH_PREFIX.size))
+    del record[: _LENGTH_PREFIX.size + 4 * (count + count % 2)]
     record_type, block = _read_ints(header_ints, 2)
     if record_type == _PACKET:
         return Packet(block, PacketOrigin(*_read_ints(header_ints, 3)), next(header_ints), record)

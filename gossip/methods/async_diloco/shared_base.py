@@ -18,7 +18,7 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery, DeliveryLimits
 from gosgd.gossip.methods.async_diloco.growth_watch import UpdateGrowthMonitor
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import Header
-from gosgd.gossip.weights.divergence import Magnitude
+from gosgd.gossip.weights.divergence import AsyncRms
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.tensor_pieces import checksum
 
@@ -35,19 +35,19 @@ class SharedBase:
     """
 
     def __init__(
-        self, flat: FlatParameters, weights: BaseWeights, transport: Transport, approve: Callable[[Magnitude], bool]
+        self, flat: FlatParameters, weights: BaseWeights, transport: Transport, approve: Callable[[AsyncRms], bool]
     ) -> None:
         self._flat = flat
-        self._approve = approve
+        self._passes_divergence_check = approve
         self.backend = copying.backend_for(flat.vector)  # type: ignore[attr-defined]
         self._completions = CompletionQueue()
         self.weights = weights
         self.blocks = range(len(weights.blocks))
-        self.delivery = Delivery(transport, self, self._sizes(transport))
-        self._growth = [UpdateGrowthMonitor() for _ in self.blocks]
+        self.delivery = Delivery(transport, self, self._delivery_limits(transport))
+        self._growth_monitors = [UpdateGrowthMonitor() for _ in self.blocks]
         self._has_warned = False
 
-    def _sizes(self, transport: Transport) -> DeliveryLimits:
+    def _delivery_limits(self, transport: Transport) -> DeliveryLimits:
         base, num_blocks, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
         packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
         return DeliveryLimits(
@@ -82,13 +82,13 @@ class SharedBase:
         self._completions.add(self.backend.record(), partial(self._send_unless_diverged, block, packet))
 
     def _send_unless_diverged(self, block: int, packet: torch.Tensor) -> None:
-        magnitude = Magnitude(self.weights.scales(block, packet).float(), None)
-        if not self._approve(magnitude):
+        magnitude = AsyncRms(self.weights.scales(block, packet).float(), None)
+        if not self._passes_divergence_check(magnitude):
             self.weights.reset_outer_state(block)
             return
         if self.delivery.complete:
             self.delivery.send(block, packet.numpy())
-        if self._growth[block].grows(magnitude.read()) and not self._has_warned:
+        if self._growth_monitors[block].detect_growth(magnitude.read()) and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "worker %d: its updates and their compression error grow exponentially, so training is probably"

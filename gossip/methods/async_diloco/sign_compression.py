@@ -25,7 +25,7 @@ GROUP_SIZE = 512
 _GROUP_SIZES = GROUP_SIZE, 64, 8
 """Quantization group sizes. The smaller sizes cover the remainder at the end of a vector."""
 SCALE_DTYPE = torch.bfloat16
-ROTATIONS = 4096
+NUM_ROTATIONS = 4096
 """Number of distinct random rotations that can be applied before quantization."""
 _CPU_CHUNK_NUMEL = 1 << 19
 """Smaller chunks add PyTorch dispatch overhead, and larger chunks do not fit in the CPU cache."""
@@ -35,7 +35,7 @@ _SIGN_BIT = -(1 << 31)
 _FLOAT32_ONE_BITS = 0x3F800000
 
 
-class Piece(NamedTuple):
+class QuantizationChunk(NamedTuple):
     """A chunk of equal-sized quantization groups, at element offset `start` and group offset `first_group`."""
 
     start: int
@@ -53,13 +53,13 @@ class Piece(NamedTuple):
         return signs.narrow(0, self.start // 8, self.groups * self.width).view(self.groups, 1, self.width)
 
 
-def split_into_chunks(length: int, device: torch.device) -> Iterator[Piece]:
+def split_into_chunks(length: int, device: torch.device) -> Iterator[QuantizationChunk]:
     """Split a vector, whose length must be a multiple of 8, into chunks for compression."""
     max_numel = _CPU_CHUNK_NUMEL if device.type == "cpu" else _GPU_CHUNK_NUMEL
     start = first_group = 0
     for group_size in _GROUP_SIZES:
         while num_groups := min(length - start, max_numel) // group_size:
-            yield Piece(start, first_group, num_groups, group_size // 8)
+            yield QuantizationChunk(start, first_group, num_groups, group_size // 8)
             start += num_groups * group_size
             first_group += num_groups
 
@@ -92,37 +92,38 @@ class SignCompression:
     """Quantizes and dequantizes float32 chunks on one device. Any integer `rotation` selects a random rotation.
 
     Attributes:
-        selects_groups: whether `expand` transforms only the rotated groups. Off on GPUs, where `nonzero` synchronizes.
+        skips_unrotated_groups: whether `expand` transforms only the rotated groups. Off on GPUs, where `nonzero`
+            synchronizes.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self.selects_groups = device.type == "cpu"
-        self._shifts = torch.arange(31, 23, -1, dtype=torch.int32, device=device).view(8, 1)
-        self._place_values = 1 << (31 - self._shifts)
+        self.skips_unrotated_groups = device.type == "cpu"
+        self._bit_shifts = torch.arange(31, 23, -1, dtype=torch.int32, device=device).view(8, 1)
+        self._bit_masks = 1 << (31 - self._bit_shifts)
         self._hadamard = {size: _hadamard(size).to(device) for size in (1, 8, 16, 32)}
         # Use a hash, because all hosts need the same sign flips and PyTorch's RNG may differ between versions.
-        random_bytes = hashlib.shake_128(b"gosgd").digest(ROTATIONS + GROUP_SIZE)
-        self._flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)
+        random_bytes = hashlib.shake_128(b"gosgd").digest(NUM_ROTATIONS + GROUP_SIZE)
+        self._sign_flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)
 
     def compress(self, values: Tensor, rotation: int, scales: Tensor, signs: Tensor) -> None:
         """Write each group's signs and optimal scale, and leave the quantization residual in `values`."""
-        rotated = self._hadamard_transform(values * self._flips_for(values, rotation))
+        rotated = self._hadamard_transform(values * self._sign_flips_for(values, rotation))
         plain_scales = values.abs().mean((1, 2), keepdim=True)
         rotated_scales = rotated.abs().mean((1, 2), keepdim=True).mul_(values[0].numel() ** -0.5)
         use_rotation = rotated_scales > plain_scales
         scales.copy_(torch.where(use_rotation, -rotated_scales, plain_scales))
         to_quantize = rotated.mul_(use_rotation).addcmul_(values, ~use_rotation)  # `torch.where`, but faster on a CPU
         all_bits_if_negative = to_quantize.view(torch.int32).bitwise_right_shift_(31)
-        signs.copy_(all_bits_if_negative.bitwise_and_(self._place_values).sum(1, keepdim=True, dtype=torch.int32))
+        signs.copy_(all_bits_if_negative.bitwise_and_(self._bit_masks).sum(1, keepdim=True, dtype=torch.int32))
         values.sub_(self.expand(rotation, scales.float(), signs))
 
     def expand(self, rotation: int, scales: Tensor, signs: Tensor) -> Tensor:
         """Dequantize packed signs with their float32 scales."""
         unit_signs = (
-            (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_FLOAT32_ONE_BITS).view(torch.float32)
+            (signs.int() << self._bit_shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_FLOAT32_ONE_BITS).view(torch.float32)
         )
-        flips, is_rotated = self._flips_for(unit_signs, rotation), scales < 0
-        if self.selects_groups:
+        flips, is_rotated = self._sign_flips_for(unit_signs, rotation), scales < 0
+        if self.skips_unrotated_groups:
             (rotated_groups,) = is_rotated.flatten().nonzero(as_tuple=True)
             unit_signs.index_copy_(
                 0, rotated_groups, self._hadamard_transform(unit_signs.index_select(0, rotated_groups)).mul_(flips)
@@ -131,8 +132,8 @@ class SignCompression:
             torch.where(is_rotated, self._hadamard_transform(unit_signs).mul_(flips), unit_signs, out=unit_signs)
         return unit_signs.mul_(torch.where(is_rotated, scales * -(flips.numel() ** -0.5), scales))
 
-    def _flips_for(self, values: Tensor, rotation: int) -> Tensor:
-        return self._flips.narrow(0, rotation % ROTATIONS, values[0].numel()).view(8, -1)
+    def _sign_flips_for(self, values: Tensor, rotation: int) -> Tensor:
+        return self._sign_flips.narrow(0, rotation % NUM_ROTATIONS, values[0].numel()).view(8, -1)
 
     def _hadamard_transform(self, values: Tensor) -> Tensor:
         """Multiply each group by the Hadamard matrix of its length, the Kronecker product of two small ones."""

@@ -44,31 +44,31 @@ class Buckets:
             for parameter in bucket
         ]
         self._group: QuorumGroup | None = None
-        self._ready: list[set[int]] = []
+        self._ready_param_ids: list[set[int]] = []
         self._sums: list[Tensor] = []
-        self._waits: list[Callable[[], None]] = []
+        self._wait_fns: list[Callable[[], None]] = []
         self._reusable_buffers: dict[int, Tensor] = {}
         self.changed_after_send = False
 
     def send_when_ready(self, group: QuorumGroup | None) -> None:
         """All-reduce each bucket as soon as it is ready in the next backward pass. None disables this overlap."""
         self._group = group
-        self._ready = [set() for _ in self._buckets]
+        self._ready_param_ids = [set() for _ in self._buckets]
 
     def _mark_ready(self, index: int, parameter: Tensor) -> None:
         self._on_gradient()
         if self._group is None:
             return
-        self.changed_after_send |= index < len(self._sums) and id(parameter) in self._ready[index]
-        self._ready[index].add(id(parameter))
+        self.changed_after_send |= index < len(self._sums) and id(parameter) in self._ready_param_ids[index]
+        self._ready_param_ids[index].add(id(parameter))
         # All workers must all-reduce the buckets in the same order.
-        while (next_index := len(self._sums)) < len(self._buckets) and len(self._ready[next_index]) == len(
+        while (next_index := len(self._sums)) < len(self._buckets) and len(self._ready_param_ids[next_index]) == len(
             self._buckets[next_index]
         ):
-            self._send_next(self._group)
+            self._send_next_bucket(self._group)
 
     @torch.no_grad()
-    def _send_next(self, group: QuorumGroup) -> None:
+    def _send_next_bucket(self, group: QuorumGroup) -> None:
         bucket = self._buckets[len(self._sums)]
         flat_buffer = self._reusable_buffers.pop(len(self._sums), None)
         if flat_buffer is None or _is_in_use(flat_buffer):
@@ -87,17 +87,17 @@ class Buckets:
         if segments_to_zero:
             torch._foreach_zero_(segments_to_zero)
         self._sums.append(flat_buffer)
-        self._waits.append(group.begin_sum(flat_buffer))
+        self._wait_fns.append(group.begin_sum(flat_buffer))
 
-    def send_rest(self, group: QuorumGroup) -> None:
+    def send_remaining_buckets(self, group: QuorumGroup) -> None:
         """Start the all-reduce of all remaining buckets. A missing gradient counts as zero."""
         self._group = None
         while len(self._sums) < len(self._buckets):
-            self._send_next(group)
+            self._send_next_bucket(group)
 
     def wait(self) -> None:
         """Wait for all bucket all-reduces. Raise `GroupBrokenError` if a worker has failed."""
-        wait_fns, self._waits = self._waits, []
+        wait_fns, self._wait_fns = self._wait_fns, []
         for wait in wait_fns:
             wait()
 
@@ -120,7 +120,7 @@ class Buckets:
     def discard_reductions(self) -> None:
         """Discard the all-reduce buffers, but keep the local gradients."""
         self._group = None
-        self._sums, self._waits = [], []
+        self._sums, self._wait_fns = [], []
         self.changed_after_send = False
 
     def close(self) -> None:

@@ -49,18 +49,18 @@ class CommitTracker:
 
     def __init__(self, name: str, steps: int) -> None:
         self.standing = CommitState(False, steps, 0, name)  # this worker's current commit state
-        self._group = ""
-        self._count = 0
+        self._group_id = ""
+        self._all_reduce_count = 0
 
     def enter_group(self, name: str) -> None:
         """Record that all workers of a new process group are in sync. `name` must be unique to that group."""
-        self._group, self._count = name, 0
+        self._group_id, self._all_reduce_count = name, 0
         self.standing = self.standing._replace(in_job=True)
 
     def mark_pending(self) -> None:
         """Mark a locally completed all-reduce as pending, before asking the peers whether they completed it too."""
-        self._count += 1
-        self.standing = self.standing._replace(pending=f"{self._group}/{self._count}")
+        self._all_reduce_count += 1
+        self.standing = self.standing._replace(pending=f"{self._group_id}/{self._all_reduce_count}")
 
     def commit(self) -> None:
         state = self.standing

@@ -44,7 +44,7 @@ class Communicator:
         self._device = device
         self._must_abort = must_abort
         self._closed = threading.Event()
-        self._watcher = threading.Thread(target=self._watch, name="gosgd-nccl-watcher", daemon=True)
+        self._watchdog = threading.Thread(target=self._run_watchdog, name="gosgd-nccl-watcher", daemon=True)
         nccl: Any = dist.ProcessGroupNCCL
         options = nccl_options(nccl.Options(), pg_options)
         options._timeout = timedelta(seconds=2 * timeout_s)
@@ -61,9 +61,9 @@ class Communicator:
             self._warmup_tensor = torch.zeros(1, device=self._device)  # kept alive while the kernel may write to it
             return self.backend.allreduce([self._warmup_tensor])
         finally:
-            self._watcher.start()  # not earlier: while connecting, PyTorch holds a lock that `abort` needs
+            self._watchdog.start()  # not earlier: while connecting, PyTorch holds a lock that `abort` needs
 
-    def _watch(self) -> None:
+    def _run_watchdog(self) -> None:
         try:
             while not self._closed.wait(_WATCHDOG_POLL_S) and not self._must_abort():
                 pass
@@ -73,8 +73,8 @@ class Communicator:
     def close(self) -> None:
         """Abort the communicator. If it is still connecting, return at once; the watchdog aborts it afterwards."""
         self._closed.set()
-        if self._watcher.is_alive():
-            self._watcher.join()
+        if self._watchdog.is_alive():
+            self._watchdog.join()
 
 
 def nccl_options(options: Any, user_options: Any) -> Any:

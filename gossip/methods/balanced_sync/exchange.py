@@ -31,14 +31,14 @@ from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.gossip.runtime.traits.balanced import BalancedTraits
-from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY, OUTSIDE, UNFROZEN
+from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL, REASON_UNFROZEN
 from gosgd.gossip.weights.consensus_error import Consensus
-from gosgd.gossip.weights.tensor_pieces import checksum, pieces
+from gosgd.gossip.weights.tensor_pieces import checksum, iter_chunks
 from gosgd.utils.errors import UserError
 
 _CHECKSUM_INTERVAL = 100
 """Steps between checksum comparisons of the workers' weights, since different GPUs may round updates differently."""
-_FINGERPRINT = 0x62616C616E636564
+_FINGERPRINT_SALT = 0x62616C616E636564
 """Mixed into the model fingerprint, so that workers running another exchange method cannot join the job."""
 
 
@@ -127,24 +127,26 @@ class BalancedSync(Exchange):
         self._state = TrainingState(
             self.flat, [self._model, *self._other_modules], self._runtime.added.tensors.optimizers
         )
-        self._split = Split(self.options.split)
-        self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state_loaded)
+        self._batch_splitter = Split(self.options.split)
+        self._reducer = GradientSum(
+            self._membership, self._state, self._batch_splitter, self._on_gradient, self._on_state_loaded
+        )
         self._timer = WorkTimer(device)
         # Do not warn about tensors outside the flat vector: identical gradients keep them in sync on all workers.
-        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY, OUTSIDE, UNFROZEN}
+        self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL, REASON_UNFROZEN}
         self._sync_on_backward = True  # False inside `no_sync`
         self._all_reduce_queued = False
         self._has_local_gradient = False
         self._max_micro_batch: int | None = None
-        self._is_timed = False  # the first step includes data loading and compilation
+        self._step_is_timed = False  # the first step includes data loading and compilation
         self._weights_differ = False
-        self._idle: set[int] = set()
-        self.status.set_part(0)
+        self._idle_ranks: set[int] = set()
+        self.status.set_local_batch_size(0)
 
     def _open_transport(self) -> Transport:
         """Open a transport that carries only worker status and quorum state, and no weight messages."""
         job, spec = self.job, self._vector_spec()
-        spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT, blocks=1, slot_bytes=8)
+        spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT_SALT, blocks=1, slot_bytes=8)
         if job.hosts is None:
             return SharedMemory(job.directory, job.rank, spec)
         return MultiHost(job.directory, job.rank, spec, job.hosts)
@@ -185,14 +187,14 @@ class BalancedSync(Exchange):
             return False
         self._resume(steps)
         self._start_hook.remove()
-        self._sum.rebuild_buckets_if_needed()
+        self._reducer.rebuild_buckets_if_needed()
         self.status.become_joining()
         self._membership.appear(has_state=self.steps > 0 or self._membership.joining.may_begin_with_own_weights())
         try:
-            self._sum.start(f"{self.me.rank}.{self.me.generation}", self.steps, lambda: self._interrupted())
+            self._reducer.start(f"{self.me.rank}.{self.me.generation}", self.steps, lambda: self._interrupted())
         except StoppedError:
             return False
-        self.status.begin_again()
+        self.status.activate_with_local_weights()
         self.status.set_job_phase(JobPhase.BEGUN)
         self._weights_ready()
         return self.steps != steps
@@ -248,7 +250,7 @@ class BalancedSync(Exchange):
             StoppedError: the `interrupted` callback passed to `start` returned True while waiting for other workers.
         """
         self._prepare_all_reduce()
-        reducer = self._sum
+        reducer = self._reducer
         reducer.rebuild_buckets_if_needed()
         reducer.totals = totals
         self._state.snapshot_buffers()
@@ -268,7 +270,7 @@ class BalancedSync(Exchange):
 
         def build_report() -> Report:
             measured_s = self._timer.seconds()
-            compute_s = self.job.clock.compute_seconds(reducer.samples, measured_s if self._is_timed else 0.0)
+            compute_s = self.job.clock.compute_seconds(reducer.samples, measured_s if self._step_is_timed else 0.0)
             return Report(
                 seconds=compute_s, batch=batch_size, checksum=self._checksum(), began=self.job.clock.step_began()
             )
@@ -289,13 +291,13 @@ class BalancedSync(Exchange):
 
     def skip_measurement(self) -> None:
         """Exclude the current step from this worker's speed estimate. Call this from the `backward` callback."""
-        self._is_timed = False
+        self._step_is_timed = False
 
     def _local_ranges(self, missing_ranges: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
         ranks = [worker_id.rank for worker_id in self._membership.members]
         local_ranges = []
         for gap in missing_ranges:
-            local_batch_sizes = self._split.parts(len(gap), ranks, min_size)
+            local_batch_sizes = self._batch_splitter.parts(len(gap), ranks, min_size)
             local_ranges.append(gap[sum(local_batch_sizes[: group.rank]) :][: local_batch_sizes[group.rank]])
         return local_ranges
 
@@ -307,7 +309,7 @@ class BalancedSync(Exchange):
         max_size: int | None,
         min_size: int,
     ) -> None:
-        reducer = self._sum
+        reducer = self._reducer
         while True:
             size_limit = min(filter(None, (max_size, self._max_micro_batch)), default=None)
             micro_batches = [
@@ -343,30 +345,30 @@ class BalancedSync(Exchange):
             sample_ranges = retry_ranges
 
     def _update_load_balance(self, min_size: int) -> None:
-        reports = self._sum.outcome.reports
+        reports = self._reducer.outcome.reports
         ranks = [worker_id.rank for worker_id in self._membership.members]
         sample_counts, compute_s = [int(report.samples) for report in reports], [report.seconds for report in reports]
         local_samples = sample_counts[ranks.index(self.me.rank)]
-        self.status.set_part(local_samples)
-        self._is_timed |= local_samples > 0
-        self._split.observe(ranks, sample_counts, compute_s, min_size)
+        self.status.set_local_batch_size(local_samples)
+        self._step_is_timed |= local_samples > 0
+        self._batch_splitter.observe(ranks, sample_counts, compute_s, min_size)
         if self.job.clock.simulated:
             self._simulate_step(max(report.began for report in reports), dict(zip(ranks, compute_s, strict=True)))
             compute_s = [self._timer.seconds()]  # timeouts need the real step time, not the simulated one
         self._membership.set_step_time(max(compute_s), self.options.silence_s)
-        idle_ranks = self._split.idle(sum(sample_counts), ranks, min_size)
-        if idle_ranks != self._idle and self.evaluates():
-            for rank in sorted(idle_ranks - self._idle):
+        idle_ranks = self._batch_splitter.idle(sum(sample_counts), ranks, min_size)
+        if idle_ranks != self._idle_ranks and self.evaluates():
+            for rank in sorted(idle_ranks - self._idle_ranks):
                 self._show(f"worker {rank} gets no samples, because it would only slow the others down")
-            for rank in sorted((self._idle - idle_ranks) & {*ranks}):
+            for rank in sorted((self._idle_ranks - idle_ranks) & {*ranks}):
                 self._show(f"worker {rank} gets samples again")
-        self._idle = idle_ranks
+        self._idle_ranks = idle_ranks
 
     def _simulate_step(self, began: float, seconds: dict[int, float]) -> None:
         """Advance the simulated clock by one step's computation and collectives."""
         clock = self.job.clock
         clock.divide_step(began, seconds)
-        clock.all_reduce_gradients(self._sum.buckets.parameters)
+        clock.all_reduce_gradients(self._reducer.buckets.parameters)
         clock.all_reduce(self.flat.vector[self.flat.parameter_size :].nbytes)
         clock.all_gather()
 
@@ -385,15 +387,15 @@ class BalancedSync(Exchange):
         self._has_local_gradient = True
         if self._sync_on_backward and not self._all_reduce_queued:
             self._all_reduce_queued = True
-            self._sum.overlap_next_pass()
+            self._reducer.overlap_next_pass()
             torch.autograd.Variable._execution_engine.queue_callback(self._average_gradients)
 
     def _average_gradients(self) -> None:
         """Replace the gradients by their mean over the workers, at the end of a backward pass."""
         self._all_reduce_queued = False
-        self._sum.samples = 1
+        self._reducer.samples = 1
         self._prepare_all_reduce()
-        self._sum.run(lambda group: None, lambda: Report(checksum=self._checksum()))
+        self._reducer.run(lambda group: None, lambda: Report(checksum=self._checksum()))
         self._after_all_reduce()
 
     # ---- shared by `compute_gradient` and DDP-style loops
@@ -413,8 +415,8 @@ class BalancedSync(Exchange):
 
     def _after_all_reduce(self) -> None:
         self._has_local_gradient = False
-        reports = self._sum.outcome.reports
-        self._weights_differ = self._sum.has_fresh_outcome and len({report.checksum for report in reports}) > 1
+        reports = self._reducer.outcome.reports
+        self._weights_differ = self._reducer.has_fresh_outcome and len({report.checksum for report in reports}) > 1
 
     def step(self) -> None:
         """Count the step. The gradients were summed before the optimizer used them.
@@ -428,7 +430,7 @@ class BalancedSync(Exchange):
                 " no_sync()"
             )
         self.count_step()
-        self._sum.commits.count_step(self.steps)
+        self._reducer.commits.count_step(self.steps)
         if self._weights_differ:
             self._equalize_weights()
         self._state.snapshot_buffers()
@@ -444,7 +446,7 @@ class BalancedSync(Exchange):
         group = self._membership.group
         assert group is not None
         try:
-            for chunk in pieces(self.flat.vector[: self.flat.parameter_size]):
+            for chunk in iter_chunks(self.flat.vector[: self.flat.parameter_size]):
                 received = chunk.clone()  # a failed broadcast leaves undefined values in its buffer
                 group.broadcast(received, source=0)
                 chunk.copy_(received)
@@ -456,11 +458,11 @@ class BalancedSync(Exchange):
         """Return the local batch size, throughput, traffic, wait time, world size and number of groups formed."""
         return {
             "part": self.status.part,
-            "speed": self._split.samples_per_second(self.me.rank),
-            "sent_bytes": self._sum.sent_bytes,
-            "waited_s": self._sum.waited_s,
+            "speed": self._batch_splitter.samples_per_second(self.me.rank),
+            "sent_bytes": self._reducer.sent_bytes,
+            "waited_s": self._reducer.waited_s,
             "workers": len(self._membership.members),
-            "groups": self._sum.groups,
+            "groups": self._reducer.groups,
         }
 
     # ---- progress and consensus (every worker holds the consensus model)
@@ -498,7 +500,7 @@ class BalancedSync(Exchange):
             None if the process group has failed or changed since that step, because peers may have skipped this call.
         """
         group = self._membership.group
-        if group is None or not self._sum.has_fresh_outcome:
+        if group is None or not self._reducer.has_fresh_outcome:
             return None
         try:
             return group.gather(value)
@@ -533,6 +535,6 @@ class BalancedSync(Exchange):
         return self._membership.leave(self.steps, self.status.finish == StopReason.ALL_STEPS_DONE, timeout_s)
 
     def _close_transport(self) -> None:
-        self._sum.buckets.close()
+        self._reducer.buckets.close()
         self._membership.close()
         super()._close_transport()

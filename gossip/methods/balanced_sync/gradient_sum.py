@@ -82,7 +82,7 @@ class GradientSum:
     ) -> None:
         self._membership = membership
         self._state = state
-        self._split = split
+        self._batch_splitter = split
         self._on_gradient = on_gradient
         self._on_state_loaded = on_state
         self.buckets = Buckets(state.trained(), on_gradient)
@@ -119,12 +119,12 @@ class GradientSum:
         """
         while True:
             try:
-                if self._attempt(compute, report):
+                if self._try_all_reduce(compute, report):
                     return
             except GroupBrokenError as error:
                 self._membership.abort_group(str(error))
 
-    def _attempt(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> bool:
+    def _try_all_reduce(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> bool:
         if self._should_admit_joiner and self._membership.group is not None:
             raise GroupBrokenError("a worker joins")
         if self._membership.group is None and self._form_group() is CatchUpAction.COMMIT:
@@ -135,7 +135,7 @@ class GradientSum:
         compute(group)
         start_time = time.perf_counter()
         try:
-            self._send(group)
+            self._all_reduce_gradients(group)
             return self._commit(group, report())
         finally:
             self.waited_s += time.perf_counter() - start_time
@@ -171,8 +171,8 @@ class GradientSum:
 
     # ---- all-reducing and applying the gradients
 
-    def _send(self, group: QuorumGroup) -> None:
-        self.buckets.send_rest(group)
+    def _all_reduce_gradients(self, group: QuorumGroup) -> None:
+        self.buckets.send_remaining_buckets(group)
         buffer_delta = self._state.buffer_delta().mul_(self.samples)
         self._extra_reductions = [buffer_delta, *(total.clone() for total in self.totals)]
         wait_fns = [group.begin_sum(tensor) for tensor in self._extra_reductions if tensor.numel()]
@@ -193,7 +193,7 @@ class GradientSum:
         has_gradient = np.packbits([item.grad is not None for item in self.buckets.parameters])
         messages = group.gather_bytes(_REPORT_STRUCT.pack(*local_report) + has_gradient.tobytes())
         reports = [Report(*_REPORT_STRUCT.unpack_from(message)) for message in messages]
-        self._check_agreement(local_report, reports)
+        self._check_hyperparameters(local_report, reports)
         if any(item.send_again for item in reports):
             self.commits.discard()
             self._overlap_enabled &= not self.buckets.changed_after_send
@@ -212,7 +212,7 @@ class GradientSum:
         self._joiner_waiting = all(item.sees_applicant for item in reports)
         return True
 
-    def _check_agreement(self, local_report: Report, reports: Sequence[Report]) -> None:
+    def _check_hyperparameters(self, local_report: Report, reports: Sequence[Report]) -> None:
         """Raise `UserError` on a worker whose batch size or learning rate differs from the longest-running worker's."""
         entries = self._membership.quorum.seats
         reference_report = reports[max(range(len(entries)), key=lambda index: (entries[index].attempt, -index))]
@@ -258,7 +258,7 @@ class GradientSum:
                 "standing": commits.standing,
                 "held": [(part.start, part.stop) for part in self.held],
                 "outcome": self.outcome,
-                "split": self._split.state.model_dump(),
+                "split": self._batch_splitter.state.model_dump(),
             }
         )
         commit_states = [CommitState(*handshake["standing"]) for handshake in handshakes]
@@ -277,7 +277,7 @@ class GradientSum:
         self._membership.confirm()
         commits.enter_group(hashlib.sha256(repr(self._membership.quorum).encode()).hexdigest()[:16])
         self.groups += 1
-        self._split.state = SplitState.model_validate(handshakes[source_rank]["split"])
+        self._batch_splitter.state = SplitState.model_validate(handshakes[source_rank]["split"])
         if action is CatchUpAction.COMMIT:
             self._apply_results(outcome)
         commits.discard()

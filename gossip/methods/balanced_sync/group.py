@@ -27,7 +27,7 @@ from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
 _LIVENESS_CHECK_S = 0.02
 """Interval between peer liveness checks while waiting for a collective."""
-_POLL_S = 0.0001
+_NCCL_POLL_INTERVAL_S = 0.0001
 _WATCHDOG_GRACE_S = 0.25
 """The NCCL watchdog ignores operations younger than this, so that it does not compete for the GIL in short steps."""
 _CONNECT_TIMEOUT_S = 20.0
@@ -41,7 +41,7 @@ _retired_backends: list[tuple[Any, list[Any]]] = []
 hangs until its timeout, and the backend's destructor would block on it."""
 
 
-def _release_retired() -> None:
+def _release_idle_backends() -> None:
     for _, works in _retired_backends:
         works[:] = [work for work in works if not work.is_completed()]
     _retired_backends[:] = [entry for entry in _retired_backends if entry[1]]
@@ -49,7 +49,7 @@ def _release_retired() -> None:
 
 @atexit.register
 def _leak_retired_backends() -> None:
-    _release_retired()
+    _release_idle_backends()
     for entry in _retired_backends:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(entry))
 
@@ -99,7 +99,7 @@ class QuorumGroup:
         self._store: Any = HashStore()
         self._peer_keys: set[str] = set()
         self._listeners: list[Address] = []
-        self._failure = ""
+        self._failure_reason = ""
         self._pending_gloo_work: list[Any] = []
         self._pending_nccl_work: dict[Any, float] = {}
         self._host = ""
@@ -173,7 +173,7 @@ class QuorumGroup:
     def mark_failed(self, reason: str) -> None:
         """Make all later operations fail. Once this returns, the watchdog thread no longer calls `Peers.check`."""
         with self._check_lock:
-            self._failure = self._failure or reason
+            self._failure_reason = self._failure_reason or reason
 
     def close(self) -> None:
         """Abort all operations and connections immediately, without waiting for the other workers."""
@@ -185,7 +185,7 @@ class QuorumGroup:
         # gloo's `abort` is a no-op, so shut down its sockets to stop its threads from waiting for a hung peer.
         keys = [key for key in self._peer_keys if key.startswith("listeners/")]
         peer_addresses = {(host, port) for key in keys for host, port in json.loads(self._store.get(key))}
-        for sock in _sockets() if self._listeners else ():
+        for sock in _open_sockets() if self._listeners else ():
             with contextlib.suppress(OSError):
                 if sock.getpeername()[:2] in peer_addresses or sock.getsockname()[:2] in self._listeners:
                     sock.shutdown(socket.SHUT_RDWR)
@@ -194,7 +194,7 @@ class QuorumGroup:
             _retired_backends.append((self.gloo, self._pending_gloo_work))
         self.gloo = self.nccl = None
         self._pending_gloo_work, self._pending_nccl_work = [], {}
-        _release_retired()
+        _release_idle_backends()
 
     # ---- operations
 
@@ -203,18 +203,20 @@ class QuorumGroup:
 
         An aborted NCCL operation can appear to succeed, so trust a GPU result only after a later CPU collective.
         """
-        return self._begin(tensor, lambda backend: backend.allreduce([tensor]))
+        return self._start_collective(tensor, lambda backend: backend.allreduce([tensor]))
 
     def sum(self, tensor: Tensor) -> None:
-        self._complete(tensor, self.begin_sum(tensor))
+        self._wait_and_verify(tensor, self.begin_sum(tensor))
 
     def broadcast(self, tensor: Tensor, source: int) -> None:
         """Broadcast a tensor in place. `source` is a rank within this group."""
         options = dist.BroadcastOptions()
         options.rootRank = source
-        self._complete(tensor, self._begin(tensor, lambda backend: backend.broadcast([tensor], options)))
+        self._wait_and_verify(
+            tensor, self._start_collective(tensor, lambda backend: backend.broadcast([tensor], options))
+        )
 
-    def _complete(self, tensor: Tensor, wait: Callable[[], None]) -> None:
+    def _wait_and_verify(self, tensor: Tensor, wait: Callable[[], None]) -> None:
         wait()
         if self.nccl is not None and tensor.is_cuda:
             # An aborted NCCL kernel skips its copies but still signals them, so peers can finish without an error and
@@ -238,7 +240,7 @@ class QuorumGroup:
         if self.size == 1:
             return [own]
         self.waiting_since = time.monotonic()
-        if not self._failure:
+        if not self._failure_reason:
             try:
                 if self._links is None:
                     host = self._listeners[0][0] if self._listeners else self._host  # use the same interface as gloo
@@ -246,25 +248,25 @@ class QuorumGroup:
                     links.connect(self.gather(links.endpoint))
                 return self._links.gather(own)
             except OSError as error:
-                self._failure = str(error)
+                self._failure_reason = str(error)
             self._check_liveness()  # the liveness check may raise a more specific error
-        raise GroupBrokenError(self._failure)
+        raise GroupBrokenError(self._failure_reason)
 
     def barrier(self) -> None:
         self.sum(torch.zeros(1, device="cpu"))
 
-    def _begin(self, tensor: Tensor, operation: Callable[[Any], Any]) -> Callable[[], None]:
+    def _start_collective(self, tensor: Tensor, operation: Callable[[Any], Any]) -> Callable[[], None]:
         """Start a collective. Errors are deferred until the wait, because the caller may be a backward hook."""
         if self.size == 1:
             return lambda: None
         nccl = self.nccl if tensor.is_cuda else None
         work = None
-        if not self._failure:
+        if not self._failure_reason:
             try:
                 work = operation(self.gloo if nccl is None else nccl.backend)
                 self.track(work, on_nccl=nccl is not None)
             except dist.DistError as error:
-                self._failure = format_backend_error(error)
+                self._failure_reason = format_backend_error(error)
         return lambda: self.wait(work)
 
     def track(self, work: Any, on_nccl: bool) -> None:
@@ -276,29 +278,29 @@ class QuorumGroup:
                 *(earlier for earlier in self._pending_gloo_work if not earlier.is_completed()),
                 work,
             ]
-            _release_retired()
+            _release_idle_backends()
 
     def wait(self, work: Any) -> None:
         """Block the host until an operation completes. Its result is not known to be valid before that."""
         self.waiting_since = time.monotonic()
         poll_work = _poll_nccl_work if work in self._pending_nccl_work else _poll_gloo_work
-        while not self._failure:
+        while not self._failure_reason:
             try:
-                if poll_work(work) and not self._failure:  # an aborted operation may report success
+                if poll_work(work) and not self._failure_reason:  # an aborted operation may report success
                     self._pending_nccl_work.pop(work, None)
                     # Drop the reference to the finished work, so that its tensor can be freed.
                     self._pending_gloo_work = [other for other in self._pending_gloo_work if other is not work]
                     return
             except RuntimeError as error:
-                self._failure = self._failure or format_backend_error(error)
+                self._failure_reason = self._failure_reason or format_backend_error(error)
             self._check_liveness()  # after a backend error, the liveness check may raise a more specific one
-        raise GroupBrokenError(self._failure)
+        raise GroupBrokenError(self._failure_reason)
 
     def _check_liveness(self) -> None:
-        self._check(self.waiting_since)
+        self._check_peers_and_timeout(self.waiting_since)
         self._while_waiting()
 
-    def _check(self, start_time: float) -> None:
+    def _check_peers_and_timeout(self, start_time: float) -> None:
         with self._check_lock:
             self._peers.check()
         if time.monotonic() - start_time > self._timeout_s:
@@ -311,11 +313,11 @@ class QuorumGroup:
             return False
         with self._check_lock:
             try:
-                if not self._failure:
-                    self._check(start_time)
+                if not self._failure_reason:
+                    self._check_peers_and_timeout(start_time)
             except GroupBrokenError as error:
-                self._failure = str(error)
-        return bool(self._failure)
+                self._failure_reason = str(error)
+        return bool(self._failure_reason)
 
 
 def _poll_gloo_work(work: Any) -> bool:
@@ -331,7 +333,7 @@ def _poll_nccl_work(work: Any) -> bool:
     while not work.is_completed():
         if time.monotonic() > deadline:
             return False
-        time.sleep(_POLL_S)
+        time.sleep(_NCCL_POLL_INTERVAL_S)
     return bool(work.wait())
 
 
@@ -340,7 +342,7 @@ def format_backend_error(error: Exception) -> str:
     return " ".join(str(error).partition("\nException raised from")[0].split())
 
 
-def _sockets() -> Iterator[socket.socket]:
+def _open_sockets() -> Iterator[socket.socket]:
     """Yield a temporary duplicate of each IPv4 or IPv6 socket that this process has open."""
     for path in [*Path("/proc/self/fd").iterdir()]:
         try:
@@ -355,4 +357,6 @@ def _sockets() -> Iterator[socket.socket]:
 
 
 def _listening_addresses() -> set[Address]:
-    return {sock.getsockname()[:2] for sock in _sockets() if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)}
+    return {
+        sock.getsockname()[:2] for sock in _open_sockets() if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    }

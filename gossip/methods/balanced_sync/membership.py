@@ -38,7 +38,7 @@ from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_POLL_S, _IDLE_POLL_S = 0.001, 0.01
+_FAST_POLL_S, _IDLE_POLL_S = 0.001, 0.01
 """Polling intervals for the first second of a wait and for the rest of it."""
 _WARN_AFTER_S = 10.0
 _STOP_GRACE_S = 1.0
@@ -61,8 +61,8 @@ class _TransportHeartbeats:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
-    def add_beat(self) -> None:
-        self._transport.status.add_beat()
+    def advance_heartbeat(self) -> None:
+        self._transport.status.advance_heartbeat()
 
     def read_heartbeat(self, worker_id: WorkerId) -> int:
         return self._transport.status_of(worker_id).beat
@@ -79,7 +79,7 @@ class _TransportQuorumPeers:
 
     def __init__(self, transport: Transport, detector: FailureDetector[WorkerId]) -> None:
         self._transport = transport
-        self._parsed_notes: dict[int, tuple[str, QuorumState]] = {}
+        self._parsed_states: dict[int, tuple[str, QuorumState]] = {}
         self._detector = detector
 
     def liveness(self, seat: QuorumEntry) -> Liveness:
@@ -96,12 +96,12 @@ class _TransportQuorumPeers:
         for worker_id in self._transport.members():
             state_json = "" if worker_id == self._transport.me else self._transport.note_of(worker_id)
             if state_json and (
-                worker_id.rank not in self._parsed_notes or self._parsed_notes[worker_id.rank][0] != state_json
+                worker_id.rank not in self._parsed_states or self._parsed_states[worker_id.rank][0] != state_json
             ):
-                self._parsed_notes[worker_id.rank] = state_json, QuorumState.model_validate_json(state_json)
+                self._parsed_states[worker_id.rank] = state_json, QuorumState.model_validate_json(state_json)
         return {
             state.seat.member: state
-            for _, state in self._parsed_notes.values()
+            for _, state in self._parsed_states.values()
             if state.seat.member != self._transport.me
         }
 
@@ -135,30 +135,30 @@ class Membership:
         )
         self._detector = FailureDetector(_TransportHeartbeats(transport), silence_s, _MAX_CHECK_GAP_S)
         self._detector.start_heartbeat(_HEARTBEAT_INTERVAL_S, host)
-        self._others = _TransportQuorumPeers(transport, self._detector)
+        self._peers = _TransportQuorumPeers(transport, self._detector)
         self._waiting_since: float | None = None
         self._failed_connections: Counter[tuple[WorkerId, ...]] = Counter()
-        self._was_confirmed = False
+        self._has_joined_quorum = False
         self.group: QuorumGroup | None = None
 
     def appear(self, has_state: bool) -> None:
         """Announce this worker to its peers. `has_state` says whether training may continue from its local state."""
-        self._agreement = QuorumProtocol(
-            self._others, QuorumEntry(self._transport.me, 0, self._detector.address), has_state
+        self._protocol = QuorumProtocol(
+            self._peers, QuorumEntry(self._transport.me, 0, self._detector.address), has_state
         )
         self._transport.appear()
 
     @property
     def quorum(self) -> Quorum:
         """The quorum from which the current process group was formed."""
-        quorum = self._agreement.note.wish
+        quorum = self._protocol.note.wish
         assert quorum is not None and self.group is not None
         return quorum
 
     @property
     def members(self) -> list[WorkerId]:
         """The workers of the most recent fully synced process group that this worker knows of."""
-        confirmed_quorum = self._agreement.note.confirmed
+        confirmed_quorum = self._protocol.note.confirmed
         return confirmed_quorum.members if confirmed_quorum else [self._transport.me]
 
     # ---- forming a group
@@ -184,7 +184,7 @@ class Membership:
             group.connect(self._host, self._device)
         except GroupBrokenError as error:
             # Limit the retries, because a worker that can never connect would block training forever.
-            connect_was_slow = not self._was_confirmed and time.monotonic() - start_time > _WARN_AFTER_S
+            connect_was_slow = not self._has_joined_quorum and time.monotonic() - start_time > _WARN_AFTER_S
             if connect_was_slow or isinstance(error, ConnectError):
                 self._count_failed_connection(quorum, str(error))
             raise
@@ -195,7 +195,7 @@ class Membership:
         """Raise `UserError` if the same set of workers repeatedly fails to connect. Each set is counted separately."""
         worker_ids = tuple(quorum.members)
         self._failed_connections[worker_ids] += 1
-        if self._failed_connections[worker_ids] == _MAX_FAILED_CONNECTIONS * (1 + self._was_confirmed):
+        if self._failed_connections[worker_ids] == _MAX_FAILED_CONNECTIONS * (1 + self._has_joined_quorum):
             advice = (
                 "set NCCL_DEBUG=WARN to see NCCL's details in the logs"
                 if "NCCL" in reason
@@ -207,31 +207,31 @@ class Membership:
             raise UserError(f"could not connect to the other workers ({reason}); {advice}") from None
 
     def _wait_for_quorum(self, interrupted: Callable[[], bool], steps: int) -> Quorum:
-        protocol, me = self._agreement, self._transport.me
+        protocol, me = self._protocol, self._transport.me
         start_time = last_warning_time = last_proposal_time = time.monotonic()
         waiting_since = self._waiting_since or start_time
         self._waiting_since = None
         while True:
             now = time.monotonic()
             self.joining.check_membership()
-            if not self._was_confirmed:  # on a model mismatch, only the newcomer fails
+            if not self._has_joined_quorum:  # on a model mismatch, only the newcomer fails
                 check_models(self._transport)
             wait_reason = self._startup_wait_reason(now - start_time) or self._shutdown_wait_reason(steps)
             if not wait_reason:
                 proposal = protocol.note.wish
-                if quorum := protocol.poll(patient=now - waiting_since < self._timeout_s):
+                if quorum := protocol.poll(wait_for_busy=now - waiting_since < self._timeout_s):
                     return quorum
-                wait_reason = protocol.obstacle
+                wait_reason = protocol.wait_reason
                 if protocol.note.wish != proposal:
                     last_proposal_time = now
                 elif now - last_proposal_time > self._detector.silence_s:
                     protocol.pass_over_dissenter()
                     last_proposal_time = now
-            if interrupted() and (now - start_time > _STOP_GRACE_S or not self._was_confirmed):
+            if interrupted() and (now - start_time > _STOP_GRACE_S or not self._has_joined_quorum):
                 raise StoppedError(
                     f"worker {me.rank} was stopped while it waited for {wait_reason or 'a process group to form'}"
                 )
-            if now - start_time > _NO_WEIGHTS_TIMEOUT_S and not self._anybody_has_state():
+            if now - start_time > _NO_WEIGHTS_TIMEOUT_S and not self._any_worker_has_state():
                 raise UserError(
                     "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                     " failed, resume the job from the run directory of any one host"
@@ -244,13 +244,13 @@ class Membership:
                     now - start_time,
                     wait_reason or "a process group to form",
                 )
-            time.sleep(_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
+            time.sleep(_FAST_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
 
     def _startup_wait_reason(self, waited_s: float) -> str:
         """Return a reason to wait while initial workers are starting, so that the first does not train alone."""
-        peer_states = self._others.notes()
+        peer_states = self._peers.notes()
         if waited_s > RENDEZVOUS_TIMEOUT_S or any(
-            state.confirmed for state in [self._agreement.note, *peer_states.values()]
+            state.confirmed for state in [self._protocol.note, *peer_states.values()]
         ):
             return ""
         directory, me = self._transport.directory, self._transport.me
@@ -260,14 +260,14 @@ class Membership:
         ]
         if missing_ranks:
             return f"workers {missing_ranks} to start"
-        return "an answer from the other hosts" if self.joining.awaits_members() else ""
+        return "an answer from the other hosts" if self.joining.awaits_remote_peers() else ""
 
     def _shutdown_wait_reason(self, steps: int) -> str:
         """Return a reason to wait if a peer is writing the final model, so that a straggler does not train alone."""
-        for worker_id, state in self._others.notes().items():
+        for worker_id, state in self._peers.notes().items():
             if not self._reports_final_model(state):
                 continue
-            if self._was_confirmed and steps + 1 >= self._view.status(worker_id).step:
+            if self._has_joined_quorum and steps + 1 >= self._view.status(worker_id).step:
                 continue  # this worker is only missing the last step, which it can repeat
             if self._view.status(worker_id).job_phase == JobPhase.OVER:
                 raise JobOverError(f"the other workers have ended the job without worker {self._transport.me.rank}")
@@ -276,36 +276,36 @@ class Membership:
 
     def _reports_final_model(self, state: QuorumState) -> bool:
         """Return whether a peer has finished the job, or has been elected to write the final model."""
-        has_ended = self._others.liveness(state.seat) is Liveness.ENDED  # before the status, to avoid a race
+        has_ended = self._peers.liveness(state.seat) is Liveness.ENDED  # before the status, to avoid a race
         if self._view.status(state.seat.member).job_phase == JobPhase.OVER:
             return True
         return state.departure is not None and bool(state.departure.holds_model) and not has_ended
 
-    def _anybody_has_state(self) -> bool:
-        peer_states = [state for state in self._others.notes().values() if state.has_state and state.departure is None]
-        any_peer_has_state = any(self._others.liveness(state.seat) is not Liveness.ENDED for state in peer_states)
-        return any_peer_has_state or self._agreement.note.has_state
+    def _any_worker_has_state(self) -> bool:
+        peer_states = [state for state in self._peers.notes().values() if state.has_state and state.departure is None]
+        any_peer_has_state = any(self._peers.liveness(state.seat) is not Liveness.ENDED for state in peer_states)
+        return any_peer_has_state or self._protocol.note.has_state
 
     def swap_records(self, own: Mapping[str, bytes]) -> dict[str, bytes]:
         """Publish this worker's rendezvous store entries, and return the entries received from its peers so far."""
-        self._agreement.change(records=tuple((key, base64.b64encode(own[key]).decode()) for key in sorted(own)))
-        peer_states = [state for state in self._others.notes().values() if state.wish == self.quorum]
+        self._protocol.change(records=tuple((key, base64.b64encode(own[key]).decode()) for key in sorted(own)))
+        peer_states = [state for state in self._peers.notes().values() if state.wish == self.quorum]
         return {key: base64.b64decode(value) for state in peer_states for key, value in state.records}
 
     # ---- while a process group is active
 
     def confirm(self) -> None:
         """Record that all workers in the group have the training state. Call this after a barrier."""
-        self._agreement.confirm()
-        self._was_confirmed = True
+        self._protocol.confirm()
+        self._has_joined_quorum = True
 
     def check(self) -> None:
         """Raise `GroupBrokenError` if a worker in the group will not join the next collective."""
-        if reason := self._agreement.abort_reason():
+        if reason := self._protocol.abort_reason():
             raise GroupBrokenError(reason)
 
     def has_pending_joiner(self) -> bool:
-        return self._agreement.has_pending_joiner()
+        return self._protocol.has_pending_joiner()
 
     def set_step_time(self, seconds: float, min_silence_s: float) -> None:
         """Extend the heartbeat timeout to three steps, because a long operation can starve the heartbeat thread."""
@@ -325,7 +325,7 @@ class Membership:
         group.mark_failed(reason)
         for entry in self.quorum.seats:
             self._detector.test(entry.member, entry.address)
-        self._agreement.give_up()
+        self._protocol.give_up()
         group.close()
         if time.monotonic() - group.waiting_since > self._timeout_s:
             self._waiting_since = group.waiting_since  # do not wait a second full timeout for the same worker
@@ -341,22 +341,22 @@ class Membership:
         Args:
             finished: whether this worker has taken all its steps.
         """
-        quorum = self._agreement.note.confirmed
-        self._agreement.change(departure=Departure(steps))
+        quorum = self._protocol.note.confirmed
+        self._protocol.change(departure=Departure(steps))
         deadline = time.monotonic() + timeout_s
-        while (is_last := self._is_last(quorum, steps, finished, time.monotonic() > deadline)) is None:
-            time.sleep(_POLL_S)
-        self._agreement.change(departure=Departure(steps, is_last))
+        while (is_last := self._is_last_worker(quorum, steps, finished, time.monotonic() > deadline)) is None:
+            time.sleep(_FAST_POLL_S)
+        self._protocol.change(departure=Departure(steps, is_last))
         return is_last
 
-    def _is_last(self, quorum: Quorum | None, steps: int, finished: bool, timed_out: bool) -> bool | None:
+    def _is_last_worker(self, quorum: Quorum | None, steps: int, finished: bool, timed_out: bool) -> bool | None:
         """Return whether this is the last worker, or None if that still depends on a peer's decision."""
         me = self._transport.me
         undecided = False
-        for worker_id, state in self._others.notes().items():
+        for worker_id, state in self._peers.notes().items():
             if quorum is None or state.confirmed is None or worker_id not in state.confirmed.members:
                 continue  # ignore workers that have never trained
-            liveness = self._others.liveness(state.seat)
+            liveness = self._peers.liveness(state.seat)
             # In an elastic job, each host writes a final model, so only peers on this host compete for that role.
             may_hold_model = self._transport.evaluated_here(worker_id)
             if may_hold_model and self._reports_final_model(state) and self._view.status(worker_id).step >= steps:

@@ -86,14 +86,14 @@ class QuorumProtocol:
     """One worker's state machine for the quorum protocol.
 
     Attributes:
-        obstacle: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
+        wait_reason: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
     """
 
     def __init__(self, others: QuorumPeers, seat: QuorumEntry, has_state: bool) -> None:
-        self._others = others
+        self._peers = others
         self._worker_id = seat.member
         self._excluded_workers: set[WorkerId] = set()
-        self.obstacle = ""
+        self.wait_reason = ""
         self.note = QuorumState(seat=seat, has_state=has_state)  # the state that this worker last published
         # Learn the existing quorums first: after a restart, other hosts may still be training.
         confirmed, unconfirmed = self._known_quorums(others.notes())
@@ -104,40 +104,40 @@ class QuorumProtocol:
         """Update fields of this worker's `QuorumState`, and publish it if anything changed."""
         if any(getattr(self.note, name) != value for name, value in fields.items()):
             self.note = self.note.model_copy(update=fields)
-            self._others.post(self.note)
+            self._peers.post(self.note)
 
     # ---- seeking a quorum
 
-    def poll(self, patient: bool = True) -> Quorum | None:
+    def poll(self, wait_for_busy: bool = True) -> Quorum | None:
         """Enter and return the proposed quorum if all its workers agree. Otherwise update the proposal.
 
         Args:
-            patient: whether to wait for responsive workers that are still busy with a step or an evaluation.
+            wait_for_busy: whether to wait for responsive workers that are still busy with a step or an evaluation.
         """
-        states = self._others.notes()
+        states = self._peers.notes()
         proposal = self.note.wish
-        if proposal is not None and not self._dissenters(proposal, states):
+        if proposal is not None and not self._disagreeing_peers(proposal, states):
             self._excluded_workers.clear()
             self.change(entered=True, unconfirmed=(*self.note.unconfirmed, proposal))
             return proposal
-        self._update_proposal({**states, self._worker_id: self.note}, patient)
+        self._update_proposal({**states, self._worker_id: self.note}, wait_for_busy)
         return None
 
     def pass_over_dissenter(self) -> None:
         """Exclude one worker that keeps proposing a different quorum, typically because it cannot reach all peers."""
-        states = self._others.notes()
-        disagreeing_peers = [] if self.note.wish is None else self._dissenters(self.note.wish, states)
+        states = self._peers.notes()
+        disagreeing_peers = [] if self.note.wish is None else self._disagreeing_peers(self.note.wish, states)
         if not disagreeing_peers:
             self._excluded_workers.clear()
             return
         previous_workers = self.note.confirmed.members if self.note.confirmed else []
         self._excluded_workers.add(max(disagreeing_peers, key=lambda worker: (worker not in previous_workers, worker)))
 
-    def _dissenters(self, wish: Quorum, states: Mapping[WorkerId, QuorumState]) -> list[WorkerId]:
+    def _disagreeing_peers(self, wish: Quorum, states: Mapping[WorkerId, QuorumState]) -> list[WorkerId]:
         peers = [worker for worker in wish.members if worker != self._worker_id]
         return [worker for worker in peers if worker not in states or states[worker].wish != wish]
 
-    def _update_proposal(self, states: Mapping[WorkerId, QuorumState], patient: bool) -> None:
+    def _update_proposal(self, states: Mapping[WorkerId, QuorumState], wait_for_busy: bool) -> None:
         confirmed, unconfirmed = self._known_quorums(states)
         previous_quorums = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
         voters = {entry.member: entry for quorum in previous_quorums for entry in quorum.seats}
@@ -151,21 +151,21 @@ class QuorumProtocol:
         # Treat busy workers like paused ones, which do not count towards a majority and see the new quorum later.
         liveness |= dict.fromkeys(busy_workers, Liveness.FROZEN)
 
-        self.obstacle = ""
-        if busy_workers and patient:
-            self.obstacle = f"{_format_workers(busy_workers)} to finish a step"
+        self.wait_reason = ""
+        if busy_workers and wait_for_busy:
+            self.wait_reason = f"{_format_workers(busy_workers)} to finish a step"
         elif not any(states[worker].has_state for worker in candidates):
-            self.obstacle = "a worker that has weights"
+            self.wait_reason = "a worker that has weights"
         for quorum in previous_quorums:
-            if not self.obstacle and not has_majority(quorum.members, candidates, liveness, quorum is confirmed):
+            if not self.wait_reason and not has_majority(quorum.members, candidates, liveness, quorum is confirmed):
                 missing_workers = [
                     worker_id
                     for worker_id in quorum.members
                     if worker_id not in candidates and liveness[worker_id] != Liveness.ENDED
                 ]
-                self.obstacle = f"{_format_workers(missing_workers)}, which may be training without it"
+                self.wait_reason = f"{_format_workers(missing_workers)}, which may be training without it"
         quorum_number = 1 + max((quorum.number for quorum in previous_quorums), default=0)
-        proposal = None if self.obstacle else Quorum(quorum_number, tuple(entries[worker] for worker in candidates))
+        proposal = None if self.wait_reason else Quorum(quorum_number, tuple(entries[worker] for worker in candidates))
         awaited_workers = tuple(worker for worker in busy_workers if worker in states)
         self.change(wish=proposal, awaits=awaited_workers, confirmed=confirmed, unconfirmed=unconfirmed)
 
@@ -178,7 +178,7 @@ class QuorumProtocol:
             return Liveness.RESPONDS
         if state is not None and state.departure is not None:
             return Liveness.ENDED
-        liveness = self._others.liveness(seat)
+        liveness = self._peers.liveness(seat)
         is_excluded = liveness is Liveness.RESPONDS and seat.member in self._excluded_workers
         return Liveness.UNREACHABLE if is_excluded else liveness
 
@@ -201,7 +201,7 @@ class QuorumProtocol:
         """Return why the current quorum can no longer complete collectives, or an empty string if it is healthy."""
         quorum = self.note.wish
         assert quorum is not None and self.note.entered
-        states = self._others.notes()
+        states = self._peers.notes()
         for entry in quorum.seats:
             if entry.member == self._worker_id:
                 continue
@@ -223,7 +223,7 @@ class QuorumProtocol:
             state.is_seeking_quorum
             and {*state.awaits} >= {*quorum.members}
             and self._liveness(state.seat, state) is Liveness.RESPONDS
-            for state in self._others.notes().values()
+            for state in self._peers.notes().values()
         )
 
     def give_up(self) -> None:

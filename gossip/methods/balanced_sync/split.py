@@ -18,10 +18,10 @@ from pydantic import BaseModel
 SplitOption = Literal["auto", "equal"] | Sequence[float]
 
 _HISTORY_SIZE = 32
-_LARGE_CHANGE = 0.25
+_SPEED_CHANGE_THRESHOLD = 0.25
 """Two consecutive timings that deviate by more than this fraction count as a speed change and reset the history."""
-_MIN_GAIN = 0.03
-_MIN_GAIN_S = 0.003
+_MIN_SPEEDUP = 0.03
+_MIN_SAVING_S = 0.003
 """Minimum time saved by rebalancing. Smaller gains are scheduling jitter, which dominates for tiny models."""
 _NOISE_FACTOR = 4
 _SPLIT_RESOLUTION = 32
@@ -53,13 +53,13 @@ class Speed(BaseModel):
     def uncertainty(self) -> float:
         """Approximate upper bound on the relative error of `cost` due to timing noise."""
         count = len(self.costs)
-        return max(_LARGE_CHANGE / count, _NOISE_FACTOR * self.noise / math.sqrt(count))
+        return max(_SPEED_CHANGE_THRESHOLD / count, _NOISE_FACTOR * self.noise / math.sqrt(count))
 
     def add(self, cost: float) -> None:
         """Add a measurement. A single outlier, such as a step with a compilation, has no effect."""
         outlier, self.outlier = self.outlier, None
         baseline = self.cost if self.costs else cost
-        if _relative_difference(cost, baseline) <= max(_LARGE_CHANGE, _NOISE_FACTOR * self.noise):
+        if _relative_difference(cost, baseline) <= max(_SPEED_CHANGE_THRESHOLD, _NOISE_FACTOR * self.noise):
             self.costs = [*self.costs, cost][-_HISTORY_SIZE:]
         elif outlier is None or (outlier > baseline) != (cost > baseline):
             self.outlier = cost
@@ -173,21 +173,23 @@ class Split:
             for rank, old_size, new_size in zip(ranks, current_split, best_split, strict=True)
             if old_size or new_size
         ]
-        margin = max([_MIN_GAIN, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured_costs)])
+        margin = max(
+            [_MIN_SPEEDUP, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured_costs)]
+        )
 
         def step_time(batch_sizes: Sequence[int]) -> float:
             return max(size * cost for size, cost in zip(batch_sizes, costs, strict=True))
 
         if step_time(even_split) <= min(
-            (1 + margin / 2) * step_time(best_split), (1 + _MIN_GAIN) * step_time(current_split)
+            (1 + margin / 2) * step_time(best_split), (1 + _MIN_SPEEDUP) * step_time(current_split)
         ):
             new_costs, batch_sizes = {}, even_split
-        elif step_time(current_split) - step_time(best_split) > max(margin * step_time(best_split), _MIN_GAIN_S):
+        elif step_time(current_split) - step_time(best_split) > max(margin * step_time(best_split), _MIN_SAVING_S):
             new_costs, batch_sizes = measured_costs, best_split
         else:
             return
         if batch_sizes != current_split:
-            limit_s = (1 + _MIN_GAIN) * step_s if step_s else (1 + margin) * step_time(current_split)
+            limit_s = (1 + _MIN_SPEEDUP) * step_s if step_s else (1 + margin) * step_time(current_split)
             state.change = SplitChange(before=state.in_effect, measured=measured_costs, limit_s=limit_s)
         state.in_effect = new_costs
 
@@ -201,7 +203,7 @@ class Split:
         elif state.kept_steps:
             state.kept_steps -= 1
             differences = (_relative_difference(cost, change.measured[rank]) for rank, cost in measured.items())
-            on_hold = state.kept_steps > 0 and max(differences) <= _LARGE_CHANGE
+            on_hold = state.kept_steps > 0 and max(differences) <= _SPEED_CHANGE_THRESHOLD
         else:
             change.slower += 1
             on_hold = step_s > change.limit_s

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.tensor_pieces import pieces
+from gosgd.gossip.weights.tensor_pieces import iter_chunks
 from gosgd.utils.errors import UserError
 
 
@@ -97,7 +97,9 @@ class TrainingState:
         return {name: t for name, t in tensors.items() if id(t) not in constant_ids and not self._flat.exchanges(t)}
 
     def has_same_weights(self, state: dict[str, Any]) -> bool:
-        pairs = zip(pieces(self._flat.vector[: self._flat.parameter_size]), pieces(state["weights"]), strict=True)
+        pairs = zip(
+            iter_chunks(self._flat.vector[: self._flat.parameter_size]), iter_chunks(state["weights"]), strict=True
+        )
         return all(torch.equal(local.cpu(), received) for local, received in pairs)
 
     @torch.no_grad()

@@ -26,30 +26,30 @@ class WorkTimer:
     """Accumulates the elapsed time between pairs of `start` and `stop` calls."""
 
     def __init__(self, device: torch.device) -> None:
-        self._record = timing_events(device)
+        self._record_event = timing_events(device)
         self._events: list[Event] = []
-        self._host_s = 0.0
+        self._cpu_elapsed_s = 0.0
 
     def start(self) -> None:
-        self._mark(-1)
+        self._record_timestamp(-1)
 
     def stop(self) -> None:
-        self._mark(1)
+        self._record_timestamp(1)
 
-    def _mark(self, sign: int) -> None:
-        if self._record is None:
-            self._host_s += sign * time.perf_counter()
+    def _record_timestamp(self, sign: int) -> None:
+        if self._record_event is None:
+            self._cpu_elapsed_s += sign * time.perf_counter()
         else:
-            self._events.append(self._record())
+            self._events.append(self._record_event())
 
     def seconds(self) -> float:
         """Return the total time. This synchronizes with the last pass, so call it after the all-reduce finishes."""
         if not self._events:
-            return self._host_s
+            return self._cpu_elapsed_s
         self._events[-1].synchronize()
         pairs = zip(self._events[::2], self._events[1::2], strict=True)
         return sum(start.elapsed_time(end) for start, end in pairs) / 1000
 
     def reset(self) -> None:
         self._events.clear()
-        self._host_s = 0.0
+        self._cpu_elapsed_s = 0.0

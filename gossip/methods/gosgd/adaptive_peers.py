@@ -18,9 +18,9 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_GAIN_EMA_DECAY = 0.95
+_ERROR_REDUCTION_DECAY = 0.95
 """Decay of the moving average of the consensus error reduction per message."""
-_COST_JITTER = 0.5
+_SEND_INTERVAL_JITTER = 0.5
 """Relative jitter of the interval between messages. With fixed intervals, some groups of workers would never mix."""
 _FORCE_SEND_CREDIT = 3.0
 """With more than this many messages overdue, a worker sends even if the expected error reduction is small."""
@@ -44,15 +44,15 @@ class AdaptiveRule:
     def __init__(self, rho: float, generator: random.Random) -> None:
         self.rho = rho
         self._generator = generator
-        self._credit = generator.random()
+        self._send_credit = generator.random()
         self._mean_gain = 1.0
         self.drift = 0.0
 
     def step(self) -> bool:
         """Count a local step, and return whether the target rate allows another message."""
         self.drift += 1.0
-        self._credit = min(self._credit + self.rho, _FORCE_SEND_CREDIT + 1.0)
-        return self._credit >= 1.0
+        self._send_credit = min(self._send_credit + self.rho, _FORCE_SEND_CREDIT + 1.0)
+        return self._send_credit >= 1.0
 
     def merged(self, weight: float, sender_drift: float) -> None:
         """Update this worker's estimated squared distance from the mean weights after merging a message."""
@@ -68,9 +68,9 @@ class AdaptiveRule:
 
     def should_send(self, gain: float) -> bool:
         """Return whether the expected error reduction (`gain`) is above average, or sending is overdue."""
-        return gain > self._mean_gain or self._credit > _FORCE_SEND_CREDIT
+        return gain > self._mean_gain or self._send_credit > _FORCE_SEND_CREDIT
 
     def sent(self, gain: float) -> None:
         """Charge a sent message to the rate budget, and update the average error reduction."""
-        self._credit -= self._generator.uniform(1.0 - _COST_JITTER, 1.0 + _COST_JITTER)
-        self._mean_gain = _GAIN_EMA_DECAY * self._mean_gain + (1.0 - _GAIN_EMA_DECAY) * max(gain, 0.0)
+        self._send_credit -= self._generator.uniform(1.0 - _SEND_INTERVAL_JITTER, 1.0 + _SEND_INTERVAL_JITTER)
+        self._mean_gain = _ERROR_REDUCTION_DECAY * self._mean_gain + (1.0 - _ERROR_REDUCTION_DECAY) * max(gain, 0.0)

@@ -21,7 +21,7 @@ from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import UNFROZEN, AddedTensor, AddedTensors
+from gosgd.gossip.weights.added_tensors import REASON_UNFROZEN, AddedTensor, AddedTensorFinder
 from gosgd.utils.atomic_files import write_shm_text
 
 _log = logging.getLogger("gosgd")
@@ -41,7 +41,7 @@ class GroupExchange(Protocol):
 
 
 E = TypeVar("E", bound=GroupExchange)
-OpenGroup = Callable[[nn.Module, Job, bool], E]
+GroupExchangeFactory = Callable[[nn.Module, Job, bool], E]
 """Factory for a tensor group's exchange. The bool is True on the worker that announced the group."""
 
 
@@ -60,36 +60,36 @@ class TensorGroup(Generic[E]):
     ) -> None:
         self.module = nn.Module()
         self.placeholders: dict[str, Tensor] = {}
-        self._bound: dict[str, AddedTensor] = {}
+        self._bound_tensors: dict[str, AddedTensor] = {}
         for name, shape, dtype in layout:
             values = torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
             self.placeholders[name] = nn.Parameter(values, requires_grad=False)
             self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
         self._local_tensors = local_tensors
 
-    def open(self, open_group: OpenGroup[E], job: Job, announced: bool) -> None:
+    def open(self, open_group: GroupExchangeFactory[E], job: Job, announced: bool) -> None:
         self.exchange = open_group(self.module, job, announced)
         self.bind(self._local_tensors)
         self._local_tensors = {}
         self.exchange.start()
 
-    def unbound(self) -> list[str]:
-        return [name for name in self.placeholders if name not in self._bound]
+    def unbound_names(self) -> list[str]:
+        return [name for name in self.placeholders if name not in self._bound_tensors]
 
     def bind(self, local_tensors: dict[str, AddedTensor]) -> None:
         """Bind newly created tensors to their placeholders. They adopt the group's values if any have arrived."""
-        for name in self.unbound():
+        for name in self.unbound_names():
             tensor = local_tensors[name].find() if name in local_tensors else None
             placeholder = self.placeholders[name]
             if tensor is not None and _layout(tensor) == _layout(placeholder):
-                self._bound[name] = local_tensors[name]
+                self._bound_tensors[name] = local_tensors[name]
                 if self.exchange.status.state == State.ACTIVE:
                     tensor.data = placeholder.data
         self.restore_views()
 
     def restore_views(self) -> None:
         """Copy and rebind tensors whose storage was replaced, for example by an optimizer's `load_state_dict`."""
-        for name, added in self._bound.items():
+        for name, added in self._bound_tensors.items():
             tensor = added.find()
             placeholder = self.placeholders[name]
             if tensor is not None and tensor.data_ptr() != placeholder.data_ptr():
@@ -110,9 +110,9 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         self,
         job: Job,
         me: WorkerId,
-        tensors: AddedTensors,
+        tensors: AddedTensorFinder,
         device: torch.device,
-        open_group: OpenGroup[E],
+        open_group: GroupExchangeFactory[E],
         show: Callable[[str], None],
     ) -> None:
         super().__init__(job, tensors)
@@ -136,27 +136,27 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             group.restore_views()
             group.exchange.step()
 
-    def follow(self) -> None:
+    def join_announced_groups(self) -> None:
         if self._next_announcement_path().exists():
             self.update(compare_values=False)
 
-    def _handle(self, local_tensors: dict[str, AddedTensor]) -> None:
+    def _handle_added_tensors(self, local_tensors: dict[str, AddedTensor]) -> None:
         """Join the groups that peers have announced, and announce any changing tensors that are not in a group yet."""
         for group in self.groups:
             group.bind(local_tensors)
         while True:
             if self._next_announcement_path().exists():
-                self._join(local_tensors)
+                self._join_next_group(local_tensors)
                 continue
             grouped_names = {name for group in self.groups for name in group.placeholders}
             ungrouped = [added for name, added in local_tensors.items() if added.reason and name not in grouped_names]
-            if not self._announce(ungrouped):
+            if not self._announce_group(ungrouped):
                 return
 
     def _next_announcement_path(self) -> Path:
         return self._job.directory.path / f"group-{len(self.groups)}.json"
 
-    def _announce(self, ungrouped: list[AddedTensor]) -> bool:
+    def _announce_group(self, ungrouped: list[AddedTensor]) -> bool:
         """Propose a new group, and return False if no tensor qualifies. If workers race, the first proposal wins."""
         layout = []
         for added in ungrouped:
@@ -164,7 +164,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             if tensor is not None and self._can_average(tensor):
                 layout.append((added.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
             else:
-                self._warn(added)
+                self._warn_not_exchanged(added)
         if layout:
             proposal = json.dumps({"announcer": self._worker_id, "layout": layout})
             write_shm_text(self._next_announcement_path(), proposal, replace=False)
@@ -173,7 +173,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     def _can_average(self, tensor: Tensor) -> bool:
         return tensor.device == self._device and tensor.element_size() > 1
 
-    def _join(self, local_tensors: dict[str, AddedTensor]) -> None:
+    def _join_next_group(self, local_tensors: dict[str, AddedTensor]) -> None:
         announcement = json.loads(self._next_announcement_path().read_text())
         directory = self._job.directory.shard_directory(_FIRST_DIRECTORY_INDEX + len(self.groups))
         group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
@@ -187,15 +187,15 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             "worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first_name, len(other_names)
         )
         if is_creator:
-            self._report([local_tensors[name] for name in group.placeholders])
+            self._log_added_tensors([local_tensors[name] for name in group.placeholders])
 
-    def _report(self, added_tensors: list[AddedTensor]) -> None:
+    def _log_added_tensors(self, added_tensors: list[AddedTensor]) -> None:
         """Tell the user which extra tensors are now averaged, since they may have been meant to stay per worker."""
         for reason in dict.fromkeys(added.reason for added in added_tensors):
             names = [repr(added.name) for added in added_tensors if added.reason == reason]
             overflow_suffix = f" and {len(names) - _MAX_NAMES_SHOWN} more" if len(names) > _MAX_NAMES_SHOWN else ""
             opt_out_option = (
-                "local=[patterns]" if reason == UNFROZEN else "adopt=False (in YAML, exchange.adopt: false)"
+                "local=[patterns]" if reason == REASON_UNFROZEN else "adopt=False (in YAML, exchange.adopt: false)"
             )
             self._show(
                 f"GoSGD also averages {', '.join(names[:_MAX_NAMES_SHOWN])}{overflow_suffix}: each {reason}. To keep"
@@ -204,7 +204,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
 
     def warn_about_unbound(self) -> None:
         """Warn if other workers have trained tensors that this worker's script has never created."""
-        names = [name for group in self.groups for name in group.unbound()]
+        names = [name for group in self.groups for name in group.unbound_names()]
         if names:
             _log.warning(
                 "worker %d: this worker lacks %r and %d more tensors that other workers have trained; create these"

@@ -48,7 +48,7 @@ class Rate(NamedTuple):
     """A worker's chosen push rate and the measurements behind it."""
 
     rho: float  # messages per step
-    between_hosts: float | None  # messages per step to other hosts; None in a single-host job
+    inter_host_rho: float | None  # messages per step to other hosts; None in a single-host job
     limit: RateBottleneck
     step_s: float  # step time, as the harmonic mean over the workers
     message_s: float  # mean time that a worker spends on a message
@@ -56,8 +56,8 @@ class Rate(NamedTuple):
 
     def describe(self) -> str:
         rate_text = f"{self.rho:.2g} messages per step"
-        if self.between_hosts is not None:
-            rate_text += f" ({self.between_hosts:.2g} to other hosts)"
+        if self.inter_host_rho is not None:
+            rate_text += f" ({self.inter_host_rho:.2g} to other hosts)"
         timing_text = (
             f"a step takes {_format_duration(self.step_s)}, a message costs {_format_duration(self.message_s)}"
         )
@@ -66,7 +66,7 @@ class Rate(NamedTuple):
         return f"rho auto: {rate_text}, limited by {self.limit.value}; {timing_text}"
 
 
-class _Counts(NamedTuple):
+class _PushCounts(NamedTuple):
     steps: int
     sent: int
     skipped: int
@@ -107,39 +107,39 @@ class AutomaticRate:
         self.pacer = pacer
         self._max_rate = highest
         self._on_device = device is not None
-        self._counts = deque([self._read_counters()], maxlen=_WINDOW_HISTORY_SIZE + 1)
-        self._windows = 0
+        self._counter_history = deque([self._read_counters()], maxlen=_WINDOW_HISTORY_SIZE + 1)
+        self._window_count = 0
         self.rho = min(INITIAL_RHO, highest)
         self.rate: Rate | None = None
 
     @property
-    def settled(self) -> bool:
+    def has_settled(self) -> bool:
         """Whether the rate is based on enough measurements to be logged."""
         min_windows = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
-        if self.rate is None or self._windows < min_windows:
+        if self.rate is None or self._window_count < min_windows:
             return False
-        link_unknown = self.rate.between_hosts is not None and self.rate.transfer_s is None
-        return not link_unknown or self._windows >= _MAX_LINK_WAIT_WINDOWS
+        link_unknown = self.rate.inter_host_rho is not None and self.rate.transfer_s is None
+        return not link_unknown or self._window_count >= _MAX_LINK_WAIT_WINDOWS
 
     def end_step(self, now: float) -> bool:
         """Record a finished step and its exchange. Return whether the rate was recomputed."""
         counters = self._queue.counters
         if not self.meter.end_step(now, counters.sent + counters.received):
             return False
-        self._windows += 1
-        self._counts.append(self._read_counters())
-        self._queue.status.set_costs(self.meter.step_s, self.meter.message_s)
+        self._window_count += 1
+        self._counter_history.append(self._read_counters())
+        self._queue.status.set_timings(self.meter.step_s, self.meter.message_s)
         self.pacer.update()
         self._update_rate()
         return True
 
-    def _read_counters(self) -> _Counts:
+    def _read_counters(self) -> _PushCounts:
         counters = self._queue.counters
-        return _Counts(self._queue.status.process_steps, counters.sent, counters.skipped)
+        return _PushCounts(self._queue.status.process_steps, counters.sent, counters.skipped)
 
     def _device_rate_limit(self) -> float:
         """Return the achieved rate if in-flight GPU copies caused many skipped pushes, and infinity otherwise."""
-        oldest, newest = self._counts[0], self._counts[-1]
+        oldest, newest = self._counter_history[0], self._counter_history[-1]
         num_sent = newest.sent - oldest.sent
         num_skipped = newest.skipped - oldest.skipped
         if self._on_device and num_sent > 0 and num_skipped > num_sent / 2:
@@ -163,14 +163,14 @@ class AutomaticRate:
         if device_limit < rho:
             rho = device_limit
             bottleneck = RateBottleneck.DEVICE
-        between_hosts = None
+        inter_host_rho = None
         remote_peers = [peer for peer in peers if self.pacer.is_remote(peer)]
         if remote_peers:
             remote_demand = rho * len(remote_peers) / len(peers)
             # Each remote peer gets one message per send interval, but at most one per step.
             link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote_peers)
-            between_hosts = min(remote_demand, link_capacity)
+            inter_host_rho = min(remote_demand, link_capacity)
             if link_capacity < remote_demand:
                 bottleneck = RateBottleneck.LINK
                 rho = min(rho, link_capacity + len(peers) - len(remote_peers))
-        self.rate = Rate(rho, between_hosts, bottleneck, step_s, fmean(message_costs), self.pacer.transfer_s())
+        self.rate = Rate(rho, inter_host_rho, bottleneck, step_s, fmean(message_costs), self.pacer.transfer_s())

@@ -20,7 +20,7 @@ import time
 import zlib
 from dataclasses import dataclass
 
-from gosgd.gossip.communication.membership.control_block import MASK
+from gosgd.gossip.communication.membership.control_block import UINT64_MASK
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -29,10 +29,10 @@ _WINDOW_STEPS = 4
 """Local steps between updates of the compensation factors."""
 _WINDOW_DECAY = 0.5
 """Exponential decay applied to the update statistics after each window."""
-_TOLERANCE = 0.02
+_RELATIVE_LR_TOLERANCE = 0.02
 """The learning rate is not scaled while the effective learning rate is within this fraction of DDP's."""
 _LR_FACTOR_RANGE = 0.5, 2.5
-_LOW_PROGRESS = 0.8
+_LOW_RELATIVE_LR = 0.8
 """When the effective learning rate falls below this fraction of DDP's, messages carry less push-sum weight."""
 _REMOTE_STATUS_TIMEOUT_S = 5.0
 """Grace period before a remote worker counts as stalled, because a busy link can delay its status updates."""
@@ -61,35 +61,35 @@ class Compensation:
 
     def __init__(self, queue: MessageQueue, on: bool) -> None:
         self._queue = queue
-        self._on = on
+        self._enabled = on
         self.lr_factor = 1.0
         self.mass_factor = 1.0
-        self._equal_share: float | None = None
+        self._mean_mass: float | None = None
         self._local_update_weight = 0.0
-        self._updates = 0
-        self._readings: dict[WorkerId, _CounterSnapshot] = {}
+        self._update_count = 0
+        self._snapshots: dict[WorkerId, _CounterSnapshot] = {}
         self._training_workers: list[WorkerId] = []
-        self._checksum = 0
+        self._membership_crc = 0
         self._global_step = 0.0
         self._recent_steps = 0.0
-        self._recent_weight = 0.0
+        self._recent_update_weight = 0.0
 
     def count_update(self) -> None:
         """Record a local update with the current push-sum weight. Call this before sending or merging messages."""
-        if not self._on:
+        if not self._enabled:
             return
         queue = self._queue
-        if self._equal_share:
+        if self._mean_mass:
             # Cap at the worker count: the mean may be stale when a leaving peer hands over its push-sum weight.
-            self._local_update_weight += min(queue.mass / self._equal_share, len(self._readings))
+            self._local_update_weight += min(queue.mass / self._mean_mass, len(self._snapshots))
         else:  # workers disagree on the membership, for example just after a worker failure
             self._local_update_weight += 1.0
         queue.status.set_update_weight(self._local_update_weight)
-        if self._updates % _WINDOW_STEPS == 0:
+        if self._update_count % _WINDOW_STEPS == 0:
             training_peers = self._read_updates()
-            self._equal_share = self._compute_equal_share(training_peers)
-            self._choose_factors(self._recent_weight / self._recent_steps if self._recent_steps else 1.0)
-        self._updates += 1
+            self._mean_mass = self._compute_mean_mass(training_peers)
+            self._choose_factors(self._recent_update_weight / self._recent_steps if self._recent_steps else 1.0)
+        self._update_count += 1
 
     def _read_updates(self) -> list[Peer]:
         """Accumulate all workers' updates since the last call, and return the peers that are still training."""
@@ -99,39 +99,39 @@ class Compensation:
         peers = [peer for peer in queue.reachable() if peer.status.state == active_state]
         statuses = {queue.transport.me: queue.status} | {peer.member: peer.status for peer in peers}
         self._recent_steps *= _WINDOW_DECAY
-        self._recent_weight *= _WINDOW_DECAY
+        self._recent_update_weight *= _WINDOW_DECAY
         snapshots = {}
         for worker_id, status in statuses.items():
             steps, weight = status.process_steps, status.update_weight
-            snapshot = snapshots[worker_id] = self._readings.get(worker_id) or _CounterSnapshot(
+            snapshot = snapshots[worker_id] = self._snapshots.get(worker_id) or _CounterSnapshot(
                 steps, weight, self._global_step, now
             )
             if steps != snapshot.steps or weight != snapshot.weight:
                 snapshot.changed_at_step, snapshot.changed_at = self._global_step, now
                 self._recent_steps += steps - snapshot.steps
-                self._recent_weight += weight - snapshot.weight
+                self._recent_update_weight += weight - snapshot.weight
                 self._global_step += (steps - snapshot.steps) / len(statuses)
                 snapshot.steps, snapshot.weight = steps, weight
-        self._readings = snapshots
+        self._snapshots = snapshots
         return [peer for peer in peers if not self._is_stalled(peer, now)]
 
     def _is_stalled(self, peer: Peer, now: float) -> bool:
         """Return whether a peer has stopped taking steps, in which case its push-sum weight is not counted."""
         transport = self._queue.transport
-        snapshot = self._readings[peer.member]
+        snapshot = self._snapshots[peer.member]
         if self._global_step - snapshot.changed_at_step <= self._queue.patience:
             return False
         return transport.same_host(transport.me, peer.member) or now - snapshot.changed_at > _REMOTE_STATUS_TIMEOUT_S
 
-    def _compute_equal_share(self, peers: list[Peer]) -> float | None:
+    def _compute_mean_mass(self, peers: list[Peer]) -> float | None:
         """Return the mean push-sum weight per worker, including messages, or None if membership views differ."""
         queue = self._queue
         worker_ids = [queue.transport.me] + [peer.member for peer in peers]
         if worker_ids != self._training_workers:
-            self._training_workers, self._checksum = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
-        checksum = self._checksum
+            self._training_workers, self._membership_crc = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
+        checksum = self._membership_crc
         local_claim = queue.mass + sum([peer.net_sent for peer in peers])
-        queue.status.set_claim(local_claim, checksum)
+        queue.status.set_mass_claim(local_claim, checksum)
         total_mass = local_claim
         for peer in peers:
             claim = peer.status.claim(checksum)
@@ -139,10 +139,10 @@ class Compensation:
                 return None
             total_mass += claim
         # The workers' 64-bit counters may wrap around, but their true sum fits in 64 bits, so masking recovers it.
-        return (total_mass & MASK) / len(worker_ids)
+        return (total_mass & UINT64_MASK) / len(worker_ids)
 
     def _choose_factors(self, relative_lr: float) -> None:
         min_factor, max_factor = _LR_FACTOR_RANGE
         relative_lr = max(relative_lr, 1 / max_factor)
-        self.lr_factor = 1.0 if abs(relative_lr - 1) < _TOLERANCE else max(min_factor, 1 / relative_lr)
-        self.mass_factor = min(1.0, relative_lr / _LOW_PROGRESS) ** 3
+        self.lr_factor = 1.0 if abs(relative_lr - 1) < _RELATIVE_LR_TOLERANCE else max(min_factor, 1 / relative_lr)
+        self.mass_factor = min(1.0, relative_lr / _LOW_RELATIVE_LR) ** 3

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.analysis.simulator import ActiveWorkers, ConsensusSimConfig, Simulation
-from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses, merge_weight, split
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses, merge_weight, split_mass
 from gosgd.gossip.communication_matrices import Merge
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.methods.gosgd.peer_selection import Chooser, uniform
@@ -60,52 +60,56 @@ class GossipSimulation(Simulation):
         self, rho: float, settings: ConsensusSimConfig, choose: Chooser = uniform, proportional: bool = False
     ) -> None:
         super().__init__([], settings)
-        self._rho, self._choose, self._max_pushes = rho, choose, max_pushes_per_step(rho, choose, settings.workers - 1)
+        self._rho, self._choose_peer, self._max_pushes = (
+            rho,
+            choose,
+            max_pushes_per_step(rho, choose, settings.workers - 1),
+        )
         shape = settings.repeats, settings.workers
-        self._pushes = np.zeros(shape, np.int32)
-        self._credit = self._generator.random(shape, np.float32) if proportional else None
+        self._push_counts = np.zeros(shape, np.int32)
+        self._push_credit = self._generator.random(shape, np.float32) if proportional else None
         self._credited_steps = np.zeros(shape, np.int32)
-        self._total_held_mass = np.full((settings.repeats, 1), float(TOTAL))
+        self._total_held_mass = np.full((settings.repeats, 1), float(TOTAL_MASS))
         self.shares = np.tile(np.array(initial_masses(settings.workers), np.int64), (settings.repeats, 1))
         self.inbox: list[dict[int, list[Message]]] = [{} for _ in range(settings.repeats)]
 
     @property
     def nbytes(self) -> int:
-        return super().nbytes + self._pushes.nbytes + self.shares.nbytes + self._credited_steps.nbytes
+        return super().nbytes + self._push_counts.nbytes + self.shares.nbytes + self._credited_steps.nbytes
 
     def before_update(self, turn: ActiveWorkers) -> None:
         """Update the workers' push budgets, then merge their received messages."""
         self._accrue_credit(turn.rows)
         for repeat, inbox in enumerate(self.inbox):
-            for worker in turn.active_among(repeat, inbox):
+            for worker in turn.filter_active(repeat, inbox):
                 for message in inbox.pop(worker):
                     self.merge(repeat, worker, message)
 
     def after_update(self, turn: ActiveWorkers) -> None:
         """Send the pushes that are due from the workers that just took a step."""
-        if self._credit is None:
-            for repeat, worker in turn.selected(min(self._rho, 1.0)):
+        if self._push_credit is None:
+            for repeat, worker in turn.sample_workers(min(self._rho, 1.0)):
                 self._push_to_peers(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
             return
-        due_counts = np.minimum(self._credit[turn.rows].astype(int), self._max_pushes)
-        self._credit[turn.rows] = np.minimum(self._credit[turn.rows] - due_counts, max(1.0, self._rho))
+        due_counts = np.minimum(self._push_credit[turn.rows].astype(int), self._max_pushes)
+        self._push_credit[turn.rows] = np.minimum(self._push_credit[turn.rows] - due_counts, max(1.0, self._rho))
         for count in range(1, int(due_counts.max(initial=0)) + 1):
             for repeat, worker in turn.pairs(due_counts == count):
                 self._push_to_peers(repeat, worker, count)
 
     def _accrue_credit(self, rows: Any) -> None:
         """Grow the push budgets in proportion to elapsed steps and push-sum weight, before that weight changes."""
-        if self._credit is not None:
+        if self._push_credit is not None:
             steps = self.events // self.settings.repeats + self.settings.workers  # include the step in progress
             mass_fractions = self.shares[rows] / np.broadcast_to(self._total_held_mass, self.shares.shape)[rows]
-            self._credit[rows] += self._rho * (steps - self._credited_steps[rows]) * mass_fractions
+            self._push_credit[rows] += self._rho * (steps - self._credited_steps[rows]) * mass_fractions
             self._credited_steps[rows] = steps
 
     def _push_to_peers(self, repeat: int, worker: int, count: int) -> None:
         ranks: Sequence[int] = PeerRanks(self.settings.workers, worker)
         for mass_divisor in range(min(count, len(ranks)) + 1, 1, -1):
-            peer = self._choose(ranks, worker, int(self._pushes[repeat, worker]), self.peers)
-            self._pushes[repeat, worker] += 1
+            peer = self._choose_peer(ranks, worker, int(self._push_counts[repeat, worker]), self.peers)
+            self._push_counts[repeat, worker] += 1
             if peer is not None:
                 self.push(repeat, worker, peer, mass_divisor)
             if mass_divisor > 2:
@@ -118,7 +122,7 @@ class GossipSimulation(Simulation):
 
     def push(self, repeat: int, sender: int, receiver: int, parts: int = 2) -> None:
         """Send a snapshot of the model with 1 / `parts` of the sender's push-sum weight."""
-        kept_mass, sent_mass = split(int(self.shares[repeat, sender]), parts)
+        kept_mass, sent_mass = split_mass(int(self.shares[repeat, sender]), parts)
         if not sent_mass:
             return
         self.shares[repeat, sender] = kept_mass
@@ -146,16 +150,16 @@ class AdaptiveGossipSimulation(GossipSimulation):
     def __init__(self, rho: float, settings: ConsensusSimConfig) -> None:
         super().__init__(rho, settings)
         workers = range(settings.workers)
-        self._schedules = [[AdaptiveRule(rho, self.peers) for _ in workers] for _ in range(settings.repeats)]
+        self._adaptive_rules = [[AdaptiveRule(rho, self.peers) for _ in workers] for _ in range(settings.repeats)]
 
     def after_update(self, turn: ActiveWorkers) -> None:
-        for repeat, worker in turn.selected(1.0):
-            if self._schedules[repeat][worker].step():
+        for repeat, worker in turn.sample_workers(1.0):
+            if self._adaptive_rules[repeat][worker].step():
                 self._push_to_best_peer(repeat, worker)
 
     def _push_to_best_peer(self, repeat: int, worker: int) -> None:
-        rules, sender_rule = self._schedules[repeat], self._schedules[repeat][worker]
-        mass_units = split(int(self.shares[repeat, worker]))[1]
+        rules, sender_rule = self._adaptive_rules[repeat], self._adaptive_rules[repeat][worker]
+        mass_units = split_mass(int(self.shares[repeat, worker]))[1]
         if not mass_units:
             return
         peers = [peer for peer in range(self.settings.workers) if peer != worker]
@@ -170,7 +174,7 @@ class AdaptiveGossipSimulation(GossipSimulation):
                 return
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
-        rules = self._schedules[repeat]
+        rules = self._adaptive_rules[repeat]
         weight = merge_weight(int(self.shares[repeat, receiver]), message.shares)
         rules[receiver].merged(weight, rules[message.sender].drift)
         super().merge(repeat, receiver, message)

@@ -46,7 +46,7 @@ class CostMeter:
         host_s = median(self._message_costs) if self._message_costs else 0.0
         return host_s if self._device is None else max(host_s, self._device.message_s)
 
-    def add_exchange(self, seconds: float) -> None:
+    def add_exchange_time(self, seconds: float) -> None:
         self._exchange_in_step_s += seconds
 
     def end_step(self, now: float, transfer_count: int) -> bool:

@@ -24,9 +24,9 @@ from gosgd.gossip.methods.gosgd.group_gossip import GroupGossip
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.rule_gossip import RuleGossip
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY, OUTSIDE
+from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
-from gosgd.gossip.weights.optimizer_hooks import before_step
+from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
 
 _LR_FACTOR_TOLERANCE = 0.1
 _STEPS_TO_WARN = 100
@@ -39,18 +39,20 @@ class GoSGD(RuleGossip):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._scaling = LearningRateScaling(lambda: self.lr_factor)
+        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor)
         self._unscaled_steps = 0
         # A custom loop that calls `step` directly may never register its optimizer, so detect it automatically.
         modules = [self._model, *self._other_modules]
-        self._scaling.search(parameter for module in modules for parameter in module.parameters())
-        self.tracer.lr_factor = lambda: self._scaling.applied
-        self._final_model: FinalModelSharing | None = None
+        self._lr_scaling.search(parameter for module in modules for parameter in module.parameters())
+        self.tracer.lr_factor = lambda: self._lr_scaling.applied
+        self._final_model_sharing: FinalModelSharing | None = None
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport)
             if self.job.elastic:
-                self._final_model = FinalModelSharing(self.transport, self.flat.vector, lambda: self._interrupted())
-        self._groups = AddedTensorGroups(
+                self._final_model_sharing = FinalModelSharing(
+                    self.transport, self.flat.vector, lambda: self._interrupted()
+                )
+        self._tensor_groups = AddedTensorGroups(
             self.job,
             self.me,
             self._runtime.added.tensors,
@@ -59,9 +61,9 @@ class GoSGD(RuleGossip):
             lambda line: self._show(line),
         )
         if not self.options.adopt:
-            self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY, OUTSIDE}
+            self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL}
         elif self.job.hosts is None and self.job.shard is None:
-            self._runtime.added = self._groups
+            self._runtime.added = self._tensor_groups
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -92,9 +94,9 @@ class GoSGD(RuleGossip):
         if optimizer not in self._runtime.guard.recovery.optimizers:
             super().overlap(optimizer)
             self._hooks.append(self._copier.overlap(optimizer))  # must run first, so that copies finish before merges
-            self._hooks.append(before_step(optimizer, self._merge_before_update))
-            self._scaling.end_search()
-            self._scaling.attach(optimizer)
+            self._hooks.append(register_eager_pre_hook(optimizer, self._merge_before_update))
+            self._lr_scaling.end_search()
+            self._lr_scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.raise_if_consensus_loaded("a step")
@@ -107,18 +109,18 @@ class GoSGD(RuleGossip):
             if find_closure(args, kwargs) is None:  # with a closure, no work is queued yet and the GPU would idle
                 self._copier.backend.wait_for_last_step()
             start_time = time.perf_counter()
-            self._pushes.merge_before_update()
-            if self._automatic is not None:
-                self._automatic.meter.add_exchange(time.perf_counter() - start_time)
+            self._push_policy.merge_before_update()
+            if self._rate_tuner is not None:
+                self._rate_tuner.meter.add_exchange_time(time.perf_counter() - start_time)
 
     def step(self) -> None:
         super().step()
-        self._check_scaling()
+        self._warn_if_lr_unscaled()
 
-    def _check_scaling(self) -> None:
-        self._scaling.end_search()
+    def _warn_if_lr_unscaled(self) -> None:
+        self._lr_scaling.end_search()
         lr_factor = self._compensation.lr_factor
-        if abs(lr_factor - 1) > _LR_FACTOR_TOLERANCE and not self._scaling.optimizers:
+        if abs(lr_factor - 1) > _LR_FACTOR_TOLERANCE and not self._lr_scaling.optimizers:
             self._unscaled_steps += 1
             if self._unscaled_steps == _STEPS_TO_WARN:
                 log.warning(
@@ -132,17 +134,17 @@ class GoSGD(RuleGossip):
     # ---- tensors created or unfrozen during training, which use separate exchanges
 
     def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
-        options = self.options.model_dump() | {"rho": self._pushes.rho, "local": None}
+        options = self.options.model_dump() | {"rho": self._push_policy.rho, "local": None}
         if self.options.has_rule:
             options["rule"] = None
         return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
 
     def _join_new_groups(self) -> None:
         if self.exchanges_further_tensors:
-            self._groups.follow()
+            self._tensor_groups.join_announced_groups()
 
     def _groups_with_weights(self) -> list[GroupGossip]:
-        return [group for group in self._groups.exchanges if group.has_had_weights]
+        return [group for group in self._tensor_groups.exchanges if group.has_had_weights]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         """Start tracing for `gosgd replay`. Tensors added later cannot be traced, so they are not exchanged."""
@@ -155,17 +157,17 @@ class GoSGD(RuleGossip):
 
     def _answer(self) -> None:
         self._join_new_groups()
-        for group in self._groups.exchanges:
+        for group in self._tensor_groups.exchanges:
             group.answer()
         super()._answer()
 
     def stats(self) -> dict[str, float | None]:
-        recoveries = max(exchange.recoveries for exchange in (self, *self._groups.exchanges))
+        recoveries = max(exchange.recoveries for exchange in (self, *self._tensor_groups.exchanges))
         stats = super().stats()
-        for group_stats in (group.stats() for group in self._groups.exchanges):
+        for group_stats in (group.stats() for group in self._tensor_groups.exchanges):
             for name in ("sent_bytes", "merged_bytes"):
                 stats[name] = (stats[name] or 0) + (group_stats[name] or 0)
-        return stats | {"recoveries": recoveries, "lr_factor": self._scaling.applied}
+        return stats | {"recoveries": recoveries, "lr_factor": self._lr_scaling.applied}
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
@@ -176,50 +178,50 @@ class GoSGD(RuleGossip):
             yield ranks
 
     def publish(self) -> None:
-        for group in self._groups.exchanges:
+        for group in self._tensor_groups.exchanges:
             group.publish()
         super().publish()
 
     def all_published(self, job_step: int) -> bool:
         is_published = super().all_published(job_step)
         if is_published:
-            for group in self._groups.exchanges:
+            for group in self._tensor_groups.exchanges:
                 group._consensus.confirm(job_step)
         return is_published
 
     def copy_weights(self) -> list[Tensor]:
-        return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._groups.exchanges)]
+        return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._tensor_groups.exchanges)]
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
-        for exchange, vector in zip((self, *self._groups.exchanges), vectors, strict=True):
+        for exchange, vector in zip((self, *self._tensor_groups.exchanges), vectors, strict=True):
             exchange.flat.load(vector)
 
     # ---- shutdown
 
     def _leave(self, timeout_s: float) -> bool:
         self._join_new_groups()
-        if self._final_model is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
-            self._final_model.request()
+        if self._final_model_sharing is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
+            self._final_model_sharing.request()
         is_last = super()._leave(timeout_s)
-        if self._final_model is not None:  # in an elastic job, every host receives the final consensus model
-            is_last = self._final_model.share(is_last, timeout_s)
-        for group in self._groups.exchanges:
-            group.leave_after_leader(is_last, timeout_s)
-        self._groups.warn_about_unbound()
+        if self._final_model_sharing is not None:  # in an elastic job, every host receives the final consensus model
+            is_last = self._final_model_sharing.share(is_last, timeout_s)
+        for group in self._tensor_groups.exchanges:
+            group.leave_after_main_exchange(is_last, timeout_s)
+        self._tensor_groups.warn_about_unbound()
         return is_last
 
     def release(self, last: bool) -> None:
-        self._scaling.close()
-        for group in self._groups.exchanges:
+        self._lr_scaling.close()
+        for group in self._tensor_groups.exchanges:
             group.release(last=False)
         super().release(last)
 
     def _close_transport(self) -> None:
-        if self._final_model is not None:
-            self._final_model.serve()
+        if self._final_model_sharing is not None:
+            self._final_model_sharing.serve()
         super()._close_transport()
 
     def abandon(self) -> None:
-        for group in self._groups.exchanges:
+        for group in self._tensor_groups.exchanges:
             group.abandon()
         super().abandon()

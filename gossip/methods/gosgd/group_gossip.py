@@ -8,7 +8,7 @@ from typing import Any
 
 from gosgd.gossip.communication.membership.member import JobPhase, State
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -28,8 +28,8 @@ class GroupGossip(VectorGossip):
     """
 
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
-        self._leader = leader
-        self._announced = announced
+        self._main_exchange = leader
+        self._created_group = announced
         super().__init__(*arguments, **options)
         self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
         self._interrupted = leader._interrupted
@@ -50,14 +50,14 @@ class GroupGossip(VectorGossip):
         return self._has_weights or self._runtime.guard.recovery.pending
 
     def _initial_mass(self) -> int:
-        return TOTAL if self._announced else 0
+        return TOTAL_MASS if self._created_group else 0
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the group's exchange without waiting for other workers."""
         self.flat.synchronize()
         self.transport.reserve()
         self._weights_ready()
-        if self._announced:
+        if self._created_group:
             self.status.become_active()
             self.status.set_job_phase(JobPhase.BEGUN)
         else:
@@ -67,9 +67,9 @@ class GroupGossip(VectorGossip):
 
     def step(self) -> None:
         """Exchange after a local step, or poll for the initial weights if they have not arrived."""
-        self.steps = self._leader.steps - 1
+        self.steps = self._main_exchange.steps - 1
         if self.has_had_weights:
-            self._pushes.rho = self._leader._pushes.rho
+            self._push_policy.rho = self._main_exchange._push_policy.rho
             super().step()
         else:
             self.flat.check()
@@ -87,17 +87,17 @@ class GroupGossip(VectorGossip):
         if self._has_weights or not first_weights.weights_are_lost(self.queue):
             self._weights_last_seen = now
         elif now - self._weights_last_seen > _WAIT_FOR_ANNOUNCER_S:
-            self.status.begin_again()
+            self.status.activate_with_local_weights()
 
     @property
     def job_step(self) -> int:
         """The main exchange's global step, which includes the steps taken before this group was created."""
-        return self._leader.job_step
+        return self._main_exchange.job_step
 
-    def leave_after_leader(self, last: bool, timeout_s: float) -> None:
+    def leave_after_main_exchange(self, last: bool, timeout_s: float) -> None:
         """Leave after the main exchange, so that its last worker also ends up with this group's consensus weights."""
         if last:
             self.queue.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
-        self.holds_consensus = self._leave_queue(timeout_s)
+        self.holds_consensus = self._hand_over_mass(timeout_s)
         self._left = True

@@ -39,7 +39,7 @@ class LinkPacer:
     def __init__(self, queue: MessageQueue, message_bytes: int, processes: int, generator: random.Random) -> None:
         self._queue = queue
         self._message_bytes = message_bytes
-        self._processes = processes
+        self._processes_per_worker = processes
         self._generator = generator
         self._nominal_send_times: dict[WorkerId, float] = {}  # when each peer's last message was scheduled
         self._actual_send_times: dict[WorkerId, float] = {}
@@ -61,7 +61,7 @@ class LinkPacer:
         peers = self._queue.reachable()
         num_remote = sum(self.is_remote(peer) for peer in peers)
         num_local = 1 + len(peers) - num_remote
-        num_pairs = num_local * num_remote * self._processes
+        num_pairs = num_local * num_remote * self._processes_per_worker
         # By Little's law, pairs * transfer_s / interval messages are in flight. This is self-correcting: too many
         # messages slow each other down, which lengthens the interval.
         self._queue.status.set_link_interval_s(transfer_s * max(1.0, num_pairs / _CONCURRENT_TRANSFERS))

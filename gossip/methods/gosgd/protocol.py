@@ -49,8 +49,8 @@ class _SlotRef(NamedTuple):
     """The message buffer chosen for an outgoing message."""
 
     slot: int
-    location: int  # the encoded buffer address that is stored in the message header
-    filled: bool  # the buffer was already written for another peer, so no copy is needed
+    slot_descriptor: int  # the encoded buffer address that is stored in the message header
+    holds_weights: bool  # the buffer was already written for another peer, so no copy is needed
 
 
 class MessageQueue(Peers[Peer]):
@@ -96,13 +96,13 @@ class MessageQueue(Peers[Peer]):
         self._fence = load_fence()
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
         # For each weight block, the index of the shared-memory word in which a peer signals a message to this worker.
-        self._inboxes = [
+        self._inbox_indices = [
             (block, control_block.announcement_index(self._mailboxes.of(transport.me.rank, block)))
             for block in range(num_blocks)
         ]
-        self._awaiting_cleanup = transport.ended_predecessors()
+        self._workers_to_clean_up = transport.ended_predecessors()
         # Running totals for each (peer, weight block) pair.
-        self._sequence = [0] * self._mailboxes.total
+        self._sequence_numbers = [0] * self._mailboxes.total
         self._sent_mass = [0] * self._mailboxes.total
         self._received_mass = [0] * self._mailboxes.total
         self._received_counts = [0] * self._mailboxes.total
@@ -190,11 +190,11 @@ class MessageQueue(Peers[Peer]):
             return False
         assert shares <= self.masses[block]
         mailbox = self._mailboxes.of(peer.member.rank, block)
-        self._sequence[mailbox] += 1
-        message_id = MessageId(self.transport.me, peer.member, self._sequence[mailbox], block)
-        slot = None if slot_ref.filled else self.transport.slot(self.transport.me, slot_ref.location)
+        self._sequence_numbers[mailbox] += 1
+        message_id = MessageId(self.transport.me, peer.member, self._sequence_numbers[mailbox], block)
+        slot = None if slot_ref.holds_weights else self.transport.slot(self.transport.me, slot_ref.slot_descriptor)
         event = self.write(slot, message_id)
-        message = PendingSend(message_id, slot_ref.slot, slot_ref.location, shares, step)
+        message = PendingSend(message_id, slot_ref.slot, slot_ref.slot_descriptor, shares, step)
         peer.pending[block] = message
         copies[block] = message
         self._add_mass(block, -shares)
@@ -209,8 +209,11 @@ class MessageQueue(Peers[Peer]):
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
         exact = peer.state() == State.JOINING or exact
         earlier_send = reusable_sends.get(block)
-        if earlier_send is not None and self._location(earlier_send.slot, exact, peer, block) == earlier_send.location:
-            return _SlotRef(earlier_send.slot, earlier_send.location, filled=True)
+        if (
+            earlier_send is not None
+            and self._slot_address(earlier_send.slot, exact, peer, block) == earlier_send.slot_descriptor
+        ):
+            return _SlotRef(earlier_send.slot, earlier_send.slot_descriptor, holds_weights=True)
         unread_messages = [message for other in self.peers if other.pending for message in other.pending.values()]
         occupied_slots = {message.slot for message in [*unread_messages, *reusable_sends.values()]}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
@@ -218,8 +221,8 @@ class MessageQueue(Peers[Peer]):
             if self._may_add_slot(unread_messages, step):
                 self.transport.grow()
             return None
-        location = self._location(slot, exact, peer, block)
-        return None if location is None else _SlotRef(slot, location, filled=False)
+        slot_descriptor = self._slot_address(slot, exact, peer, block)
+        return None if slot_descriptor is None else _SlotRef(slot, slot_descriptor, holds_weights=False)
 
     def _may_add_slot(self, unread_messages: list[PendingSend], step: int) -> bool:
         if self.status.state == State.LEAVING:  # the age checks below count steps, and a leaving worker takes none
@@ -231,7 +234,7 @@ class MessageQueue(Peers[Peer]):
         stalled_slots = {message.slot for message in unread_messages if step - message.step > self.patience}
         return self.transport.slots() - len(stalled_slots) < self.slot_limit
 
-    def _location(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
+    def _slot_address(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
         """Return the encoded slot address for the message header, or None if the peer cannot read the slot yet."""
         address = self.transport.slot_word(slot, exact, peer.member)
         return None if address is None else with_block(address, block)
@@ -242,18 +245,18 @@ class MessageQueue(Peers[Peer]):
         if self.approve is not None and not self.approve(message.id):
             # The weights have diverged, so undo the send. This is safe because the peer has not been notified yet.
             del peer.pending[block]
-            self._sequence[mailbox] -= 1
+            self._sequence_numbers[mailbox] -= 1
             self._add_mass(block, message.shares)
             peer.net_sent -= message.shares
             if block == 0:
                 self.counters.sent -= 1
             return
         self._sent_mass[mailbox] += message.shares
-        header = MessageDetails(message.shares, message.step, message.location)
+        header = MessageDetails(message.shares, message.step, message.slot_descriptor)
         self._writer.announce(receiver, block, sequence, header, self._sent_mass[mailbox])
         transport = self.transport
         if transport.clock.simulated:
-            nbytes = transport.slot(transport.me, message.location).nbytes
+            nbytes = transport.slot(transport.me, message.slot_descriptor).nbytes
             transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
 
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
@@ -273,7 +276,7 @@ class MessageQueue(Peers[Peer]):
         num_merged = 0
         for peer in self.peers:
             # Fast path: usually nothing has arrived, so compare the raw message headers without decoding them.
-            for block, inbox_index in self._inboxes:
+            for block, inbox_index in self._inbox_indices:
                 if (peer.pending or peer.words[inbox_index] != peer.seen[block]) and self.transport.readable(
                     peer.member
                 ):
@@ -298,20 +301,20 @@ class MessageQueue(Peers[Peer]):
     def _receive(self, peer: Peer, block: int) -> int:
         """Merge a peer's message for this block if there is a new one. Return the number of merges (0 or 1)."""
         me = self.transport.me
-        _, inbox_index = self._inboxes[block]
+        _, inbox_index = self._inbox_indices[block]
         raw_announcement = peer.words[inbox_index]
         if raw_announcement == peer.seen[block] or not peer.valid:
             return 0
         peer.seen[block] = raw_announcement
         announcement = Announcement.decode(raw_announcement)
-        if announcement.taken_back or announcement.generation != me.generation:
+        if announcement.is_reclaimed or announcement.generation != me.generation:
             return 0
         self._fence()
         header = peer.mailboxes.details(me.rank, block, announcement.sequence)
         slot = None
         try:
             self._validate_header(header)
-            slot = self.transport.slot(peer.member, header.location)
+            slot = self.transport.slot(peer.member, header.slot_descriptor)
         except SlotLostError as error:
             if not self.transport.dead(peer.member):
                 # Mark the message as unseen, so that it is retried after the sender has exited.
@@ -336,7 +339,7 @@ class MessageQueue(Peers[Peer]):
     def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
         """Merge and acknowledge a valid message. If its buffer was lost, add only its push-sum weight."""
         block = message_id.block
-        is_bootstrap = slot is not None and self.status.lacks(block)
+        is_bootstrap = slot is not None and self.status.is_missing_block(block)
         event = None
         if slot is not None:
             weight = 1.0 if is_bootstrap else merge_weight(self.masses[block], header.shares)
@@ -395,14 +398,14 @@ class MessageQueue(Peers[Peer]):
         if exited_peers:
             self.finish()
             for peer in exited_peers:
-                self._remove(peer)
+                self._remove_peer(peer)
             self.finish()
-        self._awaiting_cleanup = [
-            worker_id for worker_id in self._awaiting_cleanup if not self._free_worker_slots(worker_id)
+        self._workers_to_clean_up = [
+            worker_id for worker_id in self._workers_to_clean_up if not self._free_worker_slots(worker_id)
         ]
         return [peer.member for peer in exited_peers]
 
-    def _remove(self, peer: Peer) -> None:
+    def _remove_peer(self, peer: Peer) -> None:
         if peer.slot_lost:
             peer.valid = True
         self._receive_all(peer)
@@ -415,33 +418,33 @@ class MessageQueue(Peers[Peer]):
             else:
                 self._mark_lost(message)
         self._set_peers([other for other in self.peers if other is not peer])
-        self._awaiting_cleanup.append(peer.member)
+        self._workers_to_clean_up.append(peer.member)
 
     def _reclaim_message(self, message: PendingSend) -> None:
         block = message.id.block
-        slot = self.transport.slot(self.transport.me, message.location)
+        slot = self.transport.slot(self.transport.me, message.slot_descriptor)
         event = self.merge(slot, merge_weight(self.masses[block], message.shares), message.step, message.id)
         self._add_mass(block, message.shares)
         if block == 0:
             self.counters.returned += 1
-        self._completions.add(event, partial(self._withdraw, message))
+        self._completions.add(event, partial(self._retract_announcement, message))
 
-    def _withdraw(self, message: PendingSend) -> None:
+    def _retract_announcement(self, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
         self._sent_mass[self._mailboxes.of(receiver.rank, block)] -= message.shares
-        self._writer.take_back(receiver, block, sequence)
+        self._writer.mark_reclaimed(receiver, block, sequence)
 
     def _mark_lost(self, message: PendingSend) -> None:
         """Count a message as lost. The receiver may have merged it, so reclaiming could duplicate push-sum weight."""
         _, receiver, sequence, block = message.id
-        self._writer.give_up(receiver, block, sequence, message.shares)
+        self._writer.mark_lost(receiver, block, sequence, message.shares)
         if block == 0:
             self.counters.given_up += 1
 
     def _free_worker_slots(self, worker_id: WorkerId) -> bool:
         """Free an exited worker's buffers unless a live worker still has to read them. Return True if freed."""
         mailboxes = self._mailbox_reader(worker_id)
-        for rank, block in mailboxes.announced():
+        for rank, block in mailboxes.used_outboxes():
             announcement = mailboxes.announcement(rank, block)
             receiver = WorkerId(rank, announcement.generation)
             if not announcement.outstanding or not self.transport.same_host(worker_id, receiver):

@@ -11,7 +11,7 @@ from operator import itemgetter
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus, total_steps_and_mass
-from gosgd.gossip.communication.queue.mass import split
+from gosgd.gossip.communication.queue.mass import split_mass
 from gosgd.gossip.communication.queue.message import Peer, ReusableSends
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
@@ -34,7 +34,7 @@ class ByteBudget:
 
     def __init__(self, rate: float | None, message: int, clock: Clock = WALL_CLOCK) -> None:
         self._clock = clock
-        self._rate = rate
+        self._bytes_per_s = rate
         self._nbytes = message
         self._left = math.inf
         self._last_refill_time = clock.now()
@@ -45,10 +45,12 @@ class ByteBudget:
 
     def messages(self) -> float:
         """Return the number of messages that may be sent now."""
-        if self._rate is None:
+        if self._bytes_per_s is None:
             return math.inf
         now = self._clock.now()
-        self._left = min(max(self._rate, self._message_bytes), self._left + (now - self._last_refill_time) * self._rate)
+        self._left = min(
+            max(self._bytes_per_s, self._message_bytes), self._left + (now - self._last_refill_time) * self._bytes_per_s
+        )
         self._last_refill_time = now
         return self._left // self._message_bytes
 
@@ -73,14 +75,14 @@ class PushPolicy(ABC):
         self.rho = rho
         self._queue = queue
         self._generator = generator
-        self._budget = budget
+        self._byte_budget = budget
         self._unsent_blocks: list[tuple[Peer, int, int]] = []
 
     @abstractmethod
     def after_step(self, step: int) -> None:
         """Decide whether to push after this step, and push."""
 
-    def pace_with(self, pacer: LinkPacer | None) -> None:
+    def set_pacer(self, pacer: LinkPacer | None) -> None:
         self._pacer = pacer
 
     def receivers(self, step: int) -> list[Peer]:
@@ -104,19 +106,19 @@ class PushPolicy(ABC):
             False if the first block, and therefore the whole push, was skipped.
         """
         queue = self._queue
-        if self._budget.messages() < 1:
+        if self._byte_budget.messages() < 1:
             queue.counters.skipped_bandwidth += 1
             return False
         was_sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
         if was_sent:
-            self._budget.spend()
+            self._byte_budget.spend()
             if self._pacer is not None:
                 self._pacer.sent(peer, time.monotonic())
             self._send_later(peer, 1, parts)
         return was_sent
 
     def _mass_to_send(self, block: int, mass_divisor: int) -> int:
-        _, mass_units = split(self._queue.masses[block], mass_divisor)
+        _, mass_units = split_mass(self._queue.masses[block], mass_divisor)
         return mass_units if self.mass_factor == 1.0 else int(mass_units * self.mass_factor)
 
     def _send_later(self, peer: Peer, block: int, mass_divisor: int) -> None:
@@ -144,7 +146,7 @@ class RandomPushes(PushPolicy):
         self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget, choose: Chooser
     ) -> None:
         super().__init__(queue, rho, generator, budget)
-        self._choose = choose
+        self._choose_peer = choose
         self._num_selections = 0
 
     def after_step(self, step: int) -> None:
@@ -162,13 +164,15 @@ class RandomPushes(PushPolicy):
             num_requested = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
             num_ready = min(num_requested, len(peers))
-            count = int(min(num_ready, max(1, self._budget.messages())))
+            count = int(min(num_ready, max(1, self._byte_budget.messages())))
             counters.skipped_unread += num_requested - num_ready
             counters.skipped_bandwidth += num_ready - count
         reusable_sends: ReusableSends = {}
         num_sent = 0
         for mass_divisor in range(min(count, len(peers)) + 1, 1, -1):
-            rank = self._choose(sorted(peers), self._queue.transport.me.rank, self._num_selections, self._generator)
+            rank = self._choose_peer(
+                sorted(peers), self._queue.transport.me.rank, self._num_selections, self._generator
+            )
             self._num_selections += 1  # even if the push is skipped, so that a busy peer is not chosen forever
             if rank is not None:
                 num_sent += self.push(peers.pop(rank), step, mass_divisor, reusable_sends)
@@ -187,7 +191,7 @@ class ProportionalPushes(RandomPushes):
         self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget, choose: Chooser
     ) -> None:
         super().__init__(queue, rho, generator, budget, choose)
-        self._credit = generator.random()
+        self._push_credit = generator.random()
         self._credited_steps = 0
 
     def merge_before_update(self) -> None:
@@ -196,11 +200,11 @@ class ProportionalPushes(RandomPushes):
 
     def after_step(self, step: int) -> None:
         self._accrue_credit()
-        if self._credit >= 1:
-            max_count = max_pushes_per_step(self.rho, self._choose, len(self._queue.peers))
-            num_sent = self._push_to_peers(step, min(int(self._credit), max_count))
+        if self._push_credit >= 1:
+            max_count = max_pushes_per_step(self.rho, self._choose_peer, len(self._queue.peers))
+            num_sent = self._push_to_peers(step, min(int(self._push_credit), max_count))
             # Cap the backlog of due pushes, so that skipped pushes do not cause a burst later.
-            self._credit = min(self._credit - num_sent, max(1.0, self.rho))
+            self._push_credit = min(self._push_credit - num_sent, max(1.0, self.rho))
 
     def _accrue_credit(self, pending_steps: int = 0) -> None:
         """Grow the push budget for all workers' steps since the last call, plus `pending_steps` uncounted local steps.
@@ -216,7 +220,7 @@ class ProportionalPushes(RandomPushes):
         total_mass += local_mass
         # Clamp at 0, since the total drops when a peer leaves. On the first call, count only one step per worker.
         new_steps = max(0, total_steps - self._credited_steps) if self._credited_steps else len(peers) + 1
-        self._credit += self.rho * new_steps * local_mass / max(1, total_mass)
+        self._push_credit += self.rho * new_steps * local_mass / max(1, total_mass)
         self._credited_steps = total_steps
 
 
@@ -231,7 +235,7 @@ class AdaptivePushes(PushPolicy):
         queue, rule = self._queue, self._rule
         rule.rho = self.rho
         has_credit = rule.step()
-        _, mass_units = split(queue.masses[0])
+        _, mass_units = split_mass(queue.masses[0])
         self._publish_drift()
         if not has_credit or not mass_units:
             return

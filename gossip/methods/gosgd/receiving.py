@@ -6,7 +6,7 @@ import time
 
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.membership.status import any_joining
-from gosgd.gossip.communication.queue.mass import split
+from gosgd.gossip.communication.queue.mass import split_mass
 from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -31,7 +31,7 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
         if _needs_initial_weights(queue, peer):
             blocks = range(len(queue.masses))
             for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
-                _, mass_units = split(queue.masses[block])
+                _, mass_units = split_mass(queue.masses[block])
                 if not queue.has_unread(peer, block) and queue.push(peer, mass_units, step, block):
                     peer.next_block = block + 1
 

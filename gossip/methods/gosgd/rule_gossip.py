@@ -26,7 +26,7 @@ class RuleGossip(VectorGossip):
         self.rule_runner: RuleRunner | None = None
         if (rule := self.options.update_rule()) is not None:
             self.rule_runner = RuleRunner(rule, self.flat, self.job, None, lambda line: self._show(line))
-        self._saved_rule: dict[str, Any] | None = None
+        self._saved_rule_state: dict[str, Any] | None = None
         self._recoveries_at_init: int | None = None
 
     def overlap(self, optimizer: Optimizer) -> None:
@@ -54,7 +54,7 @@ class RuleGossip(VectorGossip):
         if self._recoveries_at_init != self.recoveries:
             self._recoveries_at_init = self.recoveries
             runner.start(self.steps, None)
-            saved_state, self._saved_rule = self._saved_rule, None
+            saved_state, self._saved_rule_state = self._saved_rule_state, None
             if saved_state is not None and runner.can_restore(saved_state, None):
                 runner.restore(saved_state)
             elif self.steps and runner.overrides("init"):
@@ -76,12 +76,12 @@ class RuleGossip(VectorGossip):
         super().count_step()
 
     def _merge_weights(self, slot: Tensor, weight: float, staleness: int, message_id: MessageId) -> Event | None:
-        if self.rule_runner is None or not self.rule_runner.overrides("merge") or not self._is_gossip(message_id):
+        if self.rule_runner is None or not self.rule_runner.overrides("merge") or not self._is_regular_push(message_id):
             return super()._merge_weights(slot, weight, staleness, message_id)
         load_message = partial(self._copier.merge, slot, weight, self.steps, overwrite=True)
         return self._prepare_rule().merge(load_message, message_id.sender.rank, staleness, weight)
 
-    def _is_gossip(self, message_id: MessageId) -> bool:
+    def _is_regular_push(self, message_id: MessageId) -> bool:
         """Return False for initial weights, a leaving worker's last message, or an undelivered message merged back."""
         sender = message_id.sender
         neither_is_leaving = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
@@ -90,13 +90,13 @@ class RuleGossip(VectorGossip):
     def state_dict(self) -> dict[str, Any]:
         state = super().state_dict()
         if self.rule_runner is not None:
-            state["rule"] = self._prepare_rule().state_dict() if self.status.started else self._saved_rule
+            state["rule"] = self._prepare_rule().state_dict() if self.status.started else self._saved_rule_state
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         if self.rule_runner is not None:
-            self._saved_rule, self._recoveries_at_init = state.get("rule"), None
+            self._saved_rule_state, self._recoveries_at_init = state.get("rule"), None
 
     def release(self, last: bool) -> None:
         if self.rule_runner is not None:

@@ -15,7 +15,7 @@ from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.copy_backends import TRANSIT_STEPS
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.message import MessageId, ReusableSends
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.base import log
@@ -35,9 +35,9 @@ from gosgd.gossip.methods.gosgd.push_policy import (
 )
 from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
-from gosgd.gossip.runtime.trace import message
+from gosgd.gossip.runtime.trace import message_name
 from gosgd.gossip.runtime.traits.peers import GossipTraits
-from gosgd.gossip.weights.divergence import Magnitude
+from gosgd.gossip.weights.divergence import AsyncRms
 from gosgd.gossip.weights.sharded_replicas import Shard
 
 
@@ -74,12 +74,12 @@ class VectorGossip(PeerExchange):
         self._message_bytes = spec.message_bytes()
         self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
         self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][span] for span in block_slices]
-        self._newest_magnitudes: dict[int, Magnitude] = {}  # keyed by block index
-        self._magnitudes: dict[MessageId, Magnitude] = {}  # for messages that await the divergence check
-        self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock))
+        self._newest_magnitudes: dict[int, AsyncRms] = {}  # keyed by block index
+        self._unchecked_magnitudes: dict[MessageId, AsyncRms] = {}  # for messages that await the divergence check
+        self._push_policy = self._policy(ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock))
         self._compensation = Compensation(self.queue, self.options.compensate)
-        self._automatic: AutomaticRate | None = None
-        self._rate_shown = False
+        self._rate_tuner: AutomaticRate | None = None
+        self._has_logged_rate = False
         self._apply_rho()
 
     def _policy(self, budget: ByteBudget) -> PushPolicy:
@@ -102,9 +102,9 @@ class VectorGossip(PeerExchange):
         It may be set to a number or to `"auto"` during training. Message buffers are sized for the initial rho. They
         grow on demand on a single host, but are fixed in a multi-host job, where a much larger rho skips messages.
         """
-        if self._automatic is not None and self._automatic.rate is not None:
-            return self._automatic.rate.rho
-        return self._pushes.rho
+        if self._rate_tuner is not None and self._rate_tuner.rate is not None:
+            return self._rate_tuner.rate.rho
+        return self._push_policy.rho
 
     @rho.setter
     def rho(self, rho: float | Literal["auto"]) -> None:
@@ -115,22 +115,22 @@ class VectorGossip(PeerExchange):
 
     def _apply_rho(self) -> None:
         if self.options.rho != AUTO:
-            self._automatic = None
+            self._rate_tuner = None
             self._copier.timer = None
-            self._pushes.rho = self.options.first_rho
-            self._pushes.pace_with(None)
-        elif self._automatic is None:
+            self._push_policy.rho = self.options.first_rho
+            self._push_policy.set_pacer(None)
+        elif self._rate_tuner is None:
             pacer = LinkPacer(self.queue, self._message_bytes, (self.job.shard or Shard()).count, self._generator)
             if self._copier.backend.asynchronous:
                 self._copier.timer = DeviceTimer(self._copier.backend, self.transport.blocks)
             max_rate = self.options.highest_rate(self.transport.capacity)
-            self._automatic = AutomaticRate(self.queue, pacer, max_rate, self._copier.timer)
-            self._pushes.rho = self._automatic.rho
-            self._pushes.pace_with(pacer)
+            self._rate_tuner = AutomaticRate(self.queue, pacer, max_rate, self._copier.timer)
+            self._push_policy.rho = self._rate_tuner.rho
+            self._push_policy.set_pacer(pacer)
 
     @property
     def mass(self) -> int:
-        """This worker's push-sum weight in mass units, out of `gosgd.gossip.communication.queue.mass.TOTAL`."""
+        """This worker's push-sum weight in mass units, out of `gosgd.gossip.communication.queue.mass.TOTAL_MASS`."""
         return self.queue.mass
 
     def _maintain(self) -> None:
@@ -148,13 +148,13 @@ class VectorGossip(PeerExchange):
         self._copier.backend.wait_for_last_step()
         start_time = time.perf_counter()
         self._compensation.count_update()
-        self._pushes.mass_factor = self._compensation.mass_factor
-        self._pushes.push_next(self.steps)
-        self._pushes.after_step(self.steps)
+        self._push_policy.mass_factor = self._compensation.mass_factor
+        self._push_policy.push_next(self.steps)
+        self._push_policy.after_step(self.steps)
         receiving.poll(self.queue, self.steps)
         self._copier.backend.end_step()
-        if self._automatic is not None:
-            self._adapt_rate(self._automatic, start_time)
+        if self._rate_tuner is not None:
+            self._adapt_rate(self._rate_tuner, start_time)
 
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by requesting a peer's weights, as a joining worker does."""
@@ -162,19 +162,19 @@ class VectorGossip(PeerExchange):
         timeout_s = first_weights.WEIGHT_REQUEST_TIMEOUT_S if self.job.shard is None else math.inf
         result = self._weight_request.wait(self.steps, timeout_s, self._interrupted)
         if result is RecoveryResult.IMPOSSIBLE and self.flat.nonfinite() is None:
-            self.status.begin_again()
+            self.status.activate_with_local_weights()
         self.flat.reshard()
         return result
 
     def _adapt_rate(self, rate_tuner: AutomaticRate, exchange_start_time: float) -> None:
         """Time this step and apply any new rate. The evaluating worker logs the rate once it has settled."""
         now = time.perf_counter()
-        rate_tuner.meter.add_exchange(now - exchange_start_time)
+        rate_tuner.meter.add_exchange_time(now - exchange_start_time)
         if not rate_tuner.end_step(now):
             return
-        self._pushes.rho = rate_tuner.rho
-        if not self._rate_shown and rate_tuner.rate is not None and rate_tuner.settled:
-            self._rate_shown = True
+        self._push_policy.rho = rate_tuner.rho
+        if not self._has_logged_rate and rate_tuner.rate is not None and rate_tuner.has_settled:
+            self._has_logged_rate = True
             is_first_process = self.me.generation == 0 and (self.job.shard or Shard()).index == 0
             if is_first_process and self.queue.peers and self.evaluates():
                 self._show(rate_tuner.rate.describe())
@@ -183,7 +183,7 @@ class VectorGossip(PeerExchange):
         """Merge messages while training is paused, and pass on any above-average push-sum weight to active peers."""
         if self._consensus.is_loaded or self._runtime.guard.recovery.pending:
             return
-        if self._runtime.guard.watch.suspects and not self.check_weights():
+        if self._runtime.guard.watch.suspects_divergence and not self.check_weights():
             return
         self.flat.synchronize()
         self._answer()
@@ -194,40 +194,40 @@ class VectorGossip(PeerExchange):
             receiving.poll(self.queue, self.steps)
 
     def _answer(self) -> None:
-        self._pushes.push_next(self.steps)
+        self._push_policy.push_next(self.steps)
         receiving.poll(self.queue, self.steps)
-        # Estimate the total push-sum weight, which is below `TOTAL` after worker failures. Add a third for in-flight
+        # Estimate the total push-sum weight, which is below `TOTAL_MASS` after failures. Add a third for in-flight
         # messages, which would otherwise lower the average and trigger needless pushes.
         held_masses = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
-        total_mass = min(TOTAL // self.transport.blocks, 4 * sum(held_masses) // 3)
+        total_mass = min(TOTAL_MASS // self.transport.blocks, 4 * sum(held_masses) // 3)
         mean_mass = total_mass // len(held_masses) + 1  # rounded up, since initial shares may differ by one unit
-        peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
+        peers = [peer for peer in self._push_policy.receivers(self.steps) if not peer.status.finished]
         reusable_sends: ReusableSends = {}
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > mean_mass:  # only block 0 is current; the others are sent later
-                self._pushes.push(peer, self.steps, copies=reusable_sends)
+                self._push_policy.push(peer, self.steps, copies=reusable_sends)
         self._consensus.publish_if_due()
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
         if self.tracer.on:
             span = self.transport.spec.part(message_id.block)
-            self._record_move(do, message=message(message_id), part=[span.start, span.stop], **fields)
+            self._record_move(do, message=message_name(message_id), part=[span.start, span.stop], **fields)
 
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block = message_id.block
         event = None
-        if slot is not None and self._copier.can_measure:
+        if slot is not None and self._copier.can_measure_magnitude:
             self._newest_magnitudes[block] = self._copier.write_and_measure(slot, block)
         elif slot is not None:
             # Enqueue the divergence check before the copy, so that the copy's GPU event signals that both are done.
             self._newest_magnitudes[block] = self._runtime.guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
-        self._magnitudes[message_id] = self._newest_magnitudes[block]
+        self._unchecked_magnitudes[message_id] = self._newest_magnitudes[block]
         self._record_message("push", message_id)
         return event
 
     def _approve(self, message_id: MessageId) -> bool:
-        magnitude = self._magnitudes.pop(message_id)
+        magnitude = self._unchecked_magnitudes.pop(message_id)
         # Never block a leaving worker's messages: `leave` has already checked its weights for divergence.
         return self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
 
@@ -236,7 +236,7 @@ class VectorGossip(PeerExchange):
         event = self._merge_weights(slot, weight, staleness, message_id)
         self.flat.write_back(self.transport.spec.part(message_id.block))
         if message_id.block == 0:
-            self._pushes.merged(weight, message_id.sender)
+            self._push_policy.merged(weight, message_id.sender)
         self._record_message("merge", message_id, weight=weight)
         if self.status.state == State.JOINING and not self._process_steps:
             self.steps = step
@@ -251,7 +251,7 @@ class VectorGossip(PeerExchange):
         counters = self.queue.counters
         mean_staleness, max_staleness = self._copier.staleness()
         return {
-            "mass": self.queue.mass / TOTAL,
+            "mass": self.queue.mass / TOTAL_MASS,
             "sent": counters.sent,
             "received": counters.received,
             "returned": counters.returned,
@@ -265,16 +265,16 @@ class VectorGossip(PeerExchange):
             "message_distance": self._copier.message_distance(),
             # A lagging, biased estimate of the consensus error, reported only for backward compatibility.
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
-            "mass_reissued": self.status.minted_mass / TOTAL,
+            "mass_reissued": self.status.minted_mass / TOTAL_MASS,
             **self._rate_stats(),
             **super().stats(),
         }
 
     def _rate_stats(self) -> dict[str, float | None]:
-        if self._automatic is None:
+        if self._rate_tuner is None:
             return {}
-        rate = self._automatic.rate
-        return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.between_hosts}
+        rate = self._rate_tuner.rate
+        return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.inter_host_rho}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the global step and the state of the RNG that chooses push times and receivers."""
@@ -290,20 +290,20 @@ class VectorGossip(PeerExchange):
         """Hand this worker's push-sum weight to a peer. Return True if no peer is left to take it."""
         shard = self.job.shard
         if shard is None:
-            return self._leave_queue(timeout_s)
+            return self._hand_over_mass(timeout_s)
         # All shards of the consensus model must end up on the same replica, so shard 0 decides which replica is last.
         if shard.index == 0:
-            is_last = self._leave_queue(timeout_s)
+            is_last = self._hand_over_mass(timeout_s)
             shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()
             return is_last
         is_last_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
         self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
         if bool(is_last_tensor):
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
-        self._leave_queue(timeout_s)
+        self._hand_over_mass(timeout_s)
         return bool(is_last_tensor)
 
-    def _leave_queue(self, timeout_s: float) -> bool:
+    def _hand_over_mass(self, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
         last_handover_state = None
         while (is_last := leaving.leave(self.queue, self.steps)) is None:

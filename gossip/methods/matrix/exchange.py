@@ -18,8 +18,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from gosgd.gossip import periods
-from gosgd.gossip.communication.queue.mass import TOTAL
-from gosgd.gossip.communication_matrices import Mix, Push, combine_rules
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.communication_matrices import Mix, PushSumMix, combine_rules
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.matrix.options import (
     NUM_CHECKED_OPS,
@@ -35,8 +35,8 @@ from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.schedules import mixing
 from gosgd.gossip.schedules.agreement import MatrixConsistencyCheck
 from gosgd.gossip.schedules.delayed_mixing import PendingTransfer
-from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange, sends_from_host
-from gosgd.gossip.schedules.push_sum import Masses
+from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange, communicates_via_cpu
+from gosgd.gossip.schedules.push_sum import PushSumWeights
 from gosgd.gossip.schedules.stochastic_matrices import validate_matrix as validate_matrix
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -57,45 +57,45 @@ class MatrixExchange(Overlapping):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         workers = self.job.workers
-        self._rule = combine_rules(self.options.with_seed(self.seed).exchanges(workers), workers)
+        self._schedule = combine_rules(self.options.with_seed(self.seed).exchanges(workers), workers)
         # A schedule without a period is a user function, which may be stateful and must not be called ahead of time.
-        self._has_schedule_function = self._rule.period is None
-        fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
+        self._has_schedule_function = self._schedule.period is None
+        fixed_ops = [] if self._has_schedule_function else self._schedule.exchanges.moves
         update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
         allows_any_matrix = self._has_schedule_function and update_rule is None
         self._may_use_center = not self._overlap_steps and (
             allows_any_matrix or any(mixing_op.uses_center for mixing_op in fixed_ops)
         )
-        self._may_use_push_sum = allows_any_matrix or any(isinstance(mixing_op, Push) for mixing_op in fixed_ops)
+        self._may_use_push_sum = allows_any_matrix or any(isinstance(mixing_op, PushSumMix) for mixing_op in fixed_ops)
 
-        self._rows = {self.job.rank + 1: self.flat.vector}
+        self._vectors_by_row = {self.job.rank + 1: self.flat.vector}
         if self.job.rank == 0 and self._may_use_center:
-            self._rows[0] = torch.empty_like(self.flat.vector)
-        self._central = self._restored = False
-        self._neighbours = NeighbourExchange(
+            self._vectors_by_row[0] = torch.empty_like(self.flat.vector)
+        self._center_was_updated = self._center_restored = False
+        self._neighbour_exchange = NeighbourExchange(
             self.job.rank, self.flat.vector.device, self._count_transfer, self._all_reduce
         )
         self._agreement: MatrixConsistencyCheck | None = None
-        self._check_agreement: Callable[[], None] = lambda: None
+        self._check_same_matrix: Callable[[], None] = lambda: None
         self._connected_edges: set[tuple[int, ...]] = set()
         self._initial_ops: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
-        self._exchanges = self._sent_bytes = 0
-        self._sent: float = 0
+        self._exchange_count = self._sent_bytes = 0
+        self._sent_messages: float = 0
 
-        self._round: tuple[int, Mix | None] | None = None  # the step and matrix of the upcoming exchange
+        self._cached_round: tuple[int, Mix | None] | None = None  # the step and matrix of the upcoming exchange
         self.rule_runner: RuleRunner | None = None
-        self._saved_rule: dict[str, Any] | None = None
+        self._saved_rule_state: dict[str, Any] | None = None
         if update_rule is not None:
             self.rule_runner = RuleRunner(
-                update_rule, self.flat, self.job, self._neighbours, lambda line: self._show(line)
+                update_rule, self.flat, self.job, self._neighbour_exchange, lambda line: self._show(line)
             )
 
-        self._masses = Masses(workers)
+        self._masses = PushSumWeights(workers)
         self._has_loaded_masses = self._lr_factor_was_read = False
-        self._scaling = LearningRateScaling(lambda: self.lr_factor)
-        self.tracer.lr_factor = lambda: self._scaling.applied
+        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor)
+        self.tracer.lr_factor = lambda: self._lr_scaling.applied
         if self._may_use_push_sum:
-            self._scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
+            self._lr_scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
 
     # ---- Startup
 
@@ -109,8 +109,8 @@ class MatrixExchange(Overlapping):
         """Register an optimizer. Push-sum divides its learning rate by this worker's push-sum weight."""
         super().overlap(optimizer)
         if self._may_use_push_sum:
-            self._scaling.end_search()
-            self._scaling.attach(optimizer)
+            self._lr_scaling.end_search()
+            self._lr_scaling.attach(optimizer)
         if self.rule_runner is not None:
             self.rule_runner.attach(optimizer, self._before_update)
 
@@ -122,19 +122,19 @@ class MatrixExchange(Overlapping):
     def _weights_ready(self) -> None:
         """Initialize central and push-sum weights unless restored, and check that all workers use the same schedule."""
         super()._weights_ready()
-        self._neighbours.group = self.side_groups.get("overlap", self.group)
-        if 0 in self._rows:
-            if self.steps == 0 or not self._restored:
-                self._rows[0].copy_(self.flat.vector)
-            self._record_center(self._rows[0])
+        self._neighbour_exchange.group = self.side_groups.get("overlap", self.group)
+        if 0 in self._vectors_by_row:
+            if self.steps == 0 or not self._center_restored:
+                self._vectors_by_row[0].copy_(self.flat.vector)
+            self._record_center(self._vectors_by_row[0])
         if self._may_use_push_sum and not self._has_loaded_masses:
-            mixing_ops = map(self._rule.at, range(self.steps))
+            mixing_ops = map(self._schedule.at, range(self.steps))
             applied_ops = (
                 mixing_op for step, mixing_op in enumerate(mixing_ops) if step + self._overlap_steps < self.steps
             )
             for mixing_op in filter(None, applied_ops):
                 self._masses.advance(mixing_op)
-        self._publish_with_mass()
+        self._set_published_mass()
         if self.job.workers > 1:
             self._compare_schedules()
             if self.job.rank == 0 and not self.job.supervised:  # otherwise the launcher has validated the schedule
@@ -148,12 +148,12 @@ class MatrixExchange(Overlapping):
 
     def _restore_rule(self, runner: RuleRunner) -> None:
         """Restore the rule's state on all workers or on none, because rules rely on sums over the workers' states."""
-        saved_state, self._saved_rule = self._saved_rule, None
+        saved_state, self._saved_rule_state = self._saved_rule_state, None
         if self.steps == 0:
             if saved_state is not None:
                 self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
             return
-        fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
+        fixed_ops = [] if self._has_schedule_function else self._schedule.exchanges.moves
         (num_missing,) = self.sum([not runner.can_restore(saved_state, fixed_ops[0] if fixed_ops else None)])
         if saved_state is not None and not num_missing:
             runner.restore(saved_state)
@@ -166,9 +166,9 @@ class MatrixExchange(Overlapping):
     def _compare_schedules(self) -> None:
         self._agreement = MatrixConsistencyCheck(self.job.workers, self.side_groups["agreement"])
         self._agreement.announce(
-            [] if self._has_schedule_function else self._rule.exchanges.moves,
+            [] if self._has_schedule_function else self._schedule.exchanges.moves,
             "got different matrices on the workers, expected the same schedule, tau and file on all of them",
-            settings=(self._rule.rate, self._rule.period, self._overlap_steps),
+            settings=(self._schedule.rate, self._schedule.period, self._overlap_steps),
         )
         self._agreement.wait()
         if self.job.clock.simulated and not self._has_schedule_function and self.rule_runner is None:
@@ -187,7 +187,9 @@ class MatrixExchange(Overlapping):
 
     def _check_initial_ops(self) -> None:
         if self._initial_ops is not None and self.steps:
-            for problem in mixing.problems(periods.search(self._initial_ops.get, range(self.steps), self.steps)):
+            for problem in mixing.convergence_warnings(
+                periods.detect_period(self._initial_ops.get, range(self.steps), self.steps)
+            ):
                 log.warning("schedule: %s", problem)
         self._initial_ops = None
 
@@ -200,12 +202,12 @@ class MatrixExchange(Overlapping):
             self.start()
         self.rule_runner.begin_step(self.steps)
         if self.rule_runner.overrides("gradient"):
-            last_step = self._rule.next_due(self.steps)
+            last_step = self._schedule.next_due(self.steps)
             self.rule_runner.change_gradient(self._round_mixing_op(last_step))
 
     def _round_mixing_op(self, last_step: int) -> Mix | None:
         """Return the mixing operation after `last_step`. It is cached, because a user's schedule may be stateful."""
-        if self._round is None or self._round[0] != last_step:
+        if self._cached_round is None or self._cached_round[0] != last_step:
             try:
                 mixing_op = self._mixing_op_after(last_step)
                 if mixing_op is not None and self.rule_runner is not None:
@@ -214,15 +216,15 @@ class MatrixExchange(Overlapping):
                     check_overlapped_matrix(mixing_op)
             except UserError as error:  # restarting cannot fix an invalid matrix
                 raise ConfigError(str(error)) from error
-            self._round = last_step, mixing_op
-        return self._round[1]
+            self._cached_round = last_step, mixing_op
+        return self._cached_round[1]
 
     def step(self) -> None:
         self.count_step()
         self._check_lr_factor()
         if self.rule_runner is not None:
             self.rule_runner.end_step(self.steps - 1)
-        mixing_op = self._round_mixing_op(self.steps - 1) if self._rule.due(self.steps - 1) else None
+        mixing_op = self._round_mixing_op(self.steps - 1) if self._schedule.due(self.steps - 1) else None
         if mixing_op is None:
             self._apply_transfer(only_if_due=True)
             return
@@ -230,8 +232,8 @@ class MatrixExchange(Overlapping):
             self._exchange(self._masses.advance(mixing_op))
         else:
             self._exchange_in_background(mixing_op)
-        self._exchanges += 1
-        self._publish_with_mass()
+        self._exchange_count += 1
+        self._set_published_mass()
         if self._initial_ops is not None:
             self._initial_ops[self.steps - 1] = mixing_op
             if len(self._initial_ops) == NUM_CHECKED_OPS:
@@ -239,11 +241,11 @@ class MatrixExchange(Overlapping):
 
     def _mixing_op_after(self, step: int) -> Mix | None:
         """Return a step's mixing operation, and check that the other workers computed the same matrix."""
-        mixing_op = self._rule.at(step)
+        mixing_op = self._schedule.at(step)
         assert mixing_op is None or isinstance(mixing_op, Mix)
         if self._agreement is not None and self._has_schedule_function:
             error_message = f"step {step}: got different matrices on the workers, expected the same; {SEED_ADVICE}"
-            self._check_agreement = self._agreement.announce([mixing_op] if mixing_op else [], error_message)
+            self._check_same_matrix = self._agreement.announce([mixing_op] if mixing_op else [], error_message)
             if (
                 mixing_op is not None
                 and mixing_op.vectors
@@ -254,7 +256,7 @@ class MatrixExchange(Overlapping):
 
     def _needs_nccl_connection(self, mixing_op: Mix) -> bool:
         """Return whether NCCL must connect a new edge, which blocks forever if the peer uses a different matrix."""
-        if mixing_op.all_reduce_coefficients is not None or sends_from_host(self.group, self.flat.vector.device):
+        if mixing_op.all_reduce_coefficients is not None or communicates_via_cpu(self.group, self.flat.vector.device):
             return False
         new_edges = set(zip(*mixing_op.messages, strict=True)) - self._connected_edges
         self._connected_edges |= new_edges
@@ -262,21 +264,21 @@ class MatrixExchange(Overlapping):
 
     def _exchange(self, mixing_op: Mix) -> None:
         if self.rule_runner is None:
-            self._neighbours.mix(mixing_op, self._rows)
+            self._neighbour_exchange.mix(mixing_op, self._vectors_by_row)
         else:
             self.rule_runner.exchange(mixing_op)
-        self._central |= bool(mixing_op.matrix[0, 1:].any())
+        self._center_was_updated |= bool(mixing_op.matrix[0, 1:].any())
         self._record_collective_move("mix", matrix=mixing_op.matrix.tolist() if self.tracer.on else None)
 
     def _exchange_in_background(self, mixing_op: Mix) -> None:
-        masses = Masses(self.job.workers)
+        masses = PushSumWeights(self.job.workers)
         masses.values = self._masses.values if self._in_flight is None else np.array(self._in_flight.masses)
         local_mass = masses.values[self.job.rank]
         mixing_op = masses.advance(mixing_op)
         self._start_transfer(
             report=partial(self._count_transfer, MixingTraffic.of(mixing_op, self.flat.vector)),
-            mix=partial(self._neighbours.mix_bucket, mixing_op),
-            check=self._check_agreement,
+            mix=partial(self._neighbour_exchange.mix_bucket, mixing_op),
+            check=self._check_same_matrix,
             mass_ratio=float(local_mass / masses.values[self.job.rank]),
             masses=masses.values.tolist(),
         )
@@ -284,12 +286,12 @@ class MatrixExchange(Overlapping):
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
         if self._may_use_push_sum:
             self._masses.values = np.array(transfer.masses)
-            self._publish_with_mass()
+            self._set_published_mass()
 
     def _count_transfer(self, transfer: MixingTraffic) -> None:
         """Add one mixing operation's traffic to the metrics and the clock. All training traffic is counted here."""
         num_messages = transfer.messages_sent_by(self.job.rank)
-        self._sent += num_messages
+        self._sent_messages += num_messages
         self._sent_bytes += round(num_messages * transfer.nbytes)
         clock = self.job.clock
         if transfer.is_all_reduce:
@@ -318,8 +320,8 @@ class MatrixExchange(Overlapping):
                 " the update by exchange.lr_factor"
             )
 
-    def _publish_with_mass(self) -> None:
-        mass_units = int(TOTAL * self._local_mass / self.job.workers)
+    def _set_published_mass(self) -> None:
+        mass_units = int(TOTAL_MASS * self._local_mass / self.job.workers)
         self._consensus.masses = [mass_units] * self.transport.blocks
 
     def _mass_weighted_mean(self, weights: Tensor) -> Tensor:
@@ -355,19 +357,19 @@ class MatrixExchange(Overlapping):
         if self.rule_runner is not None:
             self.rule_runner.wait_for_end()
         self._check_initial_ops()
-        if self._central:
+        if self._center_was_updated:
             final_matrix = np.eye(self.job.workers + 1)
             final_matrix[1] = final_matrix[0]  # copy the central weights into worker 0's model
             self._exchange(Mix(range(len(final_matrix)), final_matrix))
         else:
             self.average()
         # gloo's threads exit only when the last reference to their process group is dropped.
-        self._agreement = self._neighbours.group = None
+        self._agreement = self._neighbour_exchange.group = None
         return self._leave_group()
 
     def release(self, last: bool) -> None:
         """Remove the optimizer hooks and release the shared memory."""
-        self._scaling.close()
+        self._lr_scaling.close()
         if self.rule_runner is not None:
             self.rule_runner.close()
         super().release(last)
@@ -376,19 +378,26 @@ class MatrixExchange(Overlapping):
 
     def central(self) -> Tensor | None:
         """Return the central weights on worker 0 if the schedule has updated them, and None otherwise."""
-        return self._rows.get(0) if self._central else None
+        return self._vectors_by_row.get(0) if self._center_was_updated else None
 
     def stats(self) -> dict[str, float | None]:
         mass_stats = {} if self._masses.are_equal else {"mass": self._local_mass / self.job.workers}
-        return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": self._sent_bytes, **mass_stats}
+        return {
+            "exchanges": self._exchange_count,
+            "sent": self._sent_messages,
+            "sent_bytes": self._sent_bytes,
+            **mass_stats,
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """Return the push-sum weights, any update rule or overlap state, and the central weights (worker 0 only)."""
-        optional_state: dict[str, Any] = {"center": self._rows[0].clone()} if 0 in self._rows else {}
+        optional_state: dict[str, Any] = (
+            {"center": self._vectors_by_row[0].clone()} if 0 in self._vectors_by_row else {}
+        )
         if self.rule_runner is not None:
-            optional_state["rule"] = self.rule_runner.state_dict() if self.status.started else self._saved_rule
+            optional_state["rule"] = self.rule_runner.state_dict() if self.status.started else self._saved_rule_state
         return {
-            "central": self._central,
+            "central": self._center_was_updated,
             "masses": self._masses.values.tolist(),
             **optional_state,
             **super().state_dict(),
@@ -399,20 +408,20 @@ class MatrixExchange(Overlapping):
         self._check_state(state, "central")
         self._load_transfer(state)
         if self.rule_runner is not None:
-            self._saved_rule = state.get("rule")
+            self._saved_rule_state = state.get("rule")
             if self.status.started:
                 self._restore_rule(self.rule_runner)
-        self._central = state["central"] and self._may_use_center
+        self._center_was_updated = state["central"] and self._may_use_center
         self._has_loaded_masses = True
         # Keep uniform push-sum weights if the world size has changed or the checkpoint has none.
         if self._may_use_push_sum and len(state.get("masses", ())) == self.job.workers:
             self._masses.values = np.array(state["masses"], np.float64)
-        if 0 not in self._rows:
+        if 0 not in self._vectors_by_row:
             return
         if "center" in state:
-            self._rows[0].copy_(state["center"])
-            self._restored = True
-        elif self._central:
+            self._vectors_by_row[0].copy_(state["center"])
+            self._center_restored = True
+        elif self._center_was_updated:
             log.warning(
                 "matrix: the checkpoint has no central variable, because it was not saved by worker 0; initializing the"
                 " central variable with worker 0's weights"

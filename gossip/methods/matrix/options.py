@@ -29,7 +29,7 @@ from gosgd.gossip.periods import MAX_MIXING_OPS, ScheduleEndedError
 from gosgd.gossip.rules import UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, check_matrix, create_rule, is_rule_spec
 from gosgd.gossip.schedules import mixing, sources
-from gosgd.gossip.schedules.graphs import GRAPHS
+from gosgd.gossip.schedules.graphs import GRAPH_NAMES
 from gosgd.gossip.schedules.sources import FixedMatrices, MatrixFunction
 from gosgd.utils.errors import UserError, describe
 
@@ -82,7 +82,7 @@ class MatrixConfig(MethodConfig):
     def _check_type(cls, schedule: Any) -> Any:
         if isinstance(schedule, os.PathLike):
             return os.fspath(schedule)
-        if not callable(schedule) and not isinstance(schedule, str) and not sources.is_fixed(schedule):
+        if not callable(schedule) and not isinstance(schedule, str) and not sources.is_explicit_topology(schedule):
             raise UserError(f"got {describe(schedule)}, expected a graph such as ring, a file or 'module:function'")
         return schedule
 
@@ -157,7 +157,7 @@ class MatrixConfig(MethodConfig):
     @property
     def is_built_in(self) -> bool:
         """Whether the schedule is one of the named graphs."""
-        return isinstance(self.schedule, str) and self.schedule in GRAPHS
+        return isinstance(self.schedule, str) and self.schedule in GRAPH_NAMES
 
     def check(self, workers: int) -> None:
         """Validate the schedule and the rule without calling the schedule function, which may be stateful."""
@@ -167,7 +167,7 @@ class MatrixConfig(MethodConfig):
                 raise UserError(
                     f"got {key} directly under exchange, expected it among the rule's options: exchange.rule.{key}"
                 )
-        source = self._source(workers)
+        source = self._load_matrix_source(workers)
         self.local_patterns()
         if self.exchange_delay():
             self._check_overlap(source, rule)
@@ -177,7 +177,7 @@ class MatrixConfig(MethodConfig):
             self._check_matrices(source.moves, rule)
 
     def _check_overlap(self, source: FixedMatrices | MatrixFunction, rule: UpdateRule | None) -> None:
-        check_overlap(self, self._rule(source).rate)
+        check_overlap(self, self._build_sync_mixing(source).rate)
         if rule is not None:
             raise UserError(
                 f"got overlap_steps with the update rule {type(rule).__name__}, expected only one of them, because a"
@@ -203,7 +203,7 @@ class MatrixConfig(MethodConfig):
 
     def exchanges(self, workers: int) -> Schedule:
         """After every tau-th step, all workers apply the next matrix."""
-        return [self._rule(self._source(workers))]
+        return [self._build_sync_mixing(self._load_matrix_source(workers))]
 
     def warnings(self, workers: int) -> list[str]:
         """Scan the schedule for problems that would prevent the workers from converging to their mean.
@@ -213,7 +213,7 @@ class MatrixConfig(MethodConfig):
         Raises:
             UserError: the first matrix is invalid.
         """
-        source, problems = self._source(workers), []
+        source, problems = self._load_matrix_source(workers), []
         self._check_first_matrices(source)
         if self.is_built_in or workers == 1:
             return []
@@ -227,13 +227,15 @@ class MatrixConfig(MethodConfig):
                 " own `tau` keeps its default"
             )
         try:
-            rule = self._rule(source)
+            rule = self._build_sync_mixing(source)
             if not _is_deterministic(source):
                 problems.append(
                     f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
                 )
-            elif mixing.problems(rule.search(NUM_CHECKED_OPS)):  # search further, in case a rare edge fixes them
-                problems += mixing.problems(rule.search(MAX_MIXING_OPS))
+            elif mixing.convergence_warnings(
+                rule.search(NUM_CHECKED_OPS)
+            ):  # search further, in case a rare edge fixes them
+                problems += mixing.convergence_warnings(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
         return [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
@@ -253,11 +255,11 @@ class MatrixConfig(MethodConfig):
             elif self.exchange_delay():
                 check_overlapped_matrix(mixing_op)
 
-    def _source(self, workers: int) -> FixedMatrices | MatrixFunction:
+    def _load_matrix_source(self, workers: int) -> FixedMatrices | MatrixFunction:
         forwarded_options = {key: getattr(self, key) for key in _FORWARDABLE_OPTIONS if self._is_schedule_argument(key)}
-        return sources.load(self.schedule, (self.model_extra or {}) | forwarded_options, workers, self._seed)
+        return sources.load_topology(self.schedule, (self.model_extra or {}) | forwarded_options, workers, self._seed)
 
-    def _rule(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
+    def _build_sync_mixing(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
         tau = Fraction(self.tau).limit_denominator(1000)
         period = int(tau * math.lcm(len(source.moves), tau.denominator)) if isinstance(source, FixedMatrices) else None
         description = "the first exchange of the schedule"

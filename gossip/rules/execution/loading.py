@@ -12,10 +12,10 @@ from typing import Any, Literal
 
 import numpy as np
 
-from gosgd.configs.user_code_location import message
+from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object, signature
 from gosgd.gossip import rules
-from gosgd.gossip.communication_matrices import Mix, Push
+from gosgd.gossip.communication_matrices import Mix, PushSumMix
 from gosgd.gossip.rules import UpdateRule
 from gosgd.utils.errors import UserError, describe
 
@@ -63,7 +63,7 @@ def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
         try:
             rule = target(**options)
         except (TypeError, ValueError) as error:
-            raise UserError(f"rule {name} with {options}: {message(error)}") from error
+            raise UserError(f"rule {name} with {options}: {format_user_error(error)}") from error
     _check_method(rule, method)
     _check_interface(rule, method)
     return rule
@@ -153,7 +153,7 @@ def _check_interface(rule: UpdateRule, method: Method) -> None:
 def check_matrix(rule: UpdateRule, move: Mix, first: Mix) -> None:
     """Raise `UserError` if the rule does not support this mixing matrix. `first` is the first round's matrix."""
     name = f"rule {type(rule).__name__}"
-    if isinstance(move, Push):
+    if isinstance(move, PushSumMix):
         raise UserError(
             f"{name}: got a column-stochastic matrix, expected rows that sum to 1: update rules do not support push-sum"
         )

@@ -7,8 +7,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from gosgd.gossip.weights.learning_rate_scaling import Arguments, find_closure
-from gosgd.gossip.weights.optimizer_hooks import after_step, before_step
+from gosgd.gossip.weights.learning_rate_scaling import StepArguments, find_closure
+from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 
 _HANDLES_SCALING = "_step_supports_amp_scaling"
 
@@ -25,7 +25,10 @@ class UpdateHook:
         self._before_update = before_update
         self._in_step = False
         self._handled_scaling = getattr(optimizer, _HANDLES_SCALING, False)
-        self._handles = [before_step(optimizer, self._before_step), after_step(optimizer, self._after_step)]
+        self._handles = [
+            register_eager_pre_hook(optimizer, self._before_step),
+            register_eager_post_hook(optimizer, self._after_step),
+        ]
         self.take_over_scaling()
 
     def take_over_scaling(self) -> None:
@@ -38,7 +41,7 @@ class UpdateHook:
         for handle in self._handles:
             handle.remove()
 
-    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StepArguments | None:
         if self._in_step:  # step hooks run twice if an optimizer subclass calls super().step()
             return None
         self._in_step = True

@@ -76,7 +76,7 @@ class Recovery:
             DivergedError: the weights are non-finite and cannot be replaced, or the recovery limit is exceeded.
         """
         if self._divergence is None:
-            self._divergence = self._watch.examine()
+            self._divergence = self._watch.find_divergence()
             if self._divergence is None:
                 return True
             self._report(self._divergence, step)

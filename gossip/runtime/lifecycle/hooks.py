@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.weights.optimizer_hooks import after_step, before_step
+from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 
 
 def before_training_pass(model: nn.Module, callback: Callable[[], object]) -> RemovableHandle:
@@ -39,4 +39,4 @@ def after_each_step(optimizer: Optimizer, callback: Callable[[], None]) -> list[
             updating = False
             callback()
 
-    return [before_step(optimizer, pre_hook), after_step(optimizer, post_hook)]
+    return [register_eager_pre_hook(optimizer, pre_hook), register_eager_post_hook(optimizer, post_hook)]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from gosgd.gossip.communication.membership.host_members import control_block_bytes
 from gosgd.gossip.communication.membership.shm_directory import (
-    SHM_DIR,
+    SHM_DIR_ENV,
     SPILL_PREFIX,
     ShmDirectory,
     existing_root,
@@ -46,7 +46,7 @@ def shared_memory(
     published = _page_align((blocks + 1) * block) if publishes else 0
     per_worker = control_block_size + slots * _page_align(block) + published
     initial = _page_align(vector) if slots else 0
-    per_server = _page_align(central_variable.size(vector, capacity)) + workers * _page_align(vector)
+    per_server = _page_align(central_variable.file_bytes(vector, capacity)) + workers * _page_align(vector)
     return workers * per_worker + initial + has_server * per_server + 2 * _PAGE
 
 
@@ -80,7 +80,7 @@ def choose_tensor_directory(needed: int, job: ShmDirectory, required: bool = Tru
     except UserError:
         if required and not job.has_tensor_location():  # a peer may have just allocated its tensors
             raise
-    return _fallback_warning(preferred_dir, chosen_dir, needed) if job.place_tensors(chosen_dir) else None
+    return _fallback_warning(preferred_dir, chosen_dir, needed) if job.set_tensor_location(chosen_dir) else None
 
 
 def _find_free_directory(preferred_dir: Path, needed: int) -> Path:
@@ -94,7 +94,7 @@ def _find_free_directory(preferred_dir: Path, needed: int) -> Path:
         temp_dir = Path(tempfile.gettempdir())
     except FileNotFoundError:  # no writable folder, as in a read-only container
         raise UserError(out_of_space_message(preferred_dir, needed)) from None
-    if SHM_DIR not in os.environ:
+    if SHM_DIR_ENV not in os.environ:
         remove_stale(temp_dir, SPILL_PREFIX)  # files left by jobs whose container has exited
         if _has_free_space(temp_dir, needed):
             return temp_dir

@@ -68,13 +68,15 @@ def broadcast_initial_weights(
             map_tensor(temp_path, spec.dimension, spec.dtype, create=True).copy_(vector)
             rename_if_absent(temp_path, initial)
         else:
-            joining.fetch_initial(lambda: map_tensor(fetched_path, spec.dimension, spec.dtype, create=True), on_fetched)
+            joining.fetch_initial_weights(
+                lambda: map_tensor(fetched_path, spec.dimension, spec.dtype, create=True), on_fetched
+            )
             time.sleep(poll_s)
     fetched_path.unlink(missing_ok=True)
     if initial.exists():
         check_models(transport)
         initial_weights = map_tensor(initial, spec.dimension, spec.dtype)
-        joining.offer_initial(initial_weights)
+        joining.offer_initial_weights(initial_weights)
         if not keep:
             vector.copy_(initial_weights)
 

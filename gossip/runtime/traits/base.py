@@ -212,7 +212,7 @@ class MethodTraits:
 
     def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
         """Stop waiting for an initial worker that exited before joining. Return whether the job can continue."""
-        directory.give_up(rank)
+        directory.abandon_rank(rank)
         return True
 
     def can_spare_a_worker(self) -> bool:

@@ -18,7 +18,7 @@ from pathlib import Path
 from gosgd.configs import LoadedConfig
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
-from gosgd.launch.jobs.load_config import load_method_traits, read
+from gosgd.launch.jobs.load_config import load_method_traits, read_run_config
 from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
 from gosgd.launch.output import remove_on_write_error
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -32,7 +32,7 @@ from gosgd.utils.errors import UserError
 
 _FAULT_PHASE_FRACTION = 0.9
 """Fraction of the run during which faults are injected. The remainder shows whether the workers recover."""
-_UNLIMITED = 1_000_000
+_UNLIMITED_COUNT = 1_000_000
 
 
 def run(args: argparse.Namespace) -> int:
@@ -42,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
-    job_config = read(args.config, args.overrides, args.workers)
+    job_config = read_run_config(args.config, args.overrides, args.workers)
     _check_arguments(args, job_config)
     out_dir = Path(args.out).expanduser() if args.out else Path("runs") / f"{job_config.config.name}-chaos"
     if out_dir.exists() and any(out_dir.iterdir()):
@@ -77,7 +77,7 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
             )
         records[name] = JobRecord.of(plan.directory, injector, plan.workers)
         print_message(f"{name}: done, {len(injector.recoveries)} processes killed")
-    if min(record.window() for record in records.values()) < 1:
+    if min(record.training_seconds() for record in records.values()) < 1:
         raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
     results = compare_runs(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
     print(format_results(results, out_dir))
@@ -118,7 +118,7 @@ def _check_arguments(args: argparse.Namespace, job_config: LoadedConfig[RunConfi
 
 
 def with_run_overrides(
-    loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _UNLIMITED
+    loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _UNLIMITED_COUNT
 ) -> LoadedConfig[RunConfig]:
     """Return the configuration with the given step count, run directory and restart limit (default: unlimited)."""
     run = loaded.config
@@ -149,7 +149,7 @@ def _estimate_steps(job_config: LoadedConfig[RunConfig], duration_s: float, fork
     print_message(f"measuring the speed of the job for {measure_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
         probe_config = with_run_overrides(
-            job_config, _UNLIMITED * 1000, Path(folder) / "run", job_config.config.run.restarts
+            job_config, _UNLIMITED_COUNT * 1000, Path(folder) / "run", job_config.config.run.restarts
         )
         plan: YamlPlan = make_plan(probe_config, "never")
         probe = _SpeedProbe(measure_s)

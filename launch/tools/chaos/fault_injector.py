@@ -59,7 +59,7 @@ class FaultInjector(SupervisorCallback):
         self._schedule = list(schedule)
         self._start_on_first_join = prompt
         self._kill_at_end = last
-        self._generator = random.Random(seed)
+        self._rng = random.Random(seed)
         self.began: float | None = None  # Unix time at which the fault schedule started
         self.events: list[dict[str, Any]] = []  # injected faults, with their times and workers
         self.snapshots: list[ProgressSnapshot] = []
@@ -68,23 +68,23 @@ class FaultInjector(SupervisorCallback):
         self._down_since: dict[int, float] = {}
         self._suspended: dict[int, tuple[int, float]] = {}  # rank -> (PID, time at which to resume it)
         self._pending_second_kills: dict[int, float] = {}  # rank -> seconds from its restart until it is killed again
-        self._sides: memoryview | None = None  # each rank's side (0 or 1) of the simulated network partition
-        self._partition_ends: float | None = None
-        self._view: JobView | None = None
+        self._partition_sides: memoryview | None = None  # each rank's side (0 or 1) of the simulated network partition
+        self._heal_time: float | None = None
+        self._job_view: JobView | None = None
 
     def prepare(self, job: ShmDirectory) -> None:
         """Attach to the job's shared memory. This is called before the workers start and before each full restart."""
-        self._sides = enable_partition_simulation(job)
-        self._view = JobView.open(job)
+        self._partition_sides = enable_partition_simulation(job)
+        self._job_view = JobView.open(job)
         for recovery in self.recoveries:
             recovery.generation = 0
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         """Record the state of the job and inject the faults that are due."""
-        assert self._view is not None
-        view = self._view
+        assert self._job_view is not None
+        view = self._job_view
         now = time.time()
-        self._record(view, workers, now)
+        self._record_progress(view, workers, now)
         if self.began is None:
             steps = [view.status(worker_id).process_steps for worker_id in view.members()]
             ready = bool(steps) if self._start_on_first_join else len(steps) == len(workers) and all(steps)
@@ -101,22 +101,22 @@ class FaultInjector(SupervisorCallback):
                 self._inject(Fault(0.0, "kill", (rank,)), workers, view, now)
         if self._kill_at_end and self.snapshots[-1].finished:
             self._kill_at_end = False
-            self._inject(Fault(0.0, "kill", (self._generator.randrange(len(workers)),)), workers, view, now)
+            self._inject(Fault(0.0, "kill", (self._rng.randrange(len(workers)),)), workers, view, now)
 
     def finish(self) -> None:
         """Resume all suspended workers and heal any network partition."""
         now = time.time()
-        self._end_faults(now, everything=True)
+        self._end_faults(now, force=True)
         for rank in [*self._down_since]:
             self._end_downtime(rank, now)
 
     def _inject(self, fault: Fault, workers: Sequence[WorkerProcess], view: JobView, now: float) -> None:
         victims: list[int] = []
         if fault.kind == "partition":
-            assert self._sides is not None
+            assert self._partition_sides is not None
             for isolated_rank in fault.victims:
-                self._sides[isolated_rank] = 1
-            self._partition_ends = now + fault.for_s
+                self._partition_sides[isolated_rank] = 1
+            self._heal_time = now + fault.for_s
             victims += fault.victims
         for preferred_rank in fault.victims if fault.kind != "partition" else ():
             rank = self._find_victim(workers, preferred_rank, victims)
@@ -126,10 +126,10 @@ class FaultInjector(SupervisorCallback):
             victims.append(rank)
             self._down_since.setdefault(rank, now)
             if fault.kind == "stop":
-                self._signal(pid, signal.SIGSTOP)
+                self._send_signal(pid, signal.SIGSTOP)
                 self._suspended[rank] = (pid, now + fault.for_s)
             else:
-                self._signal(pid, signal.SIGKILL)
+                self._send_signal(pid, signal.SIGKILL)
                 for recovery in self.recoveries:
                     recovery.killed_again = recovery.killed_again or (
                         recovery.rank == rank and recovery.first_step is None
@@ -149,20 +149,20 @@ class FaultInjector(SupervisorCallback):
         ]
         return candidates[0] if candidates else None
 
-    def _end_faults(self, now: float, everything: bool = False) -> None:
+    def _end_faults(self, now: float, force: bool = False) -> None:
         for rank, (pid, resume_time) in [*self._suspended.items()]:
-            if everything or now >= resume_time:
+            if force or now >= resume_time:
                 del self._suspended[rank]
-                self._signal(pid, signal.SIGCONT)
+                self._send_signal(pid, signal.SIGCONT)
                 self._end_downtime(rank, now)
                 self.events.append({"time": now, "event": "continue", "workers": [rank]})
-        if self._sides is not None and self._partition_ends is not None and (everything or now >= self._partition_ends):
-            self._partition_ends = None
-            for rank in range(len(self._sides)):
-                self._sides[rank] = 0
+        if self._partition_sides is not None and self._heal_time is not None and (force or now >= self._heal_time):
+            self._heal_time = None
+            for rank in range(len(self._partition_sides)):
+                self._partition_sides[rank] = 0
             self.events.append({"time": now, "event": "heal", "workers": []})
 
-    def _signal(self, pid: int, signum: int) -> None:
+    def _send_signal(self, pid: int, signum: int) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signum)
 
@@ -173,7 +173,7 @@ class FaultInjector(SupervisorCallback):
         if rank in self._down_since:
             self.down.append((rank, self._down_since.pop(rank), now))
 
-    def _record(self, view: JobView, workers: Sequence[WorkerProcess], now: float) -> None:
+    def _record_progress(self, view: JobView, workers: Sequence[WorkerProcess], now: float) -> None:
         for recovery in self.recoveries:
             if recovery.first_step is None:
                 self._update_recovery(recovery, view, workers[recovery.rank], now)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 FaultKind = Literal["kill", "kill_again", "kill_several", "stop", "partition"]
-_JITTER = 0.3
+_JITTER_FRACTION = 0.3
 _WORKER_STARTUP_S = 0.2
 """Approximate time from the start of a worker process to its first step."""
 
@@ -50,7 +50,10 @@ class FaultRates:
 
         def fault_times(interval: float) -> list[float]:
             num_faults = int(duration_s / interval + 0.5) if interval else 0
-            return [(index + 0.5 + rng.uniform(-_JITTER, _JITTER)) * interval for index in range(num_faults)]
+            return [
+                (index + 0.5 + rng.uniform(-_JITTER_FRACTION, _JITTER_FRACTION)) * interval
+                for index in range(num_faults)
+            ]
 
         for at_s in fault_times(self.kill_every):
             victim, kill_again = (rng.randrange(workers),), rng.random() < self.again

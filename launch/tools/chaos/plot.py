@@ -9,7 +9,7 @@ from typing import Any
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.tools.chaos.results import JobRecord
 
-_BINS = 120
+_NUM_BINS = 120
 _COLORS = {
     "kill": "tab:red",
     "kill_again": "darkred",
@@ -59,6 +59,8 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
 
 def _binned_throughput(record: JobRecord) -> tuple[list[float], list[float]]:
     duration_s = record.snapshots[-1].time - record.began
-    bin_s = duration_s / _BINS
-    steps = [record.steps_within(bin_s * index) for index in range(_BINS + 1)]
-    return [bin_s * index for index in range(_BINS)], [(after - before) / bin_s for before, after in pairwise(steps)]
+    bin_s = duration_s / _NUM_BINS
+    steps = [record.steps_within(bin_s * index) for index in range(_NUM_BINS + 1)]
+    return [bin_s * index for index in range(_NUM_BINS)], [
+        (after - before) / bin_s for before, after in pairwise(steps)
+    ]

@@ -15,7 +15,7 @@ from gosgd.launch.tools.chaos.fault_injector import FaultInjector, ProgressSnaps
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import task_metrics
 
-_MARGIN_S = 0.5
+_OUTAGE_MARGIN_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class JobRecord:
         injector_records = (injector.snapshots, injector.events, injector.recoveries, injector.down)
         return cls(workers, start_time, *injector_records, waits, mass_checks, summary)
 
-    def window(self) -> float:
+    def training_seconds(self) -> float:
         """Return the seconds from the start of training until the first worker finished."""
         end_times = [snapshot.time for snapshot in self.snapshots if snapshot.finished] or [self.snapshots[-1].time]
         return end_times[0] - self.began
@@ -73,7 +73,9 @@ class JobRecord:
     def longest_pause(self) -> float:
         """Return the longest time in seconds in which no worker took a step, at the resolution of the snapshots."""
         snapshots = [
-            snapshot for snapshot in self.snapshots if self.began <= snapshot.time <= self.began + self.window()
+            snapshot
+            for snapshot in self.snapshots
+            if self.began <= snapshot.time <= self.began + self.training_seconds()
         ]
         pauses = [
             [snapshot.time for snapshot in group]
@@ -81,13 +83,13 @@ class JobRecord:
         ]
         return max((times[-1] - times[0] for times in pauses), default=0.0)
 
-    def longest_wait(self) -> float:
+    def longest_wait_ms_when_up(self) -> float:
         """Return the longest exchange time in ms, ignoring intervals in which the worker itself was down."""
         healthy_waits_ms = [
             wait_ms
             for worker, since, until, wait_ms in self.waits
             if not any(
-                rank == worker and since - _MARGIN_S <= up_at and down_at <= until + _MARGIN_S
+                rank == worker and since - _OUTAGE_MARGIN_S <= up_at and down_at <= until + _OUTAGE_MARGIN_S
                 for rank, down_at, up_at in self.down
             )
         ]
@@ -100,7 +102,7 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
     `kept` is the throughput relative to the fault-free run. `kept_without_downtime` is the same ratio, excluding the
     time in which the victims were dead, rejoining or suspended.
     """
-    seconds = min(undisturbed.window(), disturbed.window())
+    seconds = min(undisturbed.training_seconds(), disturbed.training_seconds())
     steps, baseline_steps = disturbed.steps_within(seconds), undisturbed.steps_within(seconds)
     downtime_s = disturbed.downtime(seconds)
     relative_throughput = steps / max(baseline_steps, 1e-9)
@@ -116,8 +118,8 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
         "kept": relative_throughput,
         "downtime_s": downtime_s,
         "kept_without_downtime": relative_throughput / (1 - downtime_s / (disturbed.workers * seconds)),
-        "longest_wait_ms": disturbed.longest_wait(),
-        "longest_wait_undisturbed_ms": undisturbed.longest_wait(),
+        "longest_wait_ms": disturbed.longest_wait_ms_when_up(),
+        "longest_wait_undisturbed_ms": undisturbed.longest_wait_ms_when_up(),
         "longest_pause_s": disturbed.longest_pause(),
         "longest_pause_undisturbed_s": undisturbed.longest_pause(),
         "recovery_s": _median_and_max(

@@ -20,8 +20,8 @@ from packaging.requirements import Requirement
 
 from gosgd import __version__
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, in_use, root
-from gosgd.gossip.communication.transports.remote.nixl import rdma
+from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, in_use, root
+from gosgd.gossip.communication.transports.remote.nixl import has_rdma
 from gosgd.launch.tools.doctor import exchange_test
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.installed_packages import installed_version
@@ -157,7 +157,7 @@ def devices() -> Iterator[CheckResult]:
 
 def _check_rdma() -> CheckResult:
     """Whether messages between hosts can use RDMA, which requires locked memory."""
-    if not rdma():
+    if not has_rdma():
         return CheckResult("RDMA", "no device is up: messages between hosts go over TCP")
     memlock_limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
     if memlock_limit == resource.RLIM_INFINITY:
@@ -188,7 +188,9 @@ def shared_memory() -> Iterator[CheckResult]:
         yield CheckResult(
             "logout", "systemd deletes the files of running jobs when your last login here ends", False, advice
         )
-    user_dirs = [path for path in shm_root.glob(f"{PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()]
+    user_dirs = [
+        path for path in shm_root.glob(f"{DIRECTORY_PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()
+    ]
     num_running = sum(map(in_use, user_dirs))
     yield CheckResult("jobs", f"{num_running} running, {len(user_dirs) - num_running} left by killed processes")
 
@@ -224,4 +226,4 @@ def _file_system_type(shm_root: Path) -> str:
 def exchange(timeout_s: float) -> Iterator[CheckResult]:
     """Check that two processes can exchange weights."""
     for test_name, result, failed in exchange_test.run(timeout_s):
-        yield CheckResult(test_name, result, failed, exchange_test.ADVICE[test_name] if failed else "")
+        yield CheckResult(test_name, result, failed, exchange_test.FAILURE_ADVICE[test_name] if failed else "")

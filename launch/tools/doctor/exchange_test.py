@@ -14,7 +14,7 @@ from torch import nn
 
 from gosgd import gossip
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.remote.nixl import Agent, check_installed
 from gosgd.gossip.runtime.job import Job
@@ -24,7 +24,7 @@ from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
-ADVICE = {
+FAILURE_ADVICE = {
     "gossip": "see shared memory above; are processes killed, or file locks forbidden there?",
     "collective": "GLOO_SOCKET_IFNAME=lo (NCCL_SOCKET_IFNAME=lo) selects the local network interface",
     "balanced_sync": "it uses private parts of torch.distributed; install the version of torch in constraints.txt",
@@ -34,7 +34,7 @@ ADVICE = {
 WORKERS = 2
 _LAYER_WIDTH = 300
 _STEPS = 300
-_PAUSE_S = 0.0005
+_STEP_SLEEP_S = 0.0005
 _NIXL_NUMEL = 1000
 
 
@@ -51,7 +51,7 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
                 return
             stack.callback(directories[-1].remove)
         pool = stack.enter_context(WorkerPool(WORKERS, ExchangeTester, directories))
-        for test_name in ADVICE:
+        for test_name in FAILURE_ADVICE:
             if failed:
                 yield test_name, "not tested, because the previous test failed", False
                 continue
@@ -86,15 +86,15 @@ class ExchangeTester:
             exchange_times.append(time.perf_counter() - start_time)
             if vector.min() != vector.max():
                 raise RuntimeError("a message was corrupted")
-            time.sleep(_PAUSE_S)
+            time.sleep(_STEP_SLEEP_S)
         is_last_worker = exchange.leave()
         mass_audit = audit(exchange.transport, WORKERS) if is_last_worker else None
         num_received = int(exchange.stats()["received"] or 0)
         exchange.release(is_last_worker)
-        if mass_audit is not None and (mass_audit.total != TOTAL or mass_audit.lost):
+        if mass_audit is not None and (mass_audit.total != TOTAL_MASS or mass_audit.lost):
             raise RuntimeError(
-                f"the push-sum weights add up to {mass_audit.total / TOTAL:g}, of which {mass_audit.lost / TOTAL:g} was"
-                " lost; expected a sum of 1 with nothing lost"
+                f"the push-sum weights add up to {mass_audit.total / TOTAL_MASS:g}, of which"
+                f" {mass_audit.lost / TOTAL_MASS:g} was lost; expected a sum of 1 with nothing lost"
             )
         if not num_received:
             raise RuntimeError(f"a test worker received no gossip message in {_STEPS} steps")

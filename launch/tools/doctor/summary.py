@@ -45,20 +45,20 @@ def format_findings(findings: Mapping[str, Sequence[CheckResult]]) -> str:
 
 def anonymize(text: str) -> str:
     """Replace the user name by USER, the host name by HOST and the home directory by ~."""
-    for name, replacement in ((_home(), "~"), (_user(), "USER"), (socket.gethostname(), "HOST")):
+    for name, replacement in ((_home_dir(), "~"), (_user_name(), "USER"), (socket.gethostname(), "HOST")):
         if name not in ("", "/", "root", "localhost"):
             text = re.sub(rf"(?<!\w){re.escape(name)}(?!\w)", replacement, text)
     return text
 
 
-def _home() -> str:
+def _home_dir() -> str:
     try:
         return str(Path.home())
     except RuntimeError:  # in a container, the user may have no home directory
         return ""
 
 
-def _user() -> str:
+def _user_name() -> str:
     try:
         return getpass.getuser()
     except (KeyError, OSError):  # in a container, the user may have no passwd entry

@@ -6,13 +6,13 @@ import time
 
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_status import HostStatus
-from gosgd.launch.rendezvous.job_address import JobAddress
+from gosgd.launch.rendezvous.job_address import JobRendezvous
 from gosgd.launch.rendezvous.tcp_store import StoreClient
 from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, clear_stale_batch_sizes, running_host
 
 _HEARTBEAT_TIMEOUT_S = 5.0
 """A host is reported as silent after this many seconds without a heartbeat, which it sends every 0.5 to 2 s."""
-_POLL_S = 0.2
+_POLL_INTERVAL_S = 0.2
 
 
 def status_of_address(address: Address, window_s: float, secret: str | None = None) -> JobStatus:
@@ -26,7 +26,7 @@ def status_of_address(address: Address, window_s: float, secret: str | None = No
         UserError: no job exists at the address, or its secret or gosgd version does not match.
         StoreLostError: the store does not answer.
     """
-    job_address = JobAddress(StoreClient(address), secret)
+    job_address = JobRendezvous(StoreClient(address), secret)
     job, host_table, old_beats = job_address.read_hosts()
     new_beats = old_beats
     start_time = time.monotonic()
@@ -38,7 +38,7 @@ def status_of_address(address: Address, window_s: float, secret: str | None = No
             break
         if time.monotonic() - start_time > _HEARTBEAT_TIMEOUT_S:
             break
-        sleep_s = _POLL_S
+        sleep_s = _POLL_INTERVAL_S
 
     steps_per_worker = job.steps or max((record.length for record in new_beats.values()), default=0)
     status = JobStatus(
@@ -53,7 +53,7 @@ def status_of_address(address: Address, window_s: float, secret: str | None = No
         status.state = "stopped"
         status.detail = "All hosts have left before the end. Continue from one of them with --resume auto."
         return status
-    for host in sorted(host_table.hosts, key=host_table.ranks_of):
+    for host in sorted(host_table.hosts, key=host_table.host_ranks):
         name = host_table.hosts[host]
         if _has_new_heartbeat(old_beats.get(host), new_beats.get(host)):
             status.hosts.append(running_host(name, old_beats.get(host), new_beats[host]))

@@ -11,7 +11,7 @@ from gosgd.launch.tools.status.job_status import JobStatus, WorkerRow
 
 def format_status(status: JobStatus) -> str:
     """Format a summary line, any explanation, and a table with one row per host and worker."""
-    lines = [f"{status.job}: {', '.join([status.state, *_progress(status)])}"]
+    lines = [f"{status.job}: {', '.join([status.state, *_format_progress(status)])}"]
     if status.detail:
         lines.append(status.detail)
     method_columns = ("part",) if status.divides_batches else ("mass", "messages/s")
@@ -41,7 +41,7 @@ def _worker_cells(worker: WorkerRow) -> dict[str, str]:
     }
 
 
-def _progress(status: JobStatus) -> list[str]:
+def _format_progress(status: JobStatus) -> list[str]:
     parts = []
     if status.steps is not None and status.total_steps:
         steps = min(status.steps, status.total_steps)  # asynchronous workers may overshoot by a few steps

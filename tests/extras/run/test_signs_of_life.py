@@ -66,10 +66,10 @@ def test_a_supervisor_reports_a_process_only_while_it_runs(request):
             child.stdout.readline()
             board.replace("rank-1", pickle.dumps(status := Status(0, child.pid, directory.host())))
             for age_s in (0, 60):
-                running.write_remote(dict.fromkeys(running.find_local(), time.monotonic() - age_s))
+                running.record_remote_liveness(dict.fromkeys(running.list_local_processes(), time.monotonic() - age_s))
                 assert running.is_reported(RankProcess.of(1, status)) == (age_s == 0)
             child.send_signal(signal.SIGSTOP)
-            until(lambda: not running.find_local())
+            until(lambda: not running.list_local_processes())
         finally:
             child.kill()
-    assert not running.find_local()
+    assert not running.list_local_processes()

@@ -9,9 +9,9 @@ from support.remote_objects import until
 from support.workers import make_model, replayed
 
 import gosgd
-from gosgd.gossip.analysis.replay import Replay, read
+from gosgd.gossip.analysis.replay import Replay, read_traces
 from gosgd.gossip.communication.membership.control_block import WorkerId
-from gosgd.gossip.runtime.trace import Recorder
+from gosgd.gossip.runtime.trace import TraceRecorder
 
 METHODS = {
     "none": ("none", {}),
@@ -64,7 +64,7 @@ def test_replay_deviates_when_a_merge_weight_is_altered(team, tmp_path):
     for worker in 20 * job.workers:  # in turn: the weight of a message between equal workers would not matter
         worker.ask("steps", 1, 0.1)
     job.last(job.ask("close"))
-    traces = read(tmp_path)
+    traces = read_traces(tmp_path)
     merges = [event for event in traces[0].events if event["do"] == "merge"]
     merges[len(merges) // 2]["weight"] *= 0.5
     replay = Replay(traces)
@@ -79,12 +79,12 @@ def test_trace_with_missing_worker_is_rejected(team, tmp_path):
     job.ask("close")
     (tmp_path / "0-0.jsonl").unlink()
     with pytest.raises(ValueError, match=r"worker 1\.0 waits to merge 0\.0>1#1; expected those of one complete job"):
-        Replay(read(tmp_path)).run()
+        Replay(read_traces(tmp_path)).run()
 
 
 def test_directory_without_traces_is_rejected(tmp_path):
     with pytest.raises(ValueError, match=r"without traces, expected a run with exchange\.trace"):
-        read(tmp_path)
+        read_traces(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -95,15 +95,15 @@ def test_directory_without_traces_is_rejected(tmp_path):
 def test_corrupt_trace_is_reported_with_its_file_name(tmp_path, text):
     (tmp_path / "0-0.jsonl").write_text(text)
     with pytest.raises(ValueError, match=r"0-0\.jsonl: is damaged"):
-        read(tmp_path)
+        read_traces(tmp_path)
 
 
 def test_trace_with_object_dtype_is_rejected(tmp_path):
     """Their addresses would be bytes of the file."""
-    recorder = Recorder(tmp_path, WorkerId(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
+    recorder = TraceRecorder(tmp_path, WorkerId(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
     recorder.end(torch.zeros(2))
     with pytest.raises(ValueError, match="got vectors of object, expected floating-point numbers"):
-        read(tmp_path)
+        read_traces(tmp_path)
 
 
 def test_record_rejects_exchange_that_cannot_be_replayed(monkeypatch, tmp_path):
@@ -126,7 +126,7 @@ def test_recorder_stores_full_vector_despite_partial_writes(tmp_path):
         def write(self, data):
             return super().write(data[:1000])
 
-    recorder = Recorder(tmp_path, WorkerId(0, 0), False, {}, None)
+    recorder = TraceRecorder(tmp_path, WorkerId(0, 0), False, {}, None)
     recorder._vectors.close()
     recorder._vectors = Part(tmp_path / "0-0.vectors", "w")
     recorder.end(torch.arange(1000.0))

@@ -13,7 +13,7 @@ from support.constant_weight import ConstantWeightConfig
 
 from gosgd.gossip.analysis import simulator
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare, simulate
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
@@ -90,8 +90,8 @@ def test_gosgd_conserves_total_push_sum_mass_and_weighted_sum_at_every_step(worl
     def weighted(repeat):
         held = [*zip(simulation.weights[repeat], simulation.shares[repeat].tolist(), strict=True)]
         held += [(message.vector, message.shares) for mail in simulation.inbox[repeat].values() for message in mail]
-        assert sum(shares for _, shares in held) == TOTAL
-        return sum(shares / TOTAL * vector for vector, shares in held)
+        assert sum(shares for _, shares in held) == TOTAL_MASS
+        return sum(shares / TOTAL_MASS * vector for vector, shares in held)
 
     before = [weighted(repeat) for repeat in range(world.repeats)]
     for _ in steps_of(simulation):

@@ -41,7 +41,7 @@ def test_simulated_mean_consensus_error_matches_theory(clock):
     steps = [1, 2, 3, 7, 30, 59, 60] if clock == "round" else [1, 2, 15, 60, 149, 150]
     world = ConsensusSimConfig(M, D, steps[-1], clock=clock, variance=2.0, repeats=200, seed=5)
     for config, result in zip(configs, compare(configs, world, steps), strict=True):
-        expected = expected_error.expected(config, M, D, steps[-1], clock, variance=2.0)
+        expected = expected_error.expected_error_curve(config, M, D, steps[-1], clock, variance=2.0)
         assert expected is not None
         for step, mean, sem in zip(steps, result.mean, result.sem, strict=True):
             exact = expected[step - 1]
@@ -76,7 +76,7 @@ def test_local_sgd_matches_closed_form_variance_of_consensus_error_between_syncs
 def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
     """V' = V1 + rho [-2 a V1 + (1 - 1/M) a^2 (M x2 + V1)] / (M - 1), V1 = V + 1 - 1/M, x2 = V/M + (1 - 1/M)^2."""
     rho, a = 0.4, 0.3
-    found = expected_error.expected(ConstantWeightConfig(rho=rho, weight=a), M, 1, 200, "tick")
+    found = expected_error.expected_error_curve(ConstantWeightConfig(rho=rho, weight=a), M, 1, 200, "tick")
     v = 0.0
     for step in range(200):
         v1, x2 = v + 1 - 1 / M, v / M + (1 - 1 / M) ** 2
@@ -87,7 +87,7 @@ def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
 def test_pairwise_gossip_error_matches_analytic_recursion():
     """An average of two takes ||w_i - w_j||^2 / 2 off the error: V' = V1 - rho (V / (M - 1) + 1/2)."""
     rho, v = 0.4, 0.0
-    found = expected_error.expected(PairwiseConfig(rho=rho), M, 1, 200, "tick")
+    found = expected_error.expected_error_curve(PairwiseConfig(rho=rho), M, 1, 200, "tick")
     for step in range(200):
         v = v + 1 - 1 / M - rho * (v / (M - 1) + 0.5)
         assert found[step] == pytest.approx(v)
@@ -100,7 +100,7 @@ def test_easgd_matches_covariance_recursion_for_consensus_error(order):
     k, update = communication_matrices.first_exchange(config.exchanges(M), M)[1], np.diag([0.0, *[1.0] * M])
     mean = np.eye(M) - 1 / M
     covariance = np.zeros((M + 1, M + 1))
-    found = expected_error.expected(config, M, 1, 40)
+    found = expected_error.expected_error_curve(config, M, 1, 40)
     for step in range(40):
         moves = (step + 1) % 2 == 0
         if moves and order == "before_gradient":
@@ -114,20 +114,20 @@ def test_easgd_matches_covariance_recursion_for_consensus_error(order):
 def test_stationary_consensus_error_matches_closed_form():
     # Disagreement shrinks by 1 - alpha where it moves: u = (1 - alpha)^2 (u + 1) in every one of M - 1 modes.
     shrunk = 0.8**2
-    level = expected_error.stationary(EASGDConfig(alpha=0.2, tau=1), M)
+    level = expected_error.steady_state_error(EASGDConfig(alpha=0.2, tau=1), M)
     assert level.value == pytest.approx((M - 1) * shrunk / (1 - shrunk)) and level.sem is None
-    slow = expected_error.stationary(EASGDConfig(alpha=1e-5, tau=1), M)
+    slow = expected_error.steady_state_error(EASGDConfig(alpha=1e-5, tau=1), M)
     assert slow.value == pytest.approx((M - 1) / (1 / (1 - 1e-5) ** 2 - 1), rel=1e-6), "it is not infinite"
-    assert expected_error.stationary(PerSynConfig(tau=10), M).value == pytest.approx((M - 1) * 4.5)
-    assert expected_error.stationary(PerSynConfig(rho=0.4), 8).value == pytest.approx(5.6)
-    assert expected_error.stationary(PerSynConfig(tau=1_000_000), M) is None
-    assert expected_error.stationary(FullySyncConfig(), M).value == 0.0
-    assert expected_error.stationary(NoneConfig(), M).value == math.inf
-    assert expected_error.stationary(GoSGDConfig(rho=0.0), M).value == math.inf
-    assert expected_error.stationary(GoSGDConfig(rho=0.5), 1).value == 0.0
-    assert expected_error.stationary(GoSGDConfig(peers="adaptive"), 256) is None, "it would take minutes"
+    assert expected_error.steady_state_error(PerSynConfig(tau=10), M).value == pytest.approx((M - 1) * 4.5)
+    assert expected_error.steady_state_error(PerSynConfig(rho=0.4), 8).value == pytest.approx(5.6)
+    assert expected_error.steady_state_error(PerSynConfig(tau=1_000_000), M) is None
+    assert expected_error.steady_state_error(FullySyncConfig(), M).value == 0.0
+    assert expected_error.steady_state_error(NoneConfig(), M).value == math.inf
+    assert expected_error.steady_state_error(GoSGDConfig(rho=0.0), M).value == math.inf
+    assert expected_error.steady_state_error(GoSGDConfig(rho=0.5), 1).value == 0.0
+    assert expected_error.steady_state_error(GoSGDConfig(peers="adaptive"), 256) is None, "it would take minutes"
     # V = V + 1 - 1/M - rho (V / (M - 1) + 1/2)
-    assert expected_error.stationary(PairwiseConfig(rho=0.4), M, "tick").value == pytest.approx(
+    assert expected_error.steady_state_error(PairwiseConfig(rho=0.4), M, "tick").value == pytest.approx(
         (M - 1) * ((1 - 1 / M) / 0.4 - 0.5)
     )
 
@@ -136,23 +136,23 @@ def test_easgd_stationary_error_matches_closed_form_for_large_tau():
     """Right after a move u = (1 - alpha)^2 (u + tau) in each of M - 1 modes, and s steps later u + s."""
     tau = 20_000
     u = 0.8**2 * tau / (1 - 0.8**2)
-    level = expected_error.stationary(EASGDConfig(alpha=0.2, tau=tau), M)
+    level = expected_error.steady_state_error(EASGDConfig(alpha=0.2, tau=tau), M)
     assert level.value == pytest.approx((M - 1) * (u + (tau - 1) / 2))
 
 
 @pytest.mark.slow
 def test_gosgd_stationary_error_is_estimated_by_simulation():
-    assert expected_error.expected(GoSGDConfig(rho=0.4), 8, 10, 5) is None
+    assert expected_error.expected_error_curve(GoSGDConfig(rho=0.4), 8, 10, 5) is None
     for delivery, promised in (("instant", 28), ("queued", 36)):
-        level = expected_error.stationary(GoSGDConfig(rho=0.4, peers="uniform"), 8, "round", delivery)
+        level = expected_error.steady_state_error(GoSGDConfig(rho=0.4, peers="uniform"), 8, "round", delivery)
         assert level.sem is not None and 0 < level.sem < 1
         assert abs(level.value - promised) < 1 + 3 * level.sem
-    assert expected_error.stationary(GoSGDConfig(rho=1e-6), 8) is None
-    assert expected_error.expected(EASGDConfig(mode="async", tau=2), M, D, 5, "tick") is None
+    assert expected_error.steady_state_error(GoSGDConfig(rho=1e-6), 8) is None
+    assert expected_error.expected_error_curve(EASGDConfig(mode="async", tau=2), M, D, 5, "tick") is None
 
 
 def test_slowly_mixing_large_ring_gets_no_steady_state_consensus_error_estimate():
-    assert expected_error.stationary(GoSGDConfig(rho=0.4, peers="ring"), 64) is None
+    assert expected_error.steady_state_error(GoSGDConfig(rho=0.4, peers="ring"), 64) is None
 
 
 @pytest.mark.slow

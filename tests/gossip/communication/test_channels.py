@@ -4,7 +4,7 @@ import pytest
 from support.explorer import Explorer
 from support.model_transport import TAPE, ModelTransport, Scenario
 
-from gosgd.gossip.communication.membership.control_block import SLOT_INDEX, WorkerId
+from gosgd.gossip.communication.membership.control_block import SLOT_INDEX_MASK, WorkerId
 from gosgd.gossip.communication.queue.channels import Channels
 
 A, B, C, B1 = WorkerId(0, 0), WorkerId(1, 0), WorkerId(2, 0), WorkerId(1, 1)
@@ -15,7 +15,7 @@ class SlotsOfBytes(ModelTransport):
     def slot(self, member, word):
         if member != self.me and TAPE("load", ("discarded", member)):
             raise FileNotFoundError
-        return member, word & SLOT_INDEX
+        return member, word & SLOT_INDEX_MASK
 
 
 class ExploredChannels(Channels):
@@ -46,8 +46,8 @@ class Talker:
         self.channels.received_bytes = 0
 
     def result(self):
-        drained = {peer.member for peer in self.channels.peers if peer.drained}
-        acknowledged = tuple((member, count) for member, count in self.sent.items() if member in drained)
+        all_acknowledged = {peer.member for peer in self.channels.peers if peer.all_acknowledged}
+        acknowledged = tuple((member, count) for member, count in self.sent.items() if member in all_acknowledged)
         return acknowledged, tuple(self.delivered.items())
 
 

@@ -12,7 +12,7 @@ from torch.distributed import HashStore
 
 from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.communication.membership.member import StopReason, WorkerId
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.base import ReplacedError
 from gosgd.utils.errors import UserError
@@ -26,7 +26,12 @@ REMOTE = "gosgd.gossip.communication.transports.remote"
 def prompt_updates(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
-    for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
+    for name in (
+        "_IDLE_UPDATE_INTERVAL_S",
+        "_TRAINING_UPDATE_INTERVAL_S",
+        "_EXIT_CHECK_INTERVAL_S",
+        "_HISTORY_INTERVAL_S",
+    ):
         monkeypatch.setattr(f"{REMOTE}.network_thread.{name}", 0.05)
     monkeypatch.setattr(f"{REMOTE}.multi_host.ABSENCE_TIMEOUT_S", 0.5)
     monkeypatch.setattr(f"{REMOTE}.host_joining.ABSENCE_TIMEOUT_S", 0.5)
@@ -83,7 +88,7 @@ def footprint(job, worker):
         "files": sum(len([*directory.path.iterdir()]) for directory in job.directories.values()),
         "members": len(transport.all_words()),
         "remote members": len(transport._network.members),
-        "probes": len(transport._probes),
+        "probes": len(transport._lock_probes),
     }
 
 
@@ -183,7 +188,7 @@ def test_each_host_ends_with_consensus_model_and_all_push_sum_mass_accounted_for
             ledger = ledger_of(holder)
             assert ledger.balanced
             assert sum(ledger.held.values()) == max(worker.mass for worker in workers)
-            assert 0 < ledger.lost < TOTAL
+            assert 0 < ledger.lost < TOTAL_MASS
 
 
 def test_departed_worker_sees_that_sender_reclaimed_unread_message():
@@ -202,7 +207,7 @@ def test_departed_worker_sees_that_sender_reclaimed_unread_message():
         until(lambda: announced().outstanding and not second.queue.has_read(second.queue.peers[0]))
         first.status.become_gone()
         until(lambda: second.answer() or second.queue.counters.returned)
-        until(lambda: announced().taken_back)
+        until(lambda: announced().is_reclaimed)
 
 
 @pytest.mark.slow
@@ -211,7 +216,7 @@ def test_hosts_agree_on_final_model_when_last_active_worker_fails():
         (last,) = job.start("A", 0)
         others = [*job.start("B", 1), *job.start("C", 2)]
         job.train(3)
-        last.status.set_finish(StopReason.ALL_STEPS_DONE)
+        last.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
         job.workers = [last]
         leaving = [job.begin(worker.leave) for worker in others]
         until(lambda: job.answer() or all(worker.status.gone for worker in others))
@@ -239,7 +244,7 @@ def test_new_host_downloads_weights_once_for_all_its_workers():
             return all(call.done() for call in joining)
 
         until(all_joined)
-        assert sum(sum(founder.queue._sequence) for founder in founders) == 8
+        assert sum(sum(founder.queue._sequence_numbers) for founder in founders) == 8
         assert all(torch.equal(worker.flat.vector, founders[0].flat.vector) for worker in new)
 
 

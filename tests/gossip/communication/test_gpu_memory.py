@@ -11,7 +11,7 @@ from support.remote_objects import in_new_process, until
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ON_GPU, State, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.transports.base import SlotLostError
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, get_cuda_ipc
@@ -120,16 +120,16 @@ def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, mo
     """It is allocated in the background: a training step neither waits for it nor ends with an error about it."""
     here, there = started(enter(directory, 0), enter(directory, 1))
     late = enter(directory, 2, ipc=None)
-    queue = MessageQueue(here, TOTAL // 2, write, lambda *message: None)
+    queue = MessageQueue(here, TOTAL_MASS // 2, write, lambda *message: None)
     here.words[1] = late.words[1] = State.ACTIVE
     queue.discover()
     peer = next(peer for peer in queue.peers if peer.member == late.me)
     with monkeypatch.context() as patch:
-        patch.setattr(here._host, "add", full)
+        patch.setattr(here._host_slots, "add", full)
         assert not queue.push(peer, 1, 1)
-        here._background.join()
-    assert (queue.mass, queue.counters.skipped_no_slot) == (TOTAL // 2, 1), "training goes on without it"
-    here._exhausted.clear()
+        here._allocator_thread.join()
+    assert (queue.mass, queue.counters.skipped_no_slot) == (TOTAL_MASS // 2, 1), "training goes on without it"
+    here._full_storages.clear()
     until(lambda: queue.push(peer, 1, 1))
     assert late.slot(here.me, here.slot_word(peer.pending[0].slot, False, late.me)).tolist() == [4.0] * D
     assert here.slot_word(0, False, there.me) & ON_GPU, "the others still read GPU memory"
@@ -139,7 +139,7 @@ def test_peer_gpu_buffers_are_mapped_on_connect_and_later_buffers_on_first_read(
     here, there = started(enter(directory, 0), enter(directory, 1))
     assert there._gpu._ipc.mapped == 2
     here.grow()
-    here._background.join()
+    here._allocator_thread.join()
     assert send(here, there, 5.0, slot=2)[0] == 5
     assert there._gpu._ipc.mapped == 3
     there.discard(here.me)
@@ -181,7 +181,7 @@ def test_joining_worker_recovers_push_sum_mass_of_unreadable_message_from_dead_s
         job.kill(0)
         late.ask("discover")
         until(lambda: late.ask("remove_dead") or late.ask("mass"))
-        assert (late.ask("mass"), late.ask("state")) == (TOTAL // 2, State.JOINING), "it has no weights yet"
+        assert (late.ask("mass"), late.ask("state")) == (TOTAL_MASS // 2, State.JOINING), "it has no weights yet"
         ledger = job.ledger()
         assert (ledger.balanced, ledger.in_flight) == (True, 0)
     finally:
@@ -220,7 +220,7 @@ def test_gpu_oom_stops_buffer_pool_growth_and_warns_once(directory, caplog):
     here.reserve()
     for _ in range(3):
         here.grow()
-        here._background.join()
+        here._allocator_thread.join()
     assert here.slots() == 1
     assert caplog.text.count("another message buffer, so messages are skipped") == 1
 
@@ -302,15 +302,17 @@ def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(director
     here, there = (enter(directory, rank, ipc=None, slots=4, blocks=2) for rank in range(2))
     started(here, there)
     merged = []
-    sender = MessageQueue(here, TOTAL // 2, write, lambda *message: None)
-    receiver = MessageQueue(there, TOTAL // 2, write, lambda slot, weight, step, message_id: merged.append(message_id))
+    sender = MessageQueue(here, TOTAL_MASS // 2, write, lambda *message: None)
+    receiver = MessageQueue(
+        there, TOTAL_MASS // 2, write, lambda slot, weight, step, message_id: merged.append(message_id)
+    )
     for queue in (sender, receiver):
         queue.discover()
     (peer,) = sender.peers
     peer.words[control_block.STATE] = State.ACTIVE
-    assert sender.push(peer, TOTAL // 8, 1)
+    assert sender.push(peer, TOTAL_MASS // 8, 1)
     assert receiver.poll() == 1
-    assert sender.push(peer, TOTAL // 8, 1, block=1)
+    assert sender.push(peer, TOTAL_MASS // 8, 1, block=1)
 
     def lost(member, word):
         raise SlotLostError("its owner has ended")
@@ -322,5 +324,5 @@ def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(director
     monkeypatch.setattr(there, "dead", lambda member: member == here.me)
     assert receiver.remove_dead() == [here.me]
     assert [message_id.block for message_id in merged] == [0]
-    assert receiver.masses == [TOTAL // 4 + TOTAL // 8] * 2
+    assert receiver.masses == [TOTAL_MASS // 4 + TOTAL_MASS // 8] * 2
     there.close()

@@ -7,11 +7,11 @@ import torch
 
 from gosgd.gossip.communication.queue.int8_rounding import Int8Quantizer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
-from gosgd.gossip.weights.int8_format import GROUP, Int8Layout
+from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE, Int8Layout
 
 
 def received(weights, rounding=None):
-    """What a receiver without mass makes of weights [groups, GROUP]."""
+    """What a receiver without mass makes of weights [groups, group size]."""
     rounding = rounding or Int8Quantizer(weights.flatten(), 0)
     values, scales = torch.empty(weights.shape, dtype=torch.int8), torch.empty(len(weights), 1)
     rounding.round(weights, values, scales)
@@ -21,7 +21,7 @@ def received(weights, rounding=None):
 
 
 def normal(groups):
-    return torch.randn(groups, GROUP, generator=torch.Generator().manual_seed(0))
+    return torch.randn(groups, QUANT_GROUP_SIZE, generator=torch.Generator().manual_seed(0))
 
 
 def test_quantization_is_unbiased_even_for_tiny_weights():
@@ -57,7 +57,7 @@ def test_quantization_preserves_exact_zeros():
 def test_non_finite_weight_affects_only_its_quantization_group(value):
     weights = normal(3)
     weights[1, 5] = value
-    assert received(weights).isfinite().sum(1).tolist() == [GROUP, 0, GROUP]
+    assert received(weights).isfinite().sum(1).tolist() == [QUANT_GROUP_SIZE, 0, QUANT_GROUP_SIZE]
 
 
 @pytest.mark.slow
@@ -100,6 +100,6 @@ def test_quantization_groups_are_aligned_regardless_of_block_offset():
 def test_decode_rejects_out_of_range_block_index():
     spec = VectorSpec(256, wire_dtype=torch.int8, blocks=2)
     word = spec.encode(0, exact=False)
-    assert spec.decode(torch.empty(128), with_block(word, 1)).nbytes == 2 * (GROUP + 4)
+    assert spec.decode(torch.empty(128), with_block(word, 1)).nbytes == 2 * (QUANT_GROUP_SIZE + 4)
     with pytest.raises(ValueError, match="got a message with block 2, expected 0 to 1"):
         spec.decode(torch.empty(128), with_block(word, 2))

@@ -15,14 +15,14 @@ from support.in_process import InProcess, Meeting
 from support.servers import ServerThread
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import FLAG, MASK, State, WorkerId
+from gosgd.gossip.communication.membership.control_block import RECLAIM_OR_PARITY_BIT, UINT64_MASK, State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.published_weights import Publisher
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import MAX_MASS, TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import MAX_MASS, TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -34,13 +34,25 @@ A, B = WorkerId(0, 0), WorkerId(1, 0)
 few = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 words = st.one_of(
-    st.integers(0, MASK),
+    st.integers(0, UINT64_MASK),
     st.integers(0, 3),
-    st.sampled_from([MASK, FLAG, FLAG - 1, TOTAL, TOTAL // 2, TOTAL + 1, 1 << 40, (1 << 40) - 1, 1 << 63]),
-    st.builds(control_block.pack, st.integers(0, 5), st.integers(0, 3)),
+    st.sampled_from(
+        [
+            UINT64_MASK,
+            RECLAIM_OR_PARITY_BIT,
+            RECLAIM_OR_PARITY_BIT - 1,
+            TOTAL_MASS,
+            TOTAL_MASS // 2,
+            TOTAL_MASS + 1,
+            1 << 40,
+            (1 << 40) - 1,
+            1 << 63,
+        ]
+    ),
+    st.builds(control_block.pack_sequence, st.integers(0, 5), st.integers(0, 3)),
 )
 about_b = st.one_of(
-    st.integers(1, control_block.size(CAPACITY) - 1),
+    st.integers(1, control_block.word_count(CAPACITY) - 1),
     st.sampled_from(
         [control_block.STATE, control_block.announcement_index(0), control_block.acknowledgement_index(CAPACITY, 0)]
     ),
@@ -87,7 +99,7 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(junk, min_size=1, max_size=3))
-@example([{control_block.STATE: State.GONE, control_block.announcement_index(0): control_block.pack(1, 1)}])
+@example([{control_block.STATE: State.GONE, control_block.announcement_index(0): control_block.pack_sequence(1, 1)}])
 def test_worker_survives_arbitrary_values_in_peer_control_block(changes):
     meeting, merge = Meeting(CAPACITY), Merged()
     mine, theirs = (InProcess(meeting, rank, DIMENSION) for rank in (0, 1))
@@ -107,18 +119,18 @@ def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> No
     theirs.words[block + control_block.SLOT] = slot
     theirs.words[block + control_block.MASS] = shares
     theirs.words[block + control_block.SENDER_STEP] = step
-    theirs.words[control_block.announcement_index(0)] = control_block.pack(sequence, 0)
+    theirs.words[control_block.announcement_index(0)] = control_block.pack_sequence(sequence, 0)
 
 
 @pytest.mark.parametrize(
     ("shares", "step", "slot", "complaint"),
     [
         (0, 1, 0, "with 0 shares"),
-        (TOTAL, 1, 0, "while holding"),
-        (MASK, 1, 0, "while holding"),
-        (5, MASK, 0, "got step 18,446,744,073,709,551,615, expected at most"),
+        (TOTAL_MASS, 1, 0, "while holding"),
+        (UINT64_MASK, 1, 0, "while holding"),
+        (5, UINT64_MASK, 0, "got step 18,446,744,073,709,551,615, expected at most"),
         (5, 1, 77, "1-0.slot-77"),
-        (5, 1, MASK, "got a message in GPU memory from worker 1, expected one in host memory"),
+        (5, 1, UINT64_MASK, "got a message in GPU memory from worker 1, expected one in host memory"),
         (5, 1, 1, "mmap length is greater than file size"),
     ],
 )
@@ -155,7 +167,7 @@ def job():
 
 
 @few
-@given(st.binary(max_size=3000), st.integers(0, MASK))
+@given(st.binary(max_size=3000), st.integers(0, UINT64_MASK))
 def test_arbitrary_shared_memory_file_contents_do_not_crash_readers(content, count):
     job = ShmDirectory.create(CAPACITY, 2)
     try:

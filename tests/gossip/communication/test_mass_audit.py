@@ -8,7 +8,7 @@ from support.in_process import InProcess, Meeting
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
 from gosgd.gossip.communication.membership.member_table import MemberTable
-from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MASS_TOP_UP, TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MASS_TOP_UP, TOTAL_MASS, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -108,7 +108,7 @@ def test_push_sum_mass_of_worker_that_died_during_startup_counts_as_lost():
     InProcess(meeting, 0, 1).appear()
     ledger = audit(meeting, 1)
     assert ledger.balanced
-    assert ledger.lost == TOTAL
+    assert ledger.lost == TOTAL_MASS
 
 
 def test_survivor_replenishes_push_sum_mass_depleted_by_repeated_peer_failures():
@@ -208,7 +208,7 @@ def test_audit_accounts_for_all_push_sum_mass_despite_concurrent_transfers():
         balanced += 1
         if view._left > 0:
             break
-    assert balanced > CAPACITY * control_block.size(CAPACITY)
+    assert balanced > CAPACITY * control_block.word_count(CAPACITY)
 
 
 def test_audit_of_busy_job_succeeds_despite_many_exited_workers():

@@ -59,7 +59,7 @@ def test_pending_read_from_stalled_peer_keeps_its_buffer_reserved(hosts, monkeyp
         announced = time.monotonic()
         until(lambda: there._remote(here.me).updated_at > announced)
         still = stand_still(there)
-    until(lambda: here._remote(there.me).connection.reading)
+    until(lambda: here._remote(there.me).connection.is_reading)
     until(lambda: not here.reachable(there.me))
     connections = sockets()
     time.sleep(1.5)
@@ -123,12 +123,12 @@ def test_buffer_registration_failure_warns_and_keeps_connection(hosts, monkeypat
     meet(here, there)
     decided = refusing(here, monkeypatch)
     here.grow()
-    here._background.join()
+    here._allocator_thread.join()
     assert here.slot_word(2, False, there.me) is None, "it is not known yet whether the other host can read it"
     decided.set()
-    until(lambda: here._exhausted)
+    until(lambda: here._full_storages)
     here.grow()
-    here._background.join()
+    here._allocator_thread.join()
     assert here.slots() == 3, "no more are added"
     assert here.slot_word(2, False, there.me) is None
     announce(here, there, 3.0)
@@ -153,12 +153,14 @@ def test_receive_buffer_for_peer_weights_is_reused_after_peer_restarts(hosts):
     meet(here, there)
     reader, places = Publisher(here), set()
     for step in (1, 2):
-        there.words[control_block.PUBLISHED_AT] = there.words[control_block.STEP] = step
+        there.words[control_block.PUBLISHED_STEP] = there.words[control_block.STEP] = step
         until(lambda there=there, step=step: here.open(there.me)[control_block.STEP] == step)
-        assert here.open(there.me)[control_block.PUBLISHED_AT] == 0, "an evaluation waits for the weights of this step"
+        assert here.open(there.me)[control_block.PUBLISHED_STEP] == 0, (
+            "an evaluation waits for the weights of this step"
+        )
         Publisher(there).publish(torch.full((D,), float(step)), step)
         published = until(lambda there=there: reader.read(there.me))
-        assert here.open(there.me)[control_block.PUBLISHED_AT] == step
+        assert here.open(there.me)[control_block.PUBLISHED_STEP] == step
         assert (published.vector.tolist(), published.step) == ([float(step)] * D, step)
         places.add(here.publication(there.me).data_ptr())
         if step == 1:
@@ -204,7 +206,10 @@ def test_close_before_joining_releases_sockets(hosts):
 def test_peer_is_seen_as_exited_only_after_its_last_acknowledgement_is_visible():
     """Otherwise the sender gives up a message that it can take back."""
     me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
-    acknowledgement, last = control_block.acknowledgement_index(2, me.rank), control_block.pack(7, me.generation)
+    acknowledgement, last = (
+        control_block.acknowledgement_index(2, me.rank),
+        control_block.pack_sequence(7, me.generation),
+    )
     seen = set()
 
     class ObservedWords(RemoteControlBlock):
@@ -236,7 +241,7 @@ def test_persistent_network_failure_is_logged_once_and_retried_every_second(host
     def fail():
         raise RuntimeError("a lasting error")
 
-    progress._stopping, progress._current_address = Rounds(), fail
+    progress._stop_event, progress._current_address = Rounds(), fail
     progress.run()
     assert pauses == [0.0, 1.0, 1.0, 1.0, 1.0]
     assert [record.exc_info[1].args for record in caplog.records if record.exc_info] == [("a lasting error",)]
@@ -257,18 +262,20 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
         for member in offering:
             reader.add_member(member.address())
             member.add_member(reader.address())
-            MultiHostJoinPolicy(member).offer_initial(torch.full((D,), 2.0))
+            MultiHostJoinPolicy(member).offer_initial_weights(torch.full((D,), 2.0))
         for member in offering:
             until(lambda member=member: reader._remote(member.me) and reader.reachable(member.me))
             until(lambda member=member: reader._remote(member.me).address.initial)
         sizes, weights, arrived = count_reads(reader, monkeypatch), torch.zeros(D), threading.Event()
         joining = MultiHostJoinPolicy(reader)
-        joining.fetch_initial(lambda: weights, arrived.set)
+        joining.fetch_initial_weights(lambda: weights, arrived.set)
         assert arrived.wait(PATIENCE_S)
         assert weights.tolist() == [2.0] * D
         assert len(sizes) == 1
         # The worker keeps asking until the weights have been renamed, which happens just after they have arrived.
-        joining.fetch_initial(lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set)
+        joining.fetch_initial_weights(
+            lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set
+        )
 
 
 def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
@@ -276,7 +283,7 @@ def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
     there.appear()
     broadcast_initial_weights(there, MultiHostJoinPolicy(there), weights, False, time.monotonic() + 0.3, lambda: False)
     assert weights.tolist() == [2.0] * D
-    assert there._fetcher.wanted is None
+    assert there._fetcher.pending_request is None
     assert {path.name for path in there.directory.path.glob("*initial*")} == {"initial"}
     assert not list(there.directory.path.glob("*.fetched"))
 
@@ -351,5 +358,5 @@ def test_training_without_weight_exchange_is_rejected_on_multiple_hosts(one_of_t
 
 
 def test_network_thread_polls_less_often_on_slow_link():
-    unknown, fast, slow = (network_thread.pause_between_rounds(0.0, rate) for rate in (None, 1e9, 1e6))
-    assert unknown == fast < slow == network_thread.pause_between_rounds(quiet_s=60.0, throughput=1e9)
+    unknown, fast, slow = (network_thread.polling_interval_s(0.0, rate) for rate in (None, 1e9, 1e6))
+    assert unknown == fast < slow == network_thread.polling_interval_s(quiet_s=60.0, throughput=1e9)

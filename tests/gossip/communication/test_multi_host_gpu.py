@@ -12,7 +12,7 @@ from support.two_hosts import D, await_each_other, carry, meet, two_hosts
 from gosgd.gossip.communication.membership.control_block import ON_GPU, WorkerId
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
-from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, rdma
+from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, has_rdma
 from gosgd.gossip.communication.transports.remote.state_updates import Codec, StateUpdate, WorkerAddress
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
@@ -55,7 +55,7 @@ def test_message_is_delivered_after_buffer_pool_grows(hosts):
     here, there = hosts(0, ipc=ipc, slots=1), hosts(1, ipc=ipc)
     meet(here, there)
     here.grow()
-    here._background.join()
+    here._allocator_thread.join()
     assert here.slots() == 2
     assert carry(here, there, 5.0)[0].tolist() == [5.0] * D
 
@@ -151,8 +151,8 @@ def test_codec_round_trips_addresses_and_state_updates():
 
 @pytest.mark.parametrize(("state", "up"), [("4: ACTIVE\n", True), ("1: DOWN\n", False)])
 def test_rdma_is_detected_only_when_a_port_is_active(tmp_path, state, up):
-    assert not rdma(tmp_path)
+    assert not has_rdma(tmp_path)
     port = tmp_path / "mlx5_0" / "ports" / "1"
     port.mkdir(parents=True)
     (port / "state").write_text(state)
-    assert rdma(tmp_path) == up
+    assert has_rdma(tmp_path) == up

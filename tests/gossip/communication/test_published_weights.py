@@ -84,7 +84,9 @@ def test_published_blocks_stay_intact_while_next_version_is_written(directory):
         assert found is not None
         assert torch.equal(found.vector, weights * step)
     first, last = publisher.newest(member.me, 0), publisher.newest(member.me, 2)
-    member.words[control_block.PUBLISHING] += 2  # the next first block is complete, the second one is being written
+    member.words[control_block.PUBLISH_STARTED] += (
+        2  # the next first block is complete, the second one is being written
+    )
     assert first is not None and not first.intact()
     assert last is not None and last.intact()
     assert (first.mass, last.mass) == (7, 9), "every block has its own"

@@ -12,9 +12,9 @@ from support.remote_objects import RemoteError, in_new_process
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.open_file_limit import check
+from gosgd.gossip.communication.membership.open_file_limit import check_hard_limit
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -104,7 +104,7 @@ def test_restart_keeps_newest_complete_published_weights(directory):
     for complete in (True, True, False, False):
         member = enter(directory, 1)
         member.publication(member.me, create=True)
-        member.words[control_block.PUBLISHED] = int(complete)
+        member.words[control_block.PUBLISH_COUNT] = int(complete)
         member.close()
         shown.append({int(path.name[2]) for path in directory.path.glob("*.published")})
     assert shown == [{0}, {0, 1}, {1, 2}, {1, 3}]
@@ -116,7 +116,7 @@ def test_active_worker_deletes_weights_published_before_its_restart(directory):
         member = enter(directory, 1)
         member.words[control_block.STATE] = State.ACTIVE
         member.publication(member.me, create=True)
-        member.words[control_block.PUBLISHED] = 1
+        member.words[control_block.PUBLISH_COUNT] = 1
         member.close()
     assert [path.name for path in directory.path.glob("*.published")] == ["1-1.published"]
 
@@ -136,7 +136,7 @@ def test_discarding_dead_worker_buffers_is_safe_during_pool_growth(directory):
 
     def grow():
         here.grow()
-        here._background.join()
+        here._allocator_thread.join()
 
     gone = Interrupted(1, 0)
     gone.meanwhile = grow
@@ -175,7 +175,7 @@ def test_too_many_open_files_on_receive_raises_without_excluding_sender(director
     for member in members:
         member.words[control_block.STATE] = State.ACTIVE
     sender, receiver = (
-        MessageQueue(member, TOTAL // 2, lambda *message: None, lambda *message: None) for member in members
+        MessageQueue(member, TOTAL_MASS // 2, lambda *message: None, lambda *message: None) for member in members
     )
     for queue in (sender, receiver):
         queue.discover()
@@ -209,7 +209,7 @@ class Cramped:
     def foresee(self, most: int, workers: int) -> None:
         """Check a limit of open files for a number of workers with four slots."""
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        check(workers, slots=4)
+        check_hard_limit(workers, slots=4)
 
 
 def test_worker_increases_soft_open_file_limit(directory):

@@ -68,7 +68,7 @@ def test_metrics_include_request_rates_and_worker_wait_times(job):
 
 def test_server_rejects_unauthenticated_clients_and_survives_garbage(job, caplog):
     running = ServerThread(job)
-    where = str(job.path / protocol.SOCKET)
+    where = str(job.path / protocol.SOCKET_FILE)
     client = client_of(job)
     assert client.join(torch.zeros(D), 0)
     http, short, answer = b"GET / HTTP/1.1\r\n\r\n", b"\x00\x00\x00\x02{}", b"\x00\x00\x00\x10" + bytes(16)
@@ -82,8 +82,8 @@ def test_server_rejects_unauthenticated_clients_and_survives_garbage(job, caplog
     with socket.socket(socket.AF_UNIX) as silent:
         silent.connect(where)
         assert push(client, 1) == [1]
-    assert (job.path / protocol.KEY).stat().st_mode & 0o77 == 0
-    assert (job.path / protocol.SOCKET).stat().st_mode & 0o77 == 0
+    assert (job.path / protocol.KEY_FILE).stat().st_mode & 0o77 == 0
+    assert (job.path / protocol.SOCKET_FILE).stat().st_mode & 0o77 == 0
     client.close()
     running.join()
 
@@ -184,7 +184,7 @@ def test_join_raises_after_all_workers_have_left(job):
 
 def test_server_thread_count_equals_cpus_not_used_by_workers(job, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8))
-    (job.path / protocol.FINISHED).touch()  # so that it ends at once
+    (job.path / protocol.FINISHED_FILE).touch()  # so that it ends at once
     before = torch.get_num_threads()
     try:
         serve(str(job.path), supervised=True)
@@ -248,13 +248,13 @@ def test_the_next_job_starts_with_the_newest_undamaged_snapshot(job, tmp_path, c
     assert sorted(path.name[-13:] for path in tmp_path.iterdir()) == ["3.safetensors", "4.safetensors"]
     last = tmp_path / "version-000000000004.safetensors"
     whole = last.read_bytes()
-    assert set(snapshots.newest(tmp_path, D, 0).vector.tolist()) == {4.0}
+    assert set(snapshots.load_newest(tmp_path, D, 0).vector.tolist()) == {4.0}
     for damaged in (whole[:-10], whole[:-1] + bytes([whole[-1] ^ 1]), b"", b"\xff" * 3000):
         last.write_bytes(damaged)
-        found = snapshots.newest(tmp_path, D, 0)
+        found = snapshots.load_newest(tmp_path, D, 0)
         assert (found.version, set(found.vector.tolist()), len(found.vector)) == (3, {3.0}, D)
     assert f"snapshot {last} is skipped: its checksum is wrong" in caplog.text
-    assert snapshots.newest(tmp_path, D, 1) is None, "another model"
+    assert snapshots.load_newest(tmp_path, D, 1) is None, "another model"
     for version, expected in ((2, 3.0), (9, 7.0)):
         following = ShmDirectory.create(1, 1)
         running = ServerThread(following, folder=tmp_path)

@@ -41,11 +41,11 @@ class Cluster:
 
     def __init__(self, workers: int, again=lambda: None, served: bool = True) -> None:
         self.directory = ShmDirectory.create(4, 1 + workers)
-        self.directory.give_up(0)
+        self.directory.abandon_rank(0)
         self.hosts = Hosts(HashStore(), KEY, "remote", [[rank] for rank in range(4)], [0])
         self.listener = listen(self.hosts)
         self.link = Link(self.listener.getsockname()[1], again)
-        self.hosts.put(protocol.ADDRESS, ["127.0.0.1", self.link.port])
+        self.hosts.put(protocol.ADDRESS_KEY, ["127.0.0.1", self.link.port])
         self.elsewhere: list[SharedMemory] = []
         self.clients: list[CentralClient] = []
         self.server = None
@@ -75,7 +75,7 @@ class Cluster:
         if self.server is not None:
             with self.server._lock:
                 for client in self.server._clients.values():  # nobody waits for those that were cut off before
-                    client.expires = math.inf if client.expires == math.inf else 0.0
+                    client.reconnect_by = math.inf if client.reconnect_by == math.inf else 0.0
             self.server.end()
             self.thread.join(30)
             assert not self.thread.is_alive()
@@ -201,7 +201,7 @@ def test_slow_handshake_times_out_so_workers_can_connect(cluster, monkeypatch, c
         assert stranger.recv(100), "the challenge"
         stranger.sendall(b"\x00\x00\x10\x00")  # announces a long answer
         with socket.socket(socket.AF_UNIX) as local:
-            local.connect(str(job.directory.path / protocol.SOCKET))
+            local.connect(str(job.directory.path / protocol.SOCKET_FILE))
             assert local.recv(100), "workers of this host are not kept out"
 
         def refused() -> bool:
@@ -248,7 +248,7 @@ def test_publishing_weights_does_not_wait_for_server_update_lock(cluster):
     here = SharedMemory(job.directory, 0, VectorSpec(D))
     with job.server._lock:
         worker.publish(torch.full((D,), 4.0), 7)
-        until(lambda: here.open(here.members()[0])[control_block.PUBLISHED])
+        until(lambda: here.open(here.members()[0])[control_block.PUBLISH_COUNT])
     assert set(here.publication(here.members()[0])[1].tolist()) == {4.0}
     here.close()
 

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from support.remote_objects import until
 from torch.distributed import HashStore
 
-from gosgd.gossip.communication.store.signed_records import SECRET, Records, job_key, secret_file, sign, verify
+from gosgd.gossip.communication.store.signed_records import SECRET_ENV, Records, job_key, secret_file, sign, verify
 
-JOB = {SECRET: "a secret of some length", "TORCHELASTIC_RUN_ID": "1", "MASTER_ADDR": "here", "MASTER_PORT": "29500"}
+JOB = {SECRET_ENV: "a secret of some length", "TORCHELASTIC_RUN_ID": "1", "MASTER_ADDR": "here", "MASTER_PORT": "29500"}
 KEY = job_key(JOB)
 
 json_values = st.recursive(
@@ -43,7 +43,7 @@ def test_record_with_any_modified_byte_is_rejected(value, place, change):
 
 @pytest.mark.parametrize(
     "other",
-    [{SECRET: "another secret, also long"}, {"TORCHELASTIC_RUN_ID": "2"}, {"MASTER_PORT": "29501"}],
+    [{SECRET_ENV: "another secret, also long"}, {"TORCHELASTIC_RUN_ID": "2"}, {"MASTER_PORT": "29501"}],
     ids=lambda other: next(iter(other)),
 )
 def test_record_signed_by_another_job_is_rejected(other):
@@ -88,7 +88,7 @@ def test_get_times_out_without_valid_record(found, complaint):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    monkeypatch.delenv(SECRET, raising=False)
+    monkeypatch.delenv(SECRET_ENV, raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     before = os.umask(0)
     yield tmp_path
@@ -121,14 +121,14 @@ def test_insecure_or_unusable_secret_is_rejected(home, monkeypatch):
         job_key({})
     secret_file().rename(home / "elsewhere")
     secret_file().symlink_to(home / "elsewhere")
-    with pytest.raises(ValueError, match=f"cannot be created or read.*set {SECRET} instead"):
+    with pytest.raises(ValueError, match=f"cannot be created or read.*set {SECRET_ENV} instead"):
         job_key({})
     secret_file().unlink()
     secret_file().touch(mode=0o600)
     with pytest.raises(ValueError, match="or invalid, expected a file"):
         job_key({})
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")
-    with pytest.raises(ValueError, match=f"set {SECRET} instead"):
+    with pytest.raises(ValueError, match=f"set {SECRET_ENV} instead"):
         job_key({})
-    with pytest.raises(ValueError, match=f"got {SECRET} with 5 characters, expected at least 16"):
-        job_key({SECRET: "short"})
+    with pytest.raises(ValueError, match=f"got {SECRET_ENV} with 5 characters, expected at least 16"):
+        job_key({SECRET_ENV: "short"})

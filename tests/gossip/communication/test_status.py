@@ -51,7 +51,7 @@ def test_joining_worker_becomes_active_only_after_receiving_all_weight_chunks():
     status = OwnStatus(words_in(State.JOINING), blocks=3)
     for block in (2, 0, 2):
         status.receive_block(block)
-    assert [status.lacks(block) for block in range(3)] == [False, True, False]
+    assert [status.is_missing_block(block) for block in range(3)] == [False, True, False]
     with pytest.raises(IllegalTransitionError, match=r"without weights; blocks \[1\]"):
         status.become_active()
     assert status.state == State.JOINING
@@ -61,9 +61,9 @@ def test_joining_worker_becomes_active_only_after_receiving_all_weight_chunks():
 
 def test_joining_worker_can_be_forced_active_without_receiving_peer_weights():
     status = OwnStatus(words_in(State.JOINING), blocks=2)
-    status.begin_again()
+    status.activate_with_local_weights()
     assert status.state == State.ACTIVE
-    assert not status.lacks(0)
+    assert not status.is_missing_block(0)
 
 
 def test_model_description_is_none_until_worker_starts():

@@ -10,7 +10,7 @@ from support.members import Cluster, Processes, Threads
 from support.remote_objects import PATIENCE_S, answers, ask_all, until
 
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL_MASS, initial_masses
 
 ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
 
@@ -167,7 +167,7 @@ def test_one_worker_ends_with_all_push_sum_mass_when_workers_leave_simultaneousl
     answers(members)
     outcomes = ask_all(members, "leave")
     assert sorted(outcomes) == [False, False, False, True]
-    assert members[outcomes.index(True)].ask("mass") == TOTAL
+    assert members[outcomes.index(True)].ask("mass") == TOTAL_MASS
     assert job.ledger().in_flight == 0
 
 
@@ -185,7 +185,7 @@ def test_leaving_worker_drains_inbox_and_hands_push_sum_mass_to_remaining_peers(
     ledger = job.ledger()
     assert ledger.balanced
     assert sorted(ledger.held) == [WorkerId(1, 0), WorkerId(2, 0)]
-    assert sum(ledger.held.values()) == TOTAL
+    assert sum(ledger.held.values()) == TOTAL_MASS
 
 
 def test_unread_message_returns_to_sender_when_receiver_dies(cluster):
@@ -225,7 +225,7 @@ def test_buffers_of_departed_worker_are_freed(cluster):
     assert there.ask("leave_once") is False
     here.ask("remove_dead")
     assert job.slots_of(WorkerId(1, 0)) == 0
-    assert here.ask("mass") == TOTAL
+    assert here.ask("mass") == TOTAL_MASS
 
 
 def test_restarted_worker_becomes_active_on_first_message(cluster):
@@ -338,4 +338,4 @@ def test_joining_worker_starts_alone_only_if_all_peers_with_weights_are_dead(clu
     assert again.ask("must_begin")
     assert again.ask("mint") == MASS_TOP_UP
     ledger = job.ledger()
-    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, TOTAL, MASS_TOP_UP)
+    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, TOTAL_MASS, MASS_TOP_UP)

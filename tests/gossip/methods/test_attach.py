@@ -262,7 +262,7 @@ def test_warns_if_optimizer_never_steps(script):
 
 def test_resuming_completed_run_does_not_warn_about_zero_steps(caplog):
     directory = ShmDirectory.create(2, 2)
-    directory.give_up(1)
+    directory.abandon_rank(1)
     exchange = gosgd.build("gosgd", make_model("mlp"), job=Job(0, 2, 0, directory, supervised=False))
     exchange.start(20)
     assert exchange.close()

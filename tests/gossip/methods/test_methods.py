@@ -14,7 +14,7 @@ import gosgd
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL_MASS
 
 
 @pytest.fixture
@@ -92,13 +92,13 @@ def test_close_leaves_averaged_model_on_exactly_one_worker(team, method):
     job.ask("perturb")
     before, masses = job.vectors(), job.ask("mass")
     last = job.last(job.ask("close"))
-    weights = [mass / TOTAL for mass in masses] if any(masses) else None
+    weights = [mass / TOTAL_MASS for mass in masses] if any(masses) else None
     mean = np.average(before, 0, weights)
     if method == "async_diloco":  # its last packets have two bits
         assert np.linalg.norm(last.ask("vector") - mean) < 0.45 * np.linalg.norm(mean - common)
     else:
         np.testing.assert_allclose(last.ask("vector"), mean, rtol=1e-5, atol=1e-6)
-    assert last.ask("mass") == (TOTAL if method == "gosgd" else 0)
+    assert last.ask("mass") == (TOTAL_MASS if method == "gosgd" else 0)
     assert job.ask("close") == [False] * 3, "a second call does nothing"
 
 
@@ -189,9 +189,9 @@ def test_a_restarted_gossip_worker_gets_weights_and_step_count_from_its_peers(te
     assert job.workers[0].ask("progress", 10**6) == done / 10**6, "those in the checkpoint do not count again"
     assert job.workers[1].ask("steps", 1, 0.0) > 20
     before = sum(job.ask("mass"))
-    assert before <= TOTAL
+    assert before <= TOTAL_MASS
     last = job.last(job.ask("close"))
-    assert before <= last.ask("mass") < TOTAL, "messages in flight were returned; the mass of the victim is lost"
+    assert before <= last.ask("mass") < TOTAL_MASS, "messages in flight were returned; the mass of the victim is lost"
 
 
 def test_push_sum_mass_sent_to_worker_that_dies_while_joining_is_returned(team):
@@ -220,7 +220,7 @@ def test_job_resumes_from_newest_published_weights_after_all_workers_die(team):
     job.workers[0].ask("steps", 1, 0.1)
     for rank in (0, 1):
         job.workers[rank].kill()
-    assert job.audit().lost == TOTAL
+    assert job.audit().lost == TOTAL_MASS
     job.workers = [job.run(rank) for rank in (0, 1)]
     for worker in job.workers:
         worker.answer()
@@ -231,7 +231,7 @@ def test_job_resumes_from_newest_published_weights_after_all_workers_die(team):
     until(lambda: job.workers[0].ask("steps", 1, 0.0) and job.workers[1].answered())
     assert job.workers[1].answer() is True
     assert job.workers[1].ask("steps", 1, 0.0) > 5
-    assert sum(stats["mass_reissued"] for stats in job.ask("stats")) * TOTAL == MASS_TOP_UP
+    assert sum(stats["mass_reissued"] for stats in job.ask("stats")) * TOTAL_MASS == MASS_TOP_UP
     assert job.audit().balanced
     assert job.last(job.ask("close")).ask("mass") == MASS_TOP_UP
 
@@ -294,7 +294,7 @@ def test_gosgd_starts_without_late_worker_and_admits_it_later(late):
         until(lambda: early.ask("steps", 1, 0.0) and job.workers[1].answered())
         assert job.workers[1].answer() is True
         assert np.array_equal(*job.vectors())
-        assert job.last(job.ask("close")).ask("mass") == TOTAL, "the late founder added its share"
+        assert job.last(job.ask("close")).ask("mass") == TOTAL_MASS, "the late founder added its share"
     finally:
         job.end()
 

@@ -6,7 +6,7 @@ from support.device_workers import GpuWorker, OverlappingWorker
 from support.remote_objects import until
 from support.workers import replayed
 
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 
 pytestmark = pytest.mark.gpu
 
@@ -36,7 +36,7 @@ def test_gosgd_on_gpu_matches_trace_replay_and_conserves_push_sum_mass(team, tmp
     np.testing.assert_allclose(replay.state[f"{job.workers.index(last)}.0"], last.ask("vector"), rtol=1e-5, atol=1e-6)
     ledger = job.audit()
     assert (ledger.balanced, ledger.in_flight) == (True, 0)
-    assert last.ask("mass") == TOTAL
+    assert last.ask("mass") == TOTAL_MASS
     assert not stand_in_log.events("race")
 
 

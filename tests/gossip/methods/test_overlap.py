@@ -10,7 +10,7 @@ from support.remote_objects import RemoteError, ask_all
 from torch import nn
 
 import gosgd
-from gosgd.gossip.analysis.expected_error import expected, stationary
+from gosgd.gossip.analysis.expected_error import expected_error_curve, steady_state_error
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.schedules import delayed_mixing
 
@@ -53,7 +53,7 @@ class Quadratic:
     """Its vector has four buckets, of which one holds both parameters and buffers."""
 
     def __init__(self, method, rank, options, device="cpu", gpus=M):
-        delayed_mixing._BUCKET_SIZES = 11, 11
+        delayed_mixing._BUCKET_NUMEL_LIMITS = 11, 11
         if device != "cpu":
             torch.cuda.set_device(rank % gpus)
         self.rank, self.lines = rank, []
@@ -221,8 +221,8 @@ def test_simulated_and_analytic_consensus_error_match_reference_loop(case):
     for step in range(steps):
         simulation.step(step, updates[step][None])
         np.testing.assert_allclose(simulation.weights[0], weights[step], atol=1e-12)
-    np.testing.assert_allclose(expected(config, M, 1, steps), errors)
-    assert stationary(config, M).value == pytest.approx(errors[-30:].mean())
+    np.testing.assert_allclose(expected_error_curve(config, M, 1, steps), errors)
+    assert steady_state_error(config, M).value == pytest.approx(errors[-30:].mean())
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from support.remote_objects import RemoteError, answers, ask_all, in_new_process
 from support.remote_workers import RemoteTeam
 from support.workers import Team, make_worker
 
-from gosgd.gossip.analysis.replay import CENTER, Replay, read
+from gosgd.gossip.analysis.replay import CENTER, Replay, read_traces
 from gosgd.gossip.communication_matrices import Copy, Elastic, matrix
 
 HOSTS = [False, True]
@@ -265,7 +265,7 @@ def test_final_weights_match_trace_replay(team, tmp_path, row):
     job.ask("start")
     job.ask("steps", 20, 0.1)
     last = job.last(job.ask("close")).ask("vector")
-    replay = Replay(read(tmp_path))
+    replay = Replay(read_traces(tmp_path))
     replay.run()
     assert len(replay.deviations) == 3
     assert max(one.relative for one in replay.deviations) <= 1e-5
@@ -282,7 +282,7 @@ def test_resumed_run_matches_trace_replay(team, tmp_path, method, options):
     job.ask("start", 11)
     job.ask("steps", 10, 0.1)
     job.last(job.ask("close"))
-    replay = Replay(read(tmp_path))
+    replay = Replay(read_traces(tmp_path))
     replay.run()
     assert max(one.relative for one in replay.deviations) <= 1e-5
 
@@ -313,7 +313,7 @@ def test_run_with_server_and_worker_kills_matches_trace_replay(team, tmp_path, r
     assert [worker.answer() for worker in job.workers] == [160, True, 160]
     job.ask("steps", 10, 0.1)
     last = job.last(job.ask("close")).ask("vector")
-    replay = Replay(read(tmp_path))
+    replay = Replay(read_traces(tmp_path))
     replay.run()
     assert max(one.relative for one in replay.deviations) <= 1e-5
     np.testing.assert_allclose(replay.state[CENTER], last, rtol=1e-5, atol=1e-5)
@@ -331,4 +331,4 @@ def test_replay_reports_update_missing_from_trace(team, tmp_path):
     trace.write_bytes(b"".join(events))
     job.workers[0].ask("steps", 3, 0.1)
     with pytest.raises(ValueError, match=r"no record of update 3 .*worker was killed"):
-        Replay(read(tmp_path)).run()
+        Replay(read_traces(tmp_path)).run()

@@ -14,10 +14,10 @@ from support.remote_objects import RemoteError, answers, ask_all, in_new_process
 from support.workers import Worker
 from torch.distributed import TCPStore
 
-from gosgd.gossip.communication.membership.shm_directory import PREFIX, ShmDirectory, root
-from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host, interface
+from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, ShmDirectory, root
+from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host, interface_for_address
 from gosgd.gossip.runtime import job
-from gosgd.gossip.runtime.job import JOB, Job
+from gosgd.gossip.runtime.job import SHM_DIR_ENV, Job
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def environment(monkeypatch):
     """Set the given variables and remove all others of a launcher."""
 
     def be(**variables: str) -> None:
-        for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", JOB, "MASTER_ADDR", "MASTER_PORT"):
+        for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", SHM_DIR_ENV, "MASTER_ADDR", "MASTER_PORT"):
             monkeypatch.delenv(name, raising=False)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
@@ -61,7 +61,7 @@ def test_job_uses_shm_directory_provided_by_launcher(environment):
         ({"RANK": "2", "WORLD_SIZE": "2"}, "got RANK=2 and WORLD_SIZE=2, expected 0 <= RANK < WORLD_SIZE"),
         ({"RANK": "-1"}, "got RANK=-1"),
         ({"RANK": "0", "WORLD_SIZE": "2"}, "without MASTER_ADDR and MASTER_PORT.*torchrun --nproc-per-node=N"),
-        ({JOB: "/nowhere/job"}, "got job directory /nowhere/job, which is unreadable here"),
+        ({SHM_DIR_ENV: "/nowhere/job"}, "got job directory /nowhere/job, which is unreadable here"),
     ],
 )
 def test_invalid_environment_variables_are_reported(environment, variables, complaint):
@@ -91,13 +91,13 @@ def test_hostname_resolving_to_loopback_selects_external_interface():
     outwards = [name for name, target, *_ in routes if target == "00000000"]
     if not outwards:
         pytest.skip("no network")
-    assert interface("localhost") in outwards
-    assert interface("127.0.0.1") == "lo"
+    assert interface_for_address("localhost") in outwards
+    assert interface_for_address("127.0.0.1") == "lo"
     of_version_6 = Path("/proc/net/if_inet6")
     for line in of_version_6.read_text().splitlines() if of_version_6.exists() else []:
         address, _, _, scope, _, name = line.split()
         if scope == "00":  # reachable from other hosts
-            assert interface(str(ipaddress.ip_address(bytes.fromhex(address)))) == name
+            assert interface_for_address(str(ipaddress.ip_address(bytes.fromhex(address)))) == name
 
 
 @contextlib.contextmanager
@@ -111,7 +111,7 @@ def launched(workers: int) -> Iterator[list[dict[str, str]]]:
 
 def owns(process) -> bool:
     """Whether a process holds the owner's lock in the directory of the only job."""
-    (lock,) = root().glob(f"{PREFIX}*/owner.lock")
+    (lock,) = root().glob(f"{DIRECTORY_PREFIX}*/owner.lock")
 
     def leads_there(link: Path) -> bool:
         with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from support import schedules
 
-from gosgd.gossip.analysis.expected_error import expected, stationary
+from gosgd.gossip.analysis.expected_error import expected_error_curve, steady_state_error
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, simulate
 from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.matrix.options import MatrixConfig
@@ -74,7 +74,7 @@ def test_periodic_averaging_message_count_and_consensus_error_match_closed_form(
     schedule = config.exchanges(8)
     assert (schedule[0].exchanges.is_periodic, schedule[0].exchanges.steps) == (True, period * tau)
     assert messages(schedule, 8) == pytest.approx(2 * 7 / 8 / period / tau), "an all-reduce"
-    assert stationary(config, 8).value == pytest.approx(7 * (period * tau - 1) / 2)
+    assert steady_state_error(config, 8).value == pytest.approx(7 * (period * tau - 1) / 2)
 
 
 def test_mixing_schedule_that_ends_is_detected_as_non_periodic():
@@ -87,22 +87,24 @@ def test_mixing_schedule_that_ends_is_detected_as_non_periodic():
 @pytest.mark.parametrize("rate", [0.3, 0.4, 1.0])
 def test_complete_graph_has_same_consensus_error_as_local_sgd(rate, clock):
     graph, persyn = MatrixConfig(schedule="complete", **MatrixConfig.at_rate(rate)), PerSynConfig(rho=rate)
-    np.testing.assert_allclose(expected(graph, 5, 1, 99, clock), expected(persyn, 5, 1, 99, clock), atol=1e-12)
-    assert stationary(graph, 5).value == pytest.approx(stationary(persyn, 5).value)
+    np.testing.assert_allclose(
+        expected_error_curve(graph, 5, 1, 99, clock), expected_error_curve(persyn, 5, 1, 99, clock), atol=1e-12
+    )
+    assert steady_state_error(graph, 5).value == pytest.approx(steady_state_error(persyn, 5).value)
 
 
-@pytest.mark.parametrize("schedule", [*graphs.GRAPHS, schedules.push, schedules.ring_and_center])
+@pytest.mark.parametrize("schedule", [*graphs.GRAPH_NAMES, schedules.push, schedules.ring_and_center])
 def test_simulated_expected_and_stationary_consensus_errors_agree(schedule):
     config = MatrixConfig(schedule=schedule, tau=2)
     simulated = simulate(config, ConsensusSimConfig(8, 2000, 30, repeats=4)).mean / 2000
-    exact = expected(config, 8, 1, 1200)
+    exact = expected_error_curve(config, 8, 1, 1200)
     np.testing.assert_allclose(simulated, exact[:30], rtol=0.05, atol=1e-6)
-    level = stationary(config, 8)
+    level = steady_state_error(config, 8)
     assert level.value == pytest.approx(exact[600:].mean(), rel=1e-9 if level.sem is None else 0.05)
     assert config.warnings(8) == []
 
 
-@pytest.mark.parametrize("name", graphs.GRAPHS)
+@pytest.mark.parametrize("name", graphs.GRAPH_NAMES)
 def test_every_topology_is_identity_for_single_worker(name):
     assert np.array_equal(MatrixConfig(schedule=name).matrix(0, 1), np.eye(2))
 

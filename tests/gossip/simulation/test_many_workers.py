@@ -97,7 +97,7 @@ def test_simulated_all_reduce_is_bitwise_identical_to_gloo(tmp_path):
 
 
 def as_large_simulation(arguments):
-    job._LARGE_SIMULATION_THRESHOLD = 1
+    job._LARGE_SIMULATION_WORKERS = 1
     return commands.gosgd(arguments)
 
 

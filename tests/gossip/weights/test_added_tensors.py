@@ -113,7 +113,7 @@ class Script:
         self.exchange.answer()
 
     def receive(self):
-        for exchange in self.exchange._groups.exchanges:
+        for exchange in self.exchange._tensor_groups.exchanges:
             exchange.receive()
 
     def groups(self):

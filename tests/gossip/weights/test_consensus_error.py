@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.weights.consensus_error import OnlineEstimate, consensus_error
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator, consensus_error
 
 
 def test_the_error_is_the_squared_distance_from_the_mean_summed_over_workers():
@@ -43,7 +43,7 @@ def test_online_estimate_matches_true_error_on_random_weights(dimension, workers
     torch.manual_seed(dimension + workers)
     generator = random.Random(workers)
     scale = torch.linspace(0.1, 2.0, dimension)
-    estimate = OnlineEstimate(decay=0.995, seed=3)
+    estimate = ConsensusErrorEstimator(decay=0.995, seed=3)
     truth = 0.0
     for turn in range(40):
         weights = torch.randn(workers, dimension) * scale
@@ -56,7 +56,7 @@ def test_online_estimate_matches_true_error_on_random_weights(dimension, workers
 
 
 def test_there_is_no_estimate_before_the_first_message_or_without_peers():
-    estimate = OnlineEstimate()
+    estimate = ConsensusErrorEstimator()
     assert estimate.error(4) is None
     estimate.observe(torch.zeros(10), torch.ones(10))
     assert estimate.error(4) == pytest.approx(10 * 3 / 2)
@@ -66,20 +66,20 @@ def test_there_is_no_estimate_before_the_first_message_or_without_peers():
 @pytest.mark.parametrize("gap", [1e-4, 10.0])
 @pytest.mark.parametrize("dimension", [4096, 100_000])
 def test_squares_of_float16_weights_neither_underflow_nor_overflow(dimension, gap):
-    estimate, weights = OnlineEstimate(), torch.zeros(dimension, dtype=torch.float16)
+    estimate, weights = ConsensusErrorEstimator(), torch.zeros(dimension, dtype=torch.float16)
     estimate.observe(weights, weights + gap)
     assert estimate.error(2) == pytest.approx(dimension * gap**2 / 2, rel=0.01)
 
 
 def test_the_estimate_is_zero_at_a_consensus():
-    estimate, weights = OnlineEstimate(), torch.randn(50_000)
+    estimate, weights = ConsensusErrorEstimator(), torch.randn(50_000)
     for _ in range(5):
         estimate.observe(weights, weights.clone())
     assert estimate.error(8) == 0
 
 
 def test_online_estimate_tracks_changing_error():
-    estimate, zeros = OnlineEstimate(), torch.zeros(100)
+    estimate, zeros = ConsensusErrorEstimator(), torch.zeros(100)
     for _ in range(60):
         estimate.observe(zeros, zeros + 1)
     for _ in range(60):
@@ -92,7 +92,7 @@ def test_online_estimate_is_deterministic_given_seed():
     mine, theirs = torch.randn(2, 100_000)
 
     def first(seed: int) -> float | None:
-        estimate = OnlineEstimate(seed=seed)
+        estimate = ConsensusErrorEstimator(seed=seed)
         estimate.observe(mine, theirs)
         return estimate.error(2)
 

@@ -7,7 +7,7 @@ from support.workers import Worker
 from torch import nn
 
 import gosgd
-from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.added_tensors import AddedTensorFinder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
@@ -85,7 +85,7 @@ def test_exclusion_patterns_also_match_tied_weights_extra_modules_and_optimizer_
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for parameter in model.parameters():
         optimizer.state[parameter]["anchor"] = parameter.detach().clone()
-    search = AddedTensors(flat, modules)
+    search = AddedTensorFinder(flat, modules)
     search.optimizers.append(optimizer)
     assert [added.name for added in search.search(True)] == ["anchor of embedding.bias in optimizer 0"]
 

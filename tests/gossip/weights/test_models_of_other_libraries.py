@@ -10,7 +10,7 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.nn.parallel import DataParallel
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.checkpoints.model_state import split_state
+from gosgd.trainers.checkpoints.model_state import split_state_dict
 
 
 def test_data_parallel_and_nested_fsdp1_wrappers_are_rejected():
@@ -77,5 +77,5 @@ def test_frozen_quantized_weights_are_saved_separately_from_plain_tensors():
     model = adapted(1)
     flat = FlatParameters(model)
     assert model[0].weight not in flat and model[1].weight in flat
-    tensors, others = split_state(model)
+    tensors, others = split_state_dict(model)
     assert (set(tensors), set(others)) == ({"1.weight", "1.bias"}, {"0.weight"})

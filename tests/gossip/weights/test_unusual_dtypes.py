@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 import gosgd
-from gosgd.gossip.weights.added_tensors import AddedTensors
+from gosgd.gossip.weights.added_tensors import AddedTensorFinder
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.utils.errors import UserError
 
 NAMES = ["float8_e4m3fn", "float8_e5m2", "float8_e4m3fnuz", "float8_e8m0fnu", "float4_e2m1fn_x2"]
@@ -51,14 +51,14 @@ def test_frozen_weight_is_hashed_and_saved_in_checkpoint_only_if_modified(dtype,
     base = filled(dtype, 1)
     model = with_base(base.T if transposed else base)
     flat = FlatParameters(model)
-    tensors = AddedTensors(flat, [model])
+    tensors = AddedTensorFinder(flat, [model])
     for _ in range(2):
         assert not any(added.reason for added in tensors.search(compare_values=True))
-    state = local_state(model, flat)
+    state = unexchanged_state(model, flat)
     assert not state["tensors"]
-    load_local_state(model, state)
+    load_unexchanged_state(model, state)
     base.view(torch.uint8).zero_()
-    assert set(local_state(model, flat)["tensors"]) == {"base"}
+    assert set(unexchanged_state(model, flat)["tensors"]) == {"base"}
 
 
 @pytest.mark.parametrize(
@@ -74,14 +74,14 @@ def test_frozen_weight_with_special_layout_is_hashed_but_not_saved_in_checkpoint
     flat = FlatParameters(model)
     assert flat.fingerprint != FlatParameters(with_base(make(2.0))).fingerprint
     flat.check_complete()
-    assert not AddedTensors(flat, [model]).search(compare_values=True)
+    assert not AddedTensorFinder(flat, [model]).search(compare_values=True)
     assert flat.constants() == {id(model.base)}
-    load_local_state(model, local_state(model, flat))
+    load_unexchanged_state(model, unexchanged_state(model, flat))
 
 
 def test_frozen_meta_tensor_is_not_reported_as_modified():
     model = with_base(torch.empty(3, device="meta"))
-    assert not any(added.reason for added in AddedTensors(FlatParameters(model), [model]).search(True))
+    assert not any(added.reason for added in AddedTensorFinder(FlatParameters(model), [model]).search(True))
 
 
 @pytest.mark.parametrize("others", [torch.float32, torch.float8_e4m3fn], ids=str)

@@ -38,7 +38,7 @@ def test_replaying_event_trace_reproduces_final_weights_exactly(job, capsys):
     capsys.readouterr()
     assert main(["replay", where]) == 0
     assert "largest relative deviation 0.0e+00, tolerance 1e-05" in capsys.readouterr().out
-    RunDirectory(where).add_to_environment(devices=["NVIDIA H200"])
+    RunDirectory(where).update_env_file(devices=["NVIDIA H200"])
     assert main(["replay", where]) == 2
     assert "an event trace of a run on GPUs cannot be replayed" in capsys.readouterr().err
 

@@ -16,7 +16,7 @@ from support.launching import environment, in_step, job_directories, processes, 
 from support.run_files import lines
 
 from gosgd import configs
-from gosgd.launch.jobs.load_config import read, run_folder
+from gosgd.launch.jobs.load_config import read_run_config, resolve_run_dir
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
@@ -179,7 +179,7 @@ def test_torchrun_restart_succeeds_after_first_attempt_failed_on_missing_config(
 @pytest.mark.slow
 def test_run_completion_is_measured_in_epochs_after_batch_size_change(job):
     def finished(*overrides):
-        return make_plan(read("small.yaml", ["run.dir=run", *overrides]), "auto").is_finished()
+        return make_plan(read_run_config("small.yaml", ["run.dir=run", *overrides]), "auto").is_finished()
 
     assert main(["train", "small.yaml", "run.dir=run", "train={epochs: 1}", "data.batch_size=128"]) == 0
     assert finished("train={epochs: 1}", "data.batch_size=64")
@@ -189,16 +189,16 @@ def test_run_completion_is_measured_in_epochs_after_batch_size_change(job):
 def test_copied_run_resumes_in_its_new_directory(job):
     """Its configuration still names the directory of the original."""
     original = RunDirectory("long")
-    original.prepare(read("small.yaml", ["run.dir=long"]), workers=2)
+    original.prepare(read_run_config("small.yaml", ["run.dir=long"]), workers=2)
     original.release()
     shutil.copytree("long", "branch")
-    copy = read("branch/config.resolved.yaml", [])
-    assert [run_folder(copy, resume) for resume in ("auto", "branch")] == [Path("branch")] * 2
+    copy = read_run_config("branch/config.resolved.yaml", [])
+    assert [resolve_run_dir(copy, resume) for resume in ("auto", "branch")] == [Path("branch")] * 2
 
 
 def test_rng_is_seeded_before_importing_module_named_in_override(job):
     (job / "own_split.py").write_text("import numpy as np\n\ndrawn = np.random.rand()\n\ndef points(): pass\n")
-    read("small.yaml", ["data.name=own_split:points"])
+    read_run_config("small.yaml", ["data.name=own_split:points"])
     assert sys.modules["own_split"].drawn == np.random.RandomState(0).rand()
 
 

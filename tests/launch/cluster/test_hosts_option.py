@@ -15,7 +15,7 @@ from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_
 from torch.distributed.run import config_from_args, get_args_parser
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.host_list import find_node_rank, parse
+from gosgd.launch.cluster.host_list import find_node_rank, parse_hosts
 
 
 def lines(capsys, *arguments):
@@ -105,9 +105,9 @@ def test_first_host_rejects_port_in_use(job, capsys):
 
 
 def test_host_list_is_parsed_with_and_without_port():
-    assert parse("a") == (["a"], 29500)
-    assert parse("a:1, b:1") == (["a", "b"], 1)
-    assert parse("[::1]:7,b") == (["::1", "b"], 7)
+    assert parse_hosts("a") == (["a"], 29500)
+    assert parse_hosts("a:1, b:1") == (["a", "b"], 1)
+    assert parse_hosts("[::1]:7,b") == (["::1", "b"], 7)
 
 
 @pytest.mark.parametrize(

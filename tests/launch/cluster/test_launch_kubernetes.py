@@ -276,12 +276,14 @@ def test_names_are_converted_to_valid_kubernetes_names():
 
 
 def test_a_host_needs_shared_memory_for_its_own_workers_only(job):
-    def needed(workers: int, here: int) -> int:
+    def needed(workers: int, local_world_size: int) -> int:
         return make_plan(
-            configs.load("small.yaml", [f"run.workers={workers}"], RunConfig), "never", here=here
+            configs.load("small.yaml", [f"run.workers={workers}"], RunConfig),
+            "never",
+            local_world_size=local_world_size,
         ).shared_memory
 
-    assert needed(8, here=2) == needed(2, here=2) < needed(8, here=8)
+    assert needed(8, local_world_size=2) == needed(2, local_world_size=2) < needed(8, local_world_size=8)
 
 
 def test_balanced_sync_uses_statefulset_with_minimal_shared_memory(job):

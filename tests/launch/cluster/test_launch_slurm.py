@@ -16,8 +16,8 @@ from support.launching import environment, job_directories, processes, steps_mad
 from gosgd import configs
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.slurm import parse_time_limit
-from gosgd.launch.cluster.yaml_job import check_job
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.cluster.yaml_job import load_yaml_job
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -162,7 +162,7 @@ def test_job_checkpoints_before_time_limit_requeues_and_completes(slurm, capsys)
     assert main([*again, "train.steps=500"]) == 0
     assert capsys.readouterr().err == "gosgd: the job will resume the existing run in runs/own\n"
     longer = RunDirectory("runs/own")
-    longer.prepare(read("runs/own/launch.yaml", []), 2)
+    longer.prepare(read_run_config("runs/own/launch.yaml", []), 2)
     longer.release()  # the longer job has started, and was lost before its end
     assert main([*again, "train.steps=500"]) == 0
 
@@ -311,7 +311,9 @@ def test_memory_request_covers_language_model_logits(slurm):
 
 @pytest.mark.parametrize(("setting", "cpus"), [("in_memory: true", 32), ("", 48), ("loader_workers: 8", 80)])
 def test_cpu_request_includes_one_cpu_per_dataloader_worker(job, setting, cpus):
-    assert check_job("small.yaml", [f"data={{name: image_folder, root: photos, {setting}}}"], 1, None, 8).cpus == cpus
+    assert (
+        load_yaml_job("small.yaml", [f"data={{name: image_folder, root: photos, {setting}}}"], 1, None, 8).cpus == cpus
+    )
 
 
 def test_missing_dataset_falls_back_to_default_memory_request_with_notice(slurm, capsys):
@@ -350,7 +352,7 @@ def test_run_directory_owned_by_another_user_is_rejected(job, monkeypatch):
     (job / "theirs").mkdir()
     owner = os.getuid() or 1000
     os.chown(job / "theirs", owner, -1)  # that of root is accepted
-    checked = check_job("small.yaml", ["run.dir=theirs"], 1, 2)
+    checked = load_yaml_job("small.yaml", ["run.dir=theirs"], 1, 2)
     with monkeypatch.context() as patch, pytest.raises(ValueError, match=f"theirs, which belongs to user {owner}"):
         patch.setattr(os, "getuid", lambda: owner + 1)
         patch.setattr(os, "fstat", lambda descriptor: SimpleNamespace(st_uid=owner + 1))

@@ -13,7 +13,7 @@ from support.run_files import lines
 from troubled_jobs import launched, line, troubled
 
 from gosgd.extras.run.health.losses import is_damaged
-from gosgd.launch.diagnosis.tracebacks import format_for_user
+from gosgd.launch.diagnosis.tracebacks import format_user_traceback
 from gosgd.utils import usable_memory
 from gosgd.utils.patches import wrap
 from gosgd.utils.replaced_attributes import REPLACED
@@ -98,7 +98,7 @@ def formatted(call):
     try:
         call()
     except Exception as error:
-        return format_for_user(error)
+        return format_user_traceback(error)
     raise AssertionError("no error")
 
 

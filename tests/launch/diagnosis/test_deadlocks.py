@@ -101,10 +101,10 @@ def test_slow_rank_in_collective_that_peer_already_completed_is_not_a_deadlock()
 
 def test_send_to_any_source_receiver_is_not_a_deadlock():
     sender, receiver = WaitTracker(), WaitTracker()
-    sending = sender.begin_message("send", 0, 1, STEP)
+    sending = sender.begin_p2p("send", 0, 1, STEP)
     summing = receiver.begin_sum(BOTH, 2)
     assert is_deadlock(states((sender, sending), (receiver, summing)))
-    receiver.begin_message("recv", 1, None, STEP)
+    receiver.begin_p2p("recv", 1, None, STEP)
     assert not is_deadlock(states((sender, sending), (receiver, summing)))
 
 

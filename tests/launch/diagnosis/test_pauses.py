@@ -20,7 +20,7 @@ def test_long_computation_is_reported_once_per_source_line():
             RankState(rank=rank, progress=(step,), activity=activity, place=places[rank])
             for rank, activity in enumerate([Activity.WORKS, of_rank_1])
         ]
-        return [pauses.look(states, step, ()) for _ in range(3)]
+        return [pauses.detect_event(states, step, ()) for _ in range(3)]
 
     assert pause(10, 7, Activity.WAITS) == [None, StallEvent.LONG_WORK, None]
     assert pause(20, 7, Activity.WORKS) == [None, None, None]
@@ -32,18 +32,20 @@ def test_compilation_is_announced_and_counts_as_stall_only_after_timeout(monkeyp
     monkeypatch.setattr("gosgd.launch.diagnosis.pauses.time", clock)
     pauses = StallDetector(HangTimeouts(15.0))
 
-    def look(seconds, step, *activities):
+    def detect_event(seconds, step, *activities):
         clock.monotonic = lambda: seconds
-        return pauses.look([RankState(rank=rank, activity=one) for rank, one in enumerate(activities)], step, ())
+        return pauses.detect_event(
+            [RankState(rank=rank, activity=one) for rank, one in enumerate(activities)], step, ()
+        )
 
     compiling = Activity.COMPILES, Activity.WAITS
-    assert look(0, 0, Activity.WORKS) is None
-    assert [look(seconds, 0, *compiling) for seconds in (1, 20, 100)] == [StallEvent.COMPILATION, None, None]
-    assert look(105, 0, Activity.WORKS) is None
-    assert look(106, 9, Activity.WORKS) is None
-    assert [look(seconds, 9, *compiling) for seconds in (107, 125, 500)] == [
+    assert detect_event(0, 0, Activity.WORKS) is None
+    assert [detect_event(seconds, 0, *compiling) for seconds in (1, 20, 100)] == [StallEvent.COMPILATION, None, None]
+    assert detect_event(105, 0, Activity.WORKS) is None
+    assert detect_event(106, 9, Activity.WORKS) is None
+    assert [detect_event(seconds, 9, *compiling) for seconds in (107, 125, 500)] == [
         None,
         StallEvent.COMPILATION,
         StallEvent.LONG_WORK,
     ]
-    assert look(501, 9, Activity.COMPILES, Activity.STANDS) is StallEvent.HANG
+    assert detect_event(501, 9, Activity.COMPILES, Activity.STANDS) is StallEvent.HANG

@@ -7,7 +7,7 @@ import yaml
 from support.commands import main
 
 from gosgd.configs import ConfigError, dump, load
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.trainers.config import RunConfig
 
@@ -38,7 +38,9 @@ def test_interpolation_preserves_types_and_uses_overrides_and_defaults():
 def test_run_dir_interpolation_uses_command_line_overrides(resume):
     Path("runs/s0-w3").mkdir(parents=True)
     Path("runs/s0-w3/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
-    run = read("digits", ["run.dir=runs/s${seed}-w${run.workers}", "seed=5"], workers=3, resume=resume).config
+    run = read_run_config(
+        "digits", ["run.dir=runs/s${seed}-w${run.workers}", "seed=5"], workers=3, resume=resume
+    ).config
     assert run.run.dir == "runs/s5-w3"
 
 
@@ -114,4 +116,4 @@ def test_default_task_options_can_be_set_without_task_name():
 def test_run_directory_containing_interpolation_syntax_can_be_resumed():
     Path("s${seed}").mkdir()
     Path("s${seed}/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
-    assert read("digits", [], resume="s${seed}").config.run.dir == "s${seed}"
+    assert read_run_config("digits", [], resume="s${seed}").config.run.dir == "s${seed}"

@@ -11,7 +11,7 @@ from support.remote_objects import in_new_process, reaped
 from support.run_files import lines, summary_of
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.run_files import run_directory
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -69,7 +69,7 @@ def test_joined_workers_finish_run_after_initial_workers_stop(job, capfd, monkey
             assert founders.returncode == 130
             assert "; the job continues with worker 1 of another launcher (" in err
             with pytest.raises(ValueError, match=r"which an earlier job is still using \(workers: 1\); "):
-                RunDirectory(job / "run").prepare(read("own.yaml", []), 2)
+                RunDirectory(job / "run").prepare(read_run_config("own.yaml", []), 2)
             (job / "slowly").unlink()
 
         until(lambda: steps_made(0) > 20)
@@ -90,7 +90,7 @@ def announced(job):
 
         def announce(*overrides: str) -> ShmDirectory:
             run, made = RunDirectory(job / "run"), ShmDirectory.open(launcher.ask("make_a_job", 3, 2))
-            run.prepare(read("own.yaml", [*overrides, "run.dir=run"]), 2)
+            run.prepare(read_run_config("own.yaml", [*overrides, "run.dir=run"]), 2)
             run.write_job_file(made)
             run.release()
             return made

@@ -248,7 +248,7 @@ def test_a_disk_without_room_for_the_model_is_rejected_before_the_first_step(job
 
 def test_the_temporary_files_of_a_killed_job_are_removed_by_the_next_one(tmp_path):
     program = "import os, sys, pathlib; from gosgd.gossip.communication.membership.shm_directory import ShmDirectory\n"
-    program += "ShmDirectory.create(1, 1).place_tensors(pathlib.Path(sys.argv[1])); os._exit(0)"
+    program += "ShmDirectory.create(1, 1).set_tensor_location(pathlib.Path(sys.argv[1])); os._exit(0)"
     assert run(tmp_path, ["-c", program, str(tmp_path)], environment(), python) == (0, "")
     assert len(list(tmp_path.iterdir())) == 1
     ShmDirectory.create(1, 1).remove()

@@ -52,7 +52,9 @@ def test_hosts_compare_only_code_and_data_files_in_use(tmp_path, monkeypatch, ca
             (tmp_path / host / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / host / name).write_text(text)
         monkeypatch.chdir(tmp_path / host)
-        found.append(LocalFiles.of_script(Script(path="train.py", arguments=("--data", str(Path("images").resolve())))))
+        found.append(
+            LocalFiles.from_script(Script(path="train.py", arguments=("--data", str(Path("images").resolve()))))
+        )
     found[1].warn_of_differences(found[0])
     said = capsys.readouterr().err
     assert expected in said

@@ -15,7 +15,7 @@ from support.tiny_pretrained import TEXTS, make_model, write_lines
 from benchmarks.common import synthetic_images
 from gosgd.configs.loader import recipe_path, recipes
 from gosgd.launch.jobs.config_on_resume import with_stored_settings
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 pytestmark = pytest.mark.usefixtures("job")
@@ -115,20 +115,20 @@ def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
 )
 def test_overriding_lora_rank_on_resume_keeps_other_stored_lora_options(started, resumed, expected, in_file):
     directory = RunDirectory("runs/finetune")
-    directory.prepare(read("finetune", [f"model.lora={started}"]), workers=2)
+    directory.prepare(read_run_config("finetune", [f"model.lora={started}"]), workers=2)
     directory.release()
     if in_file:
         config = yaml.safe_load(recipe_path("finetune").read_text().replace("5e-5", "0.00005"))
         config["model"]["lora"] = yaml.safe_load(resumed)
         Path("job.yaml").write_text(yaml.safe_dump(config))
     given = ("job.yaml", []) if in_file else ("finetune", [f"model.lora={resumed}"])
-    lora = read(*given, resume="auto").config.model.lora
+    lora = read_run_config(*given, resume="auto").config.model.lora
     assert (lora and (lora.rank, lora.alpha)) == expected
 
 
 @pytest.mark.parametrize(("short", "rank"), [("true", 16), ("false", 16), ("8", 8)])
 def test_lora_alpha_can_be_overridden_when_lora_is_configured_as_a_scalar(short, rank):
-    lora = read("finetune", [f"model.lora={short}", "model.lora.alpha=32"]).config.model.lora
+    lora = read_run_config("finetune", [f"model.lora={short}", "model.lora.alpha=32"]).config.model.lora
     assert (lora.rank, lora.alpha) == (rank, 32.0)
 
 
@@ -138,7 +138,7 @@ def test_resume_warns_about_stored_settings_removed_from_config_file():
     )
     Path("with.yaml").write_text(text % "{method: matrix, schedule: ring, rule: 'gosgd:FedProx'}")
     Path("without.yaml").write_text(text % "{method: matrix, schedule: ring}")
-    stored = read("with.yaml", ["run.log_every=3"], 2)
-    assert not with_stored_settings(read("with.yaml", [], None), stored.config).warnings
-    (warning,) = with_stored_settings(read("without.yaml", [], None), stored.config).warnings
+    stored = read_run_config("with.yaml", ["run.log_every=3"], 2)
+    assert not with_stored_settings(read_run_config("with.yaml", [], None), stored.config).warnings
+    (warning,) = with_stored_settings(read_run_config("without.yaml", [], None), stored.config).warnings
     assert 'keeps its stored exchange.rule="gosgd:FedProx";' in warning

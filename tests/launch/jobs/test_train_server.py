@@ -23,7 +23,7 @@ from support.run_files import lines, summary_of
 
 from gosgd.configs import load
 from gosgd.gossip.communication.parameter_server import snapshots
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, supervisor
 from gosgd.trainers.config import RunConfig
@@ -183,7 +183,7 @@ def test_supervisor_waits_for_slow_final_server_snapshot(job, monkeypatch):
 
     monkeypatch.setattr(snapshots, "write", slowly)  # also in the processes, which are forks of this one
     monkeypatch.setattr(supervisor, "_STOP_TIMEOUT_S", 0.0)
-    plan = make_plan(read("small.yaml", [DOWNPOUR, "train.steps=5", f"run.dir={job}/run"]), "never")
+    plan = make_plan(read_run_config("small.yaml", [DOWNPOUR, "train.steps=5", f"run.dir={job}/run"]), "never")
     with fork_server.ForkServer() as server:
         assert supervisor.Supervisor(plan, server).run() == 0
     assert [*(job / "run/checkpoints/server").glob("version-*.safetensors")]

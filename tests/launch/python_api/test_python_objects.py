@@ -81,7 +81,7 @@ def test_class_digest_changes_when_a_dependency_changes(change):
 
 def test_unpickled_notebook_class_and_original_have_independent_globals(store):
     cell = run_cell(CELL)
-    loaded = import_object(store.path_of(cell["Penalty"]))
+    loaded = import_object(store.import_path_for(cell["Penalty"]))
     cell["WIDTH"] = 10
     assert [kind.losses(None, {}, None) for kind in (loaded, cell["Penalty"])] == [4, 11]
     assert loaded.Options.of(weight=1.0).power == 1.5
@@ -150,7 +150,7 @@ def test_reading_and_reporting_a_run_unpickles_nothing(store, tmp_path):
             return Path.touch, (tmp_path / "unpickled",)
 
     shutil.copytree(STORED / "0.2.0/gosgd", tmp_path, dirs_exist_ok=True)
-    path = store.path_of(Marks())
+    path = store.import_path_for(Marks())
     config = gosgd.open_run(tmp_path).config
     config["model"]["name"] = config["exchange"]["peers"] = path
     (tmp_path / "config.resolved.yaml").write_text(json.dumps(config))

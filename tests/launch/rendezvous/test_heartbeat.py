@@ -26,7 +26,7 @@ def test_waiting_for_busy_rank_does_not_time_out_while_it_sends_heartbeats(hosts
     monkeypatch.setattr(heartbeat, "RENDEZVOUS_TIMEOUT_S", 2.0)
     monkeypatch.setattr(heartbeat, "_WAIT_NOTICE_DELAY_S", 0.0)
     with meanwhile(download):
-        assert heartbeat.get_while_alive(hosts, "proposal", writer=0) == "ready"
+        assert heartbeat.wait_for_record(hosts, "proposal", writer=0) == "ready"
     assert capsys.readouterr().err.count("waiting for worker 0's host") == 1
 
 
@@ -35,4 +35,4 @@ def test_waiting_for_rank_times_out_when_its_heartbeat_stops(hosts, monkeypatch)
     with heartbeat.heartbeat(hosts, 0):
         hosts.get("heartbeat/0", 60)
     with pytest.raises(TimeoutError, match="worker 0's host has not answered"):
-        heartbeat.get_while_alive(hosts, "proposal", writer=0)
+        heartbeat.wait_for_record(hosts, "proposal", writer=0)

@@ -131,7 +131,7 @@ def test_unfinished_run_gets_partial_report(finished, tmp_path):
 def test_resumed_run_is_shown_as_unfinished_despite_earlier_summary(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "longer", ignore=shutil.ignore_patterns("report*"))
     assert "(not ended)" not in render_html(read_all([tmp_path / "longer"]), [])
-    RunDirectory(tmp_path / "longer").add_to_environment(job=1)
+    RunDirectory(tmp_path / "longer").update_env_file(job=1)
     assert "longer (not ended)" in render_html(read_all([tmp_path / "longer"]), [])
 
 

@@ -101,7 +101,7 @@ def test_group_mean_excludes_and_counts_runs_without_results(tmp_path):
     assert float(first["loss_std"]) == pytest.approx(np.std(losses, ddof=1))
     assert (first["count"], first["left_out"], single["loss_std"]) == ("3", "1 diverged", "")
     assert tables.group_rows(groups)[1][:3] == ["gosgd", "3 of 4 (1 diverged)", "0.6000 ± 0.3606"]
-    assert len(groups[0].plotted) == 3
+    assert len(groups[0].plotted_runs) == 3
 
 
 def test_mean_curve_of_runs_with_different_lengths_ends_at_mean_of_final_values(tmp_path):

@@ -3,20 +3,20 @@
 import os
 from pathlib import Path
 
-from gosgd.launch.supervisor.supervised_process import Logs
+from gosgd.launch.supervisor.supervised_process import ProcessLogs
 
 
 def test_attempt_numbering_continues_after_old_logs_are_deleted(tmp_path):
-    first, second = (Logs(tmp_path, "worker-0") for _ in range(2))
+    first, second = (ProcessLogs(tmp_path, "worker-0") for _ in range(2))
     for path in (first.stdout, first.stderr):
         path.unlink()
     first.folder.rmdir()
     assert second.folder.name == "attempt-1"
-    assert Logs(tmp_path, "worker-0").folder.name == "attempt-2"
+    assert ProcessLogs(tmp_path, "worker-0").folder.name == "attempt-2"
 
 
 def test_only_the_end_of_a_log_is_read(tmp_path):
-    logs = Logs(tmp_path, "worker-0")
+    logs = ProcessLogs(tmp_path, "worker-0")
     os.truncate(logs.stderr, 1 << 40)
     with logs.stderr.open("a") as file:
         file.write("\none\n\nother\n")
@@ -25,6 +25,6 @@ def test_only_the_end_of_a_log_is_read(tmp_path):
 
 def test_output_goes_to_devnull_if_log_file_cannot_be_created(tmp_path):
     (tmp_path / "worker-0").touch()  # a disk without room for a folder fails likewise
-    logs = Logs(tmp_path, "worker-0")
+    logs = ProcessLogs(tmp_path, "worker-0")
     assert logs.stdout == logs.stderr == Path(os.devnull)
     assert logs.errors() == []

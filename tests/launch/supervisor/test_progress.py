@@ -6,19 +6,19 @@ from support.run_files import lines
 from tqdm import tqdm
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import progress
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import initial_model
+from gosgd.trainers.local_step.train_step import build_initial_model
 from gosgd.trainers.run_files.loggers import Metrics
 
 
 def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monkeypatch):
     monkeypatch.setattr(progress, "_STATUS_LINE_INTERVAL_S", 0.0)
-    plan = make_plan(read("small.yaml", []), "never")
+    plan = make_plan(read_run_config("small.yaml", []), "never")
 
     def write(rank, loss):
         metrics = Metrics(plan.directory.worker_folder(rank) / "metrics.jsonl")
@@ -57,9 +57,11 @@ def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monk
 )
 @pytest.mark.in_ci("*gosgd", "*fully_sync*")
 def test_initial_loss_is_evaluated_on_initial_weights(job, capsys, override):
-    run = read("small.yaml", []).config
+    run = read_run_config("small.yaml", []).config
     data = datasets.build(run.data)
-    expected = evaluate(tasks.build(None, data), initial_model(run, data, data.device), data.test_batches())["loss"]
+    expected = evaluate(tasks.build(None, data), build_initial_model(run, data, data.device), data.test_batches())[
+        "loss"
+    ]
     command = ["train", "small.yaml", override, "run.eval_at_start=true", "--resume=auto"]
     assert main(command) == 0
     (said,) = (line for line in capsys.readouterr().err.splitlines() if line.startswith("before the first step: test"))
@@ -71,7 +73,7 @@ def test_initial_loss_is_evaluated_on_initial_weights(job, capsys, override):
 
 
 def test_every_notice_of_the_workers_is_shown_once(job, capsys):
-    plan = make_plan(read("small.yaml", []), "never")
+    plan = make_plan(read_run_config("small.yaml", []), "never")
     plan.prepare_directory()
     plan.directory.add_notice("from the time before this launcher")
     notices = ["worker 1 gets no samples", "worker 1 gets samples again", "worker 1 gets no samples"]
@@ -101,7 +103,7 @@ def test_progress_bar_keeps_minimum_width_and_drops_overflowing_metrics(columns,
 def test_an_earlier_evaluation_is_not_shown_as_the_current_one(job, capsys, monkeypatch):
     monkeypatch.setattr(progress, "_STATUS_LINE_INTERVAL_S", 0.0)
     monkeypatch.setattr(progress, "_REFRESH_INTERVAL_S", 0.0)
-    plan = make_plan(read("small.yaml", []), "never")
+    plan = make_plan(read_run_config("small.yaml", []), "never")
     plan.directory.path.mkdir(parents=True)
 
     def line_at(step, evaluated_at):

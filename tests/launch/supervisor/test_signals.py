@@ -24,7 +24,7 @@ from support.launching import (
 )
 from support.remote_objects import process_state
 
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, interruption, supervisor
 
@@ -99,7 +99,7 @@ def test_second_sigterm_force_kills_workers_only_after_debounce_interval(job, mo
 
     monkeypatch.setattr(supervisor.WorkerProcess, "poll", counted)
     monkeypatch.setattr(interruption, "_SIGNAL_DEBOUNCE_S", 600.0)
-    plan = make_plan(read("own.yaml", ["run.workers=1", "run.grace_s=600", f"run.dir={job}/run"]), "never")
+    plan = make_plan(read_run_config("own.yaml", ["run.workers=1", "run.grace_s=600", f"run.dir={job}/run"]), "never")
     (job / "slowly").touch()
     with fork_server.ForkServer() as server, meanwhile(signal_the_launcher):
         assert supervisor.Supervisor(plan, server).run() == 128 + signal.SIGTERM

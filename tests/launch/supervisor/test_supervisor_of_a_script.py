@@ -10,7 +10,7 @@ from support.run_files import lines
 from gosgd import GoSGD
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.supervisor.job_spec import Command, JobSpec, Limits
+from gosgd.launch.supervisor.job_spec import Command, JobSpec, ProcessLimits
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -73,7 +73,7 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
         fault=fault,
         directory=RunDirectory(folder / "run"),
         method_traits=GoSGD.supervision("gosgd", GoSGD.Options()),
-        limits=Limits(max_workers=2, restarts=2, grace_s=10.0, threads=1),
+        limits=ProcessLimits(max_workers=2, restarts=2, grace_s=10.0, threads=1),
         workers=2,
         steps=1000,
     )

@@ -48,7 +48,7 @@ def test_each_warning_is_shown_once(job):
 def test_repeated_warnings_are_suppressed_without_hiding_different_ones():
     texts = [f"images/{number}.png is damaged" for number in range(100)] + ["worker 0: no room", "worker 1: no room"]
     lines = [f"2025-01-01 10:00:00,000 WARNING {text}" for text in texts]
-    *damaged, other = LogEcho(everything=False).select(lines, Path("stderr.log"))
+    *damaged, other = LogEcho(echo_all=False).select(lines, Path("stderr.log"))
     assert len(damaged) == 6
     assert damaged[-1].endswith("(similar messages go only to the logs, such as stderr.log)")
     assert other == "gosgd: warning: worker 0: no room"

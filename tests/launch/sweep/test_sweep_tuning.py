@@ -136,7 +136,7 @@ def test_a_sweep_evaluates_twenty_times_by_default(word, every):
 def test_legacy_runs_without_periodic_evaluation_are_reused():
     Path("study.yaml").write_text(TABLE)
     folder = SweepFolder(Path("out"))
-    with folder.prepared(folder.assign(combinations("study.yaml", ["run.eval_every=0", "seed=0,1"]))):
+    with folder.lock_and_prepare(folder.assign(combinations("study.yaml", ["run.eval_every=0", "seed=0,1"]))):
         entries = folder.assign(combinations("study.yaml", ["seed=1,2"]))
     assert [(one.run.name, one.loaded.config.run.eval_every) for one in entries] == [("seed-1", 0), ("seed-2", 0)]
 

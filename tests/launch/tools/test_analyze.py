@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, to_tensor
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.completed_run import load_completed_run, load_weight_history
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import initial_model
+from gosgd.trainers.local_step.train_step import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 CONFIG = """\
@@ -41,7 +41,7 @@ def finished(tmp_path):
     run = load(tmp_path / "job.yaml", [], RunConfig).config
     directory.resolved.write_text(dump(run))
     data = datasets.build(run.data)
-    model = initial_model(run, data, torch.device("cpu"))
+    model = build_initial_model(run, data, torch.device("cpu"))
     flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizer_setup.build(run, model, data)))
     folder = directory.checkpoints / "worker-0"
     about = CheckpointMetadata(90, 0, 1, 0, 0, "gosgd", "sgd", flat.fingerprint, flat.dimension, {})
@@ -88,7 +88,7 @@ def test_analyze_samples_all_classes_from_class_sorted_dataset(tmp_path, capsys)
     directory.final.mkdir(parents=True)
     run = load(tmp_path / "job.yaml", [], RunConfig).config
     directory.resolved.write_text(dump(run))
-    model = initial_model(run, datasets.build(run.data), torch.device("cpu"))
+    model = build_initial_model(run, datasets.build(run.data), torch.device("cpu"))
     with torch.no_grad():
         model.head.classifier.bias[0] = 100  # always class 0
     save_file(model.state_dict(), directory.final / "model.safetensors")

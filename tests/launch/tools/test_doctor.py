@@ -98,7 +98,7 @@ def test_missing_or_outdated_library_fails_check(monkeypatch):
     ],
 )
 def test_rdma_check_requires_sufficient_memlock_limit(monkeypatch, up, limit, broken, said):
-    monkeypatch.setattr(checks, "rdma", lambda: up)
+    monkeypatch.setattr(checks, "has_rdma", lambda: up)
     monkeypatch.setattr(resource, "getrlimit", lambda which: (limit, limit))
     found = {one.name: one for one in checks.devices()}["RDMA"]
     assert (found.broken, said in found.value) == (broken, True), found.value
@@ -108,7 +108,7 @@ def test_an_exception_in_one_check_is_reported_and_the_other_checks_run(monkeypa
     def fail() -> bool:
         raise RuntimeError("CUDA error: out of memory\nCompile with TORCH_USE_CUDA_DSA")
 
-    monkeypatch.setattr(checks, "rdma", fail)
+    monkeypatch.setattr(checks, "has_rdma", fail)
     monkeypatch.setattr(exchange_test, "run", lambda timeout_s: [])
     found = checks.check_everything(1.0)
     (broken,) = [one for one in found["devices"] if one.broken]

@@ -16,7 +16,7 @@ from gosgd.trainers.checkpoints.selection import (
     CHECKPOINTS_TO_KEEP,
     Checkpoints,
     CommonStep,
-    check_size,
+    check_checkpoint_numel,
     find_common_step,
 )
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
@@ -69,7 +69,7 @@ def test_concurrently_deleted_checkpoint_is_not_reported_as_corrupt(tmp_path, mo
     save(tmp_path, 0, 2)
     listed = [(step, path_of(tmp_path, 0, step)) for step in (1, 2)]
     monkeypatch.setattr(selection, "_list_checkpoints", lambda *_: listed)
-    check_size(tmp_path, ABOUT.dimension)
+    check_checkpoint_numel(tmp_path, ABOUT.dimension)
     assert not caplog.text
 
 

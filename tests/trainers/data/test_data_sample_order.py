@@ -99,7 +99,7 @@ def test_shuffle_order_differs_per_rank_restart_epoch_and_seed():
 
 def test_augmentation_and_shuffling_use_separate_rng_streams():
     order = SampleOrder(50, 5, SamplerSpec(rank=0, world_size=1, seed=0))
-    assert order.augmentation(0).integers(2**60) != order.loading_seed(0, 0) != make_rng(0, 0).integers(2**60)
+    assert order.augmentation_rng(0).integers(2**60) != order.loading_seed(0, 0) != make_rng(0, 0).integers(2**60)
 
 
 def test_batch_positions_roll_over_to_next_epoch():

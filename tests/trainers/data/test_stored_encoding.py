@@ -14,7 +14,7 @@ import gosgd
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.config_on_join import plan_with_host_settings
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.trainers.data import build
@@ -41,7 +41,7 @@ def project(tmp_path, monkeypatch):
 
 
 def train(*overrides):
-    plan = make_plan(read("job.yaml", overrides), "auto")
+    plan = make_plan(read_run_config("job.yaml", overrides), "auto")
     plan.prepare_directory()
     try:
         Worker(plan.run, plan.directory, Job.from_environment(), resume=True).work()
@@ -89,7 +89,7 @@ def test_warm_start_reports_class_mismatch(capsys):
 
 
 def test_joining_host_receives_feature_encoding_of_job():
-    first = make_plan(read("job.yaml", []), "never")
+    first = make_plan(read_run_config("job.yaml", []), "never")
     ROWS.assign(age=ROWS.age + 5).replace("Lyon", "Nice").to_csv("other.csv", index=False)
     joined = plan_with_host_settings(_make_job_description(first, "train"), ["data.path=other.csv"], 1, None)
     assert joined.encoding == first.encoding

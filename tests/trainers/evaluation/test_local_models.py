@@ -9,7 +9,7 @@ from support.train_workers import train as train_workers
 
 import gosgd
 from gosgd.launch.supervisor.progress import format_summary
-from gosgd.launch.supervisor.shard_results import format_shards
+from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.shards import ShardContents
 from gosgd.trainers.evaluation.local_results import average_local_metrics
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -107,5 +107,5 @@ def test_summary_reports_missing_workers_and_lost_push_sum_mass(tmp_path):
 
 def test_many_shards_are_summarized_as_min_median_max(tmp_path):
     write_shards(RunDirectory(tmp_path), [ShardContents(size, None) for size in range(1, 98)], [])
-    rows = [line.split()[:2] for line in format_shards(RunDirectory(tmp_path)).splitlines()[1:]]
+    rows = [line.split()[:2] for line in format_shard_results(RunDirectory(tmp_path)).splitlines()[1:]]
     assert rows == [["97", "workers"], ["min", "1"], ["median", "49"], ["max", "97"]]

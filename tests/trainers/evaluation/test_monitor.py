@@ -10,7 +10,7 @@ from support.overshooting import held_out_loss, write_job
 
 import gosgd
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.progress import format_summary
 from gosgd.trainers.trainer import Worker
@@ -29,7 +29,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def plan(*overrides):
-    return make_plan(read("job.yaml", ["run.dir=run", "exchange={method: none}", *overrides], 1), "auto")
+    return make_plan(read_run_config("job.yaml", ["run.dir=run", "exchange={method: none}", *overrides], 1), "auto")
 
 
 def train(*overrides):

@@ -4,7 +4,7 @@ import pytest
 from support.commands import main
 from support.run_files import lines
 
-from gosgd.trainers.local_step.data_wait import WaitWindow
+from gosgd.trainers.local_step.data_wait import DataWaitStats
 
 SLOW_DISK = """
 import time
@@ -34,7 +34,7 @@ class Samples(torch.utils.data.Dataset):
     ],
 )
 def test_only_sustained_waits_count_as_starvation(waits, compute_s, on_gpu, is_starved):
-    window = WaitWindow(0, len(waits), sum(waits), max(waits))
+    window = DataWaitStats(0, len(waits), sum(waits), max(waits))
     assert window.is_starved(sum(waits) + compute_s * len(waits), on_gpu) == is_starved
 
 

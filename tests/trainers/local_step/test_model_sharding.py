@@ -6,14 +6,14 @@ from support.remote_objects import answers, ask_all, in_new_process, reaped
 from support.sharded_groups import SHARDS, Process
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, JOB
+from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, SHM_DIR_ENV
 
 
 @contextlib.contextmanager
 def processes_of(workers):
     """The processes of a job on this host."""
     directory = ShmDirectory.create(workers, workers)
-    job = {JOB: str(directory.path), "WORLD_SIZE": str(workers * SHARDS)}
+    job = {SHM_DIR_ENV: str(directory.path), "WORLD_SIZE": str(workers * SHARDS)}
     try:
         with reaped([]) as processes:
             for rank in range(workers * SHARDS):

@@ -20,7 +20,7 @@ from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.local_step.train_step import LocalTrainer, to_channels_last
 from gosgd.trainers.torch_settings import rng_state
 from gosgd.trainers.torch_settings.precision import Precision
-from gosgd.trainers.torch_settings.profiling import Profile, ProfileOptions
+from gosgd.trainers.torch_settings.profiling import ProfileOptions, StepProfiler
 
 RUN = """
 name: tiny
@@ -237,7 +237,7 @@ def test_channels_last_survives_parameter_flattening_and_changes_fingerprint(tmp
 
 
 def test_profiler_trace_labels_phases_of_requested_steps(tmp_path):
-    profile = Profile(ProfileOptions(start=3, steps=2), tmp_path / "profile" / "trace.json")
+    profile = StepProfiler(ProfileOptions(start=3, steps=2), tmp_path / "profile" / "trace.json")
     local = trainer(tmp_path, nn.Linear(6, 3), task(), "train.grad_accum_steps=2", profile=profile)
     for step in range(8):
         local.step(step)
@@ -252,7 +252,7 @@ def test_profiler_trace_labels_phases_of_requested_steps(tmp_path):
 
 
 def test_profiler_trace_is_written_if_run_ends_during_profiling(tmp_path):
-    profile = Profile(ProfileOptions(start=0, steps=100), tmp_path / "trace.json")
+    profile = StepProfiler(ProfileOptions(start=0, steps=100), tmp_path / "trace.json")
     profile.begin()
     with profile.range("data"):
         torch.ones(3).sum()
@@ -262,7 +262,7 @@ def test_profiler_trace_is_written_if_run_ends_during_profiling(tmp_path):
 
 
 def test_profiler_is_disabled_by_default():
-    profile = Profile()
+    profile = StepProfiler()
     profile.begin()
     with profile.range("data") as nothing:
         assert nothing is None

@@ -9,14 +9,14 @@ from torch import nn
 from torch.utils.data import TensorDataset, default_collate
 
 from gosgd.configs import dump, load
-from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.base import RegularizerConfig
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
 
 RUN = """
 name: tiny
@@ -95,10 +95,10 @@ def test_custom_regularizer_without_options_class_hooks_configured_layer_or_acti
 def test_legacy_run_keeps_regularizing_layer_outputs_on_resume(tmp_path, monkeypatch, config):
     monkeypatch.chdir(tmp_path)
     copy_of("8466932/regularized")
-    shade, vcl = read(config, [], resume="run").config.regularizers
+    shade, vcl = read_run_config(config, [], resume="run").config.regularizers
     assert (shade.at, vcl.at, vcl.share_beta) == ("layer", "layer", False)
     changed = "regularizers=[{name: shade, at: activation}, {name: vcl}, {name: edm}]"
-    places = [one.at for one in read(config, [changed], resume="run").config.regularizers]
+    places = [one.at for one in read_run_config(config, [changed], resume="run").config.regularizers]
     assert places == ["activation", "layer", "activation"]
 
 
@@ -135,7 +135,7 @@ def gradients_on_sequences(folder, regularizer, *overrides):
     ]
     run = load(folder / "run.yaml", [*parts, *overrides], RunConfig).config
     data, device = datasets.build(run.data), torch.device("cpu")
-    model = initial_model(run, data, device)
+    model = build_initial_model(run, data, device)
     batches, regularizers = data.batches(rank=0, world_size=1, seed=0), regularizer_setup.build(run, model, data)
     LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data)).step(0)
     return [parameter.grad for parameter in model.parameters()]

@@ -13,7 +13,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import data
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.text.text_dataset import TextConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, build_model, initial_model
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, build_model
 from gosgd.trainers.tasks import Classification, LanguageModel
 from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
@@ -64,7 +64,7 @@ def test_initial_weights_are_independent_of_import_side_effects(tmp_path, monkey
     (tmp_path / "own_seeded.py").write_text(SEEDED)
     monkeypatch.syspath_prepend(str(tmp_path))
     run = load(tmp_path / "run.yaml", ["model={name: 'own_seeded:net'}", "seed=1"], RunConfig).config
-    others, first = (initial_model(run, data.build(run.data), torch.device("cpu")) for _ in range(2))
+    others, first = (build_initial_model(run, data.build(run.data), torch.device("cpu")) for _ in range(2))
     assert torch.equal(others[1].weight, first[1].weight)
 
 
@@ -139,5 +139,5 @@ def test_random_constants_of_a_model_are_the_same_in_all_workers(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:with_constants'}}"], RunConfig).config
     digits = data.build(run.data)
-    one, other = (initial_model(run, digits, torch.device("cpu")) for _ in range(2))
+    one, other = (build_initial_model(run, digits, torch.device("cpu")) for _ in range(2))
     assert one.constants == other.constants

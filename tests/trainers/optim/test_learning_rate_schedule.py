@@ -16,7 +16,7 @@ from gosgd.trainers.optim.learning_rate_schedule import (
     ConstantConfig,
     CosineConfig,
     ExponentialConfig,
-    LearningRate,
+    LearningRateScheduler,
     MultistepConfig,
     build,
 )
@@ -117,7 +117,7 @@ def optimizer_of(*rates):
 
 def test_schedule_scales_base_lr_of_each_parameter_group():
     optimizer = optimizer_of(0.1, 0.4)
-    rate = LearningRate(optimizer, build(MultistepConfig(milestones=[10], gamma=0.5)), 100)
+    rate = LearningRateScheduler(optimizer, build(MultistepConfig(milestones=[10], gamma=0.5)), 100)
     assert rate.set(0) == 1 and rate.set(10) == 0.5
     assert [group["lr"] for group in optimizer.param_groups] == [0.05, 0.2]
     rate.set(3)
@@ -127,12 +127,12 @@ def test_schedule_scales_base_lr_of_each_parameter_group():
 def test_base_lr_is_preserved_after_loading_optimizer_state():
     schedule = build(MultistepConfig(milestones=[10], gamma=0.5))
     first = optimizer_of(0.1)
-    LearningRate(first, schedule, 100).set(20)
+    LearningRateScheduler(first, schedule, 100).set(20)
     for state_comes_first in (True, False):
         second = optimizer_of(0.1)
         if state_comes_first:
             second.load_state_dict(first.state_dict())
-        rate = LearningRate(second, schedule, 100)
+        rate = LearningRateScheduler(second, schedule, 100)
         if not state_comes_first:
             second.load_state_dict(first.state_dict())
         rate.set(21)

@@ -13,9 +13,9 @@ from gosgd.configs import load
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model
 from gosgd.trainers.optim import QHM
-from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
+from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRateScheduler
 from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, param_group_options, restore
 from gosgd.trainers.torch_settings.precision import Precision
 
@@ -217,7 +217,7 @@ def test_custom_optimizer_follows_lr_schedule(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [], RunConfig).config
     data = datasets.build(run.data)
-    model = initial_model(run, data, torch.device("cpu"))
+    model = build_initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)
     local = LocalTrainer(run, model, model, batches, torch.device("cpu"))
     rates = []
@@ -240,7 +240,7 @@ def test_optimizer_factory_can_define_parameter_groups(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [f"optimizer={{name: '{__name__}:by_shape', lr: 0.1}}"], RunConfig).config
     data = datasets.build(run.data)
-    model = initial_model(run, data, torch.device("cpu"))
+    model = build_initial_model(run, data, torch.device("cpu"))
     batches = data.batches(rank=0, world_size=1, seed=0)
     local = LocalTrainer(run, model, model, batches, torch.device("cpu"))
     assert [len(group["params"]) for group in local.optimizer.param_groups] == [2, 2]
@@ -289,12 +289,12 @@ def test_restore_keeps_new_hyperparameters_and_saved_counters():
     model = network()
     first = Counting(model.parameters(), lr=0.1, momentum=0.9)
     then = param_group_options(first)
-    LearningRate(first, lambda step, total: 0.5, 10).set(0)
+    LearningRateScheduler(first, lambda step, total: 0.5, 10).set(0)
     trained(model, first)
     for lr in (0.1, 0.02):
         second = Counting(model.parameters(), lr=lr, momentum=0.8)
         assert restore(second, first.state_dict(), then, param_group_options(second))
-        LearningRate(second, lambda step, total: 0.5, 10).set(0)
+        LearningRateScheduler(second, lambda step, total: 0.5, 10).set(0)
         (group,) = second.param_groups
         assert (group["lr"], group["momentum"], group["count"]) == (0.5 * lr, 0.8, 5)
         assert len(second.state) == 6

@@ -42,7 +42,7 @@ def fail(series, step, figures):
 def write(tmp_path, steps, *names, overrides=()):
     """Lines of a worker and of the consensus in one job of the run `tmp_path/run`."""
     loaded = load("digits", [f"run.loggers={json.dumps(names)}", *overrides], RunConfig)
-    loggers.check(loaded.config.run.loggers)
+    loggers.check_logger_names(loaded.config.run.loggers)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     for series in ("worker-0", "consensus"):
@@ -172,7 +172,7 @@ def test_resumed_job_continues_existing_mlflow_runs(tmp_path, monkeypatch):
 def test_metric_names_are_sanitized_for_mlflow():
     names = ["exchange/mass", "recall@5", "regularizers/l1:L1", "regularizers.0.layer_weights.features.*"]
     accepted = ["exchange/mass", "recall_5", "regularizers/l1_L1", "regularizers.0.layer_weights.features._"]
-    assert [loggers.mlflow_name(name) for name in names] == accepted
+    assert [loggers.sanitize_mlflow_key(name) for name in names] == accepted
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_metric_names_are_sanitized_for_mlflow():
 )
 def test_unknown_loggers_are_rejected(name, message):
     with pytest.raises(ValueError, match=message):
-        loggers.check([name])
+        loggers.check_logger_names([name])
 
 
 def test_wandb_output_directory_is_not_mistaken_for_installed_package(tmp_path, monkeypatch):
@@ -194,7 +194,7 @@ def test_wandb_output_directory_is_not_mistaken_for_installed_package(tmp_path, 
     monkeypatch.setattr(sys, "path", [str(tmp_path)])  # without the package, if it is installed
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     with pytest.raises(ValueError, match="logger 'wandb' needs a package: pip install wandb"):
-        loggers.check(["wandb"])
+        loggers.check_logger_names(["wandb"])
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from gosgd.launch.cli import main
 from gosgd.trainers import data, tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
-from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
+from gosgd.trainers.local_step.train_step import LocalTrainer, build_initial_model, worker_batches
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Classification, Task
 from gosgd.trainers.tasks.base import IGNORE_INDEX
@@ -137,7 +137,7 @@ def trained(*overrides: str, steps: int = 30):
     """Figures of the last training steps and of the held-out samples."""
     run = load("text.yaml", overrides, RunConfig).config
     samples, device = data.build(run.data), torch.device("cpu")
-    model, task = initial_model(run, samples, device), tasks.build(run.task, samples)
+    model, task = build_initial_model(run, samples, device), tasks.build(run.task, samples)
     local = LocalTrainer(run, model, model, worker_batches(run, samples, (0, 0), 1), device, task=task)
     for step in range(steps):
         if step == steps - 5:
@@ -366,7 +366,7 @@ def test_model_to_be_sharded_skips_cpu_forward_pass(monkeypatch):
     samples = data.build(run.data)
     samples.device = torch.device("cuda")
     monkeypatch.setattr(samples, "example", None)
-    initial_model(run, samples, torch.device("cpu"))
+    build_initial_model(run, samples, torch.device("cpu"))
 
 
 @pytest.mark.parametrize(("classes", "top_k", "k"), [(100, None, 5), (10, 3, 3)])

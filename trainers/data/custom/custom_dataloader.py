@@ -61,7 +61,7 @@ class LoaderData(Data):
 
     def __init__(self, train: Any, test: Any, config: CustomData, encoding: Encoding | None, regression: bool) -> None:
         path, num_classes = config.path, 0 if regression else config.classes or 0
-        self._checked_classes = num_classes
+        self._num_label_classes = num_classes
         if test is None:
             raise UserError(
                 f"{path}: cannot hold out samples for testing from an IterableDataset or a DataLoader with its own"
@@ -95,7 +95,7 @@ class LoaderData(Data):
         self._is_on_cpu = is_on_cpu(first_batch)
         self._sample_bytes = bytes_per_sample(first_batch)
         super().__init__(input_shape(first_batch), num_classes, batch_size=config.batch_size or 1)
-        self.task, self._shard = default_task(first_batch), config.shard
+        self.task, self._should_shard = default_task(first_batch), config.shard
         if regression:
             target_scale = None if encoding is None else encoding.preprocessing.target_scale
             targets = map(get_targets, self._evaluation(self._train, SAMPLES_FOR_MOMENTS))
@@ -152,8 +152,8 @@ class LoaderData(Data):
                 "train.sampling 'sharded' needs a data set with random access, but this loader controls its own"
                 " sampling; return a map-style Dataset, split by rank in your loader, or use 'independent'"
             )
-        shard = (reader.rank % world_size, world_size) if self._shard else (0, 1)
-        if is_iterable and self._shard and world_size > 1 and reader.rank == reader.incarnation == 0:
+        shard = (reader.rank % world_size, world_size) if self._should_shard else (0, 1)
+        if is_iterable and self._should_shard and world_size > 1 and reader.rank == reader.incarnation == 0:
             _log.info(
                 "%s is split among %d workers: worker r takes samples r, r + %d, ..., and the other parts in later"
                 " epochs (set data.shard=false if it already shards itself by rank)",
@@ -180,9 +180,9 @@ class LoaderData(Data):
                     self._train, ((index + epoch) % num_shards, num_shards), pin_memory=self._pins_memory()
                 )
             generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
-            _reseed(loader, int(generator.integers(2**63)), epoch)
+            _reseed_loader(loader, int(generator.integers(2**63)), epoch)
             num_batches = 0
-            for batch in _iter_converted_batches(loader, self._checked_classes, self.device):
+            for batch in _iter_converted_batches(loader, self._num_label_classes, self.device):
                 num_batches += 1
                 if num_batches > position:
                     yield (epoch, num_batches - 1), batch
@@ -203,12 +203,12 @@ class LoaderData(Data):
         self, loader: DataLoader[Any], most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
         num_samples, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
-        _reseed(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
+        _reseed_loader(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
         if shard.workers > 1:
             sampler: Any = loader_copy.batch_sampler
             batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
             vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
-        for batch in _iter_converted_batches(loader_copy, self._checked_classes, self.device):
+        for batch in _iter_converted_batches(loader_copy, self._num_label_classes, self.device):
             yield batch
             num_samples += len(get_targets(batch))
             if most is not None and num_samples >= most:
@@ -247,7 +247,7 @@ def copy_loader(
     return loader_copy
 
 
-def _reseed(loader: DataLoader[Any], seed: int, epoch: int) -> None:
+def _reseed_loader(loader: DataLoader[Any], seed: int, epoch: int) -> None:
     """Seed all of a loader's generators, and call `set_epoch` on its samplers and dataset where available."""
     generator = torch.Generator().manual_seed(seed)
     loader.generator = generator

@@ -122,7 +122,7 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
     }
     config = config.model_copy(update=batch_sizes)
     if _has_random_access(train) and (test is None or _has_random_access(test)):
-        return _from_datasets(train, test, config, needs_validation, encoding, regression)
+        return _build_map_style_data(train, test, config, needs_validation, encoding, regression)
     if needs_validation:
         raise _no_validation_split_error(path, "it has no random access")
     return LoaderData(train, test, config, encoding, regression)
@@ -145,10 +145,10 @@ def _has_random_access(split: Any) -> bool:
     return has_standard_sampler(split) if isinstance(split, DataLoader) else not isinstance(split, IterableDataset)
 
 
-def _from_datasets(
+def _build_map_style_data(
     train: Any, test: Any, config: CustomData, needs_validation: bool, encoding: Encoding | None, regression: bool
 ) -> MapStyleData:
-    path, train_source = config.path, _make_source(train, config.path)
+    path, train_source = config.path, _make_dataset_source(train, config.path)
     if test is None:
         order = torch.from_numpy(np.random.RandomState(0).permutation(len(train_source)))
         test_size = max(1, round(config.test_fraction * len(order)))
@@ -161,7 +161,7 @@ def _from_datasets(
             train_source.subset(ids.sort().values) for ids in (order[:test_size], order[test_size:])
         )
     else:
-        test_source = _make_source(test, path)
+        test_source = _make_dataset_source(test, path)
     if needs_validation:  # split now: labels loaded below would make the split stratified, and thus change it
         train_remainder, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
         assert isinstance(train_remainder, DatasetSource) and isinstance(validation, DatasetSource)
@@ -248,7 +248,7 @@ def _remap_labels(source: DatasetSource, names: list[str], split_name: str) -> D
     return replace(source, labels=mapping[source.labels], mapping=mapping)
 
 
-def _make_source(split: Any, path: str) -> DatasetSource:
+def _make_dataset_source(split: Any, path: str) -> DatasetSource:
     dataset = split.dataset if isinstance(split, DataLoader) else split
     if not hasattr(dataset, "__len__") or not len(dataset):
         raise UserError(f"{path}: got a {type(dataset).__name__} without samples or without __len__")

@@ -19,13 +19,13 @@ class ShardedIterableDataset(IterableDataset[Any]):
     """
 
     def __init__(self, dataset: IterableDataset[Any], index: int, count: int, has_init_fn: bool) -> None:
-        self.dataset, self._index, self._count, self._has_init_fn = dataset, index, count, has_init_fn
+        self.dataset, self._shard_index, self._num_shards, self._has_init_fn = dataset, index, count, has_init_fn
 
     def __len__(self) -> int:
-        return len(range(self._index, len(self.dataset), self._count))  # type: ignore[arg-type]
+        return len(range(self._shard_index, len(self.dataset), self._num_shards))  # type: ignore[arg-type]
 
     def __iter__(self) -> Iterator[Any]:
-        shard_index, num_shards, worker_info = self._index, self._count, get_worker_info()
+        shard_index, num_shards, worker_info = self._shard_index, self._num_shards, get_worker_info()
         if worker_info is None or self._has_init_fn:
             return islice(self.dataset, shard_index, None, num_shards)
         samples, splits_itself = _iter_and_detect_sharding(self.dataset)

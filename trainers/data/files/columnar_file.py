@@ -37,7 +37,7 @@ class ColumnarFile:
         """Yield the given columns (all by default) in batches of at most `rows` rows. Oversized rows are rejected."""
         row_offset = 0
         for batch in self._batches(rows, columns):
-            if (oversized_row := _first_large_row(batch)) is not None:
+            if (oversized_row := _first_oversized_row(batch)) is not None:
                 raise record_too_large_error(f"{self._file.path}, row {row_offset + oversized_row + 1}", "bytes")
             yield batch
             row_offset += batch.num_rows
@@ -92,7 +92,7 @@ class ColumnarFile:
         return pa.ipc.open_stream(source)
 
 
-def _first_large_row(batch: pa.RecordBatch) -> int | None:
+def _first_oversized_row(batch: pa.RecordBatch) -> int | None:
     if batch.nbytes <= MAX_RECORD_SIZE:
         return None
     # Exclude dictionary-encoded columns, because the size of every slice would include the whole shared dictionary.

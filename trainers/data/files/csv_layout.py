@@ -48,7 +48,7 @@ def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLa
     lines = list(islice(file.lines(), _MAX_TITLE_ROWS))
     fallback_layout = CsvLayout(",", None, [])
     for line_number, line in enumerate(lines, start=1):
-        cells_by_delimiter = {delimiter: _split(line, delimiter) for delimiter in _DELIMITERS}
+        cells_by_delimiter = {delimiter: _split_line(line, delimiter) for delimiter in _DELIMITERS}
         widest_first = sorted(
             cells_by_delimiter, key=lambda delimiter: (-len(cells_by_delimiter[delimiter]), delimiter != ",")
         )
@@ -61,13 +61,13 @@ def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLa
         if fallback_layout.header is None and cells_by_delimiter[best_delimiter]:
             fallback_layout = CsvLayout(best_delimiter, CsvRow(line_number, cells_by_delimiter[best_delimiter]), [])
         if line_number < len(lines) and _is_table_row(
-            cells_by_delimiter[best_delimiter], _split(lines[line_number], best_delimiter)
+            cells_by_delimiter[best_delimiter], _split_line(lines[line_number], best_delimiter)
         ):
             break  # the data has begun, so a later cell such as `text` is a value, not a column name
     return fallback_layout
 
 
-def _split(line: str, delimiter: str) -> Cells:
+def _split_line(line: str, delimiter: str) -> Cells:
     return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
 
 
@@ -79,11 +79,11 @@ def _is_table_row(cells: Cells, next_row: Cells) -> bool:
 
 def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
     """Return the delimiter that yields the most numeric rows. `parse_rows` parses the first rows with a delimiter."""
-    scores = {delimiter: _score(parse_rows(delimiter)) for delimiter in _DELIMITERS}
+    scores = {delimiter: _score_delimiter(parse_rows(delimiter)) for delimiter in _DELIMITERS}
     best_delimiter = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
     if scores[best_delimiter].rows:
         return best_delimiter
-    space_score = _score(parse_rows(" "))
+    space_score = _score_delimiter(parse_rows(" "))
     if space_score.rows and 2 * space_score.numbers >= space_score.cells:
         return " "
     # A purely categorical table has no numbers, and its cells may contain spaces, so prefer consistent row widths.
@@ -98,7 +98,7 @@ def _count_consistent_rows(records: Sequence[CsvRow]) -> int:
     return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
-def _score(records: Sequence[CsvRow]) -> _DelimiterScore:
+def _score_delimiter(records: Sequence[CsvRow]) -> _DelimiterScore:
     rows = [record.cells for record in records if len(record.cells) > 1 and _count_numeric_cells(record)]
     if not rows:
         return _DelimiterScore(0, 0, 0)
@@ -133,7 +133,7 @@ def layout_by_cells(
     first_row, *other_rows = records
     is_ambiguous = False
     if header is None:
-        header, is_ambiguous = _is_header(first_row.cells, _cells(other_rows), target, expected)
+        header, is_ambiguous = _detect_header(first_row.cells, _row_cells(other_rows), target, expected)
     if not header:
         return CsvLayout(delimiter, None, records, is_ambiguous)
     while len(other_rows) > 1 and _is_units_row(other_rows[0], other_rows[1:]):
@@ -141,7 +141,7 @@ def layout_by_cells(
     return CsvLayout(delimiter, first_row, other_rows, is_ambiguous)
 
 
-def _cells(records: Sequence[CsvRow]) -> list[Cells]:
+def _row_cells(records: Sequence[CsvRow]) -> list[Cells]:
     return [record.cells for record in records]
 
 
@@ -161,7 +161,7 @@ def _find_first_data_row(records: Sequence[CsvRow]) -> int:
     row_shapes = [(len(record.cells), _count_numeric_cells(record)) for record in records]
     most_common = Counter(shape for shape in row_shapes if shape[1]).most_common(1)
     if not most_common:  # purely categorical table
-        rows = _cells(records)
+        rows = _row_cells(records)
         return next((i for i, row in enumerate(rows[:_MAX_TITLE_ROWS]) if _values_recur(row, rows[i + 1 :])), 0)
     (usual_width, usual_numbers), _ = most_common[0]
     return next(i for i, (width, count) in enumerate(row_shapes) if width == usual_width and 2 * count > usual_numbers)
@@ -194,7 +194,9 @@ def _is_units_row(record: CsvRow, rows_below: Sequence[CsvRow]) -> bool:
     )
 
 
-def _is_header(first_row: Cells, rows: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
+def _detect_header(
+    first_row: Cells, rows: list[Cells], target: str | int, expected: Sequence[str]
+) -> tuple[bool, bool]:
     """Return (the first row is a header, the guess is uncertain). Column names may be numeric."""
     if not any(map(is_number, first_row)):
         return not _values_recur(first_row, rows), False

@@ -63,23 +63,25 @@ class StrayQuoteDetector:
 
     def __init__(self, path: Path, delimiter: str, *, has_spaces: bool = False) -> None:
         self._path = path
-        self._delimiter = re.compile(re.escape(delimiter) + ("" if has_spaces else "(?! )"))
+        self._delimiter_pattern = re.compile(re.escape(delimiter) + ("" if has_spaces else "(?! )"))
         self._num_rows = 0
         self._num_suspicious = 0
-        self._first_suspicious: CsvRow | None = None
+        self._first_suspicious_row: CsvRow | None = None
 
     def check(self, row: CsvRow) -> None:
         self._num_rows += 1
         if any(self._contains_merged_rows(row.cells, column) for column, cell in enumerate(row.cells) if "\n" in cell):
             self._num_suspicious += 1
-            self._first_suspicious = self._first_suspicious or row
+            self._first_suspicious_row = self._first_suspicious_row or row
 
     def _contains_merged_rows(self, cells: Cells, column: int) -> bool:
         """Return whether the lines of a multi-line cell would form full-width rows if its quotes were removed."""
         lines = [line for line in cells[column].split("\n") if line.strip()]
         if len(lines) < 2:
             return False
-        first_line_count, *inner_counts, last_line_count = (len(self._delimiter.findall(line)) for line in lines)
+        first_line_count, *inner_counts, last_line_count = (
+            len(self._delimiter_pattern.findall(line)) for line in lines
+        )
         delimiters_per_row = len(cells) - 1
         return (
             first_line_count >= delimiters_per_row - column
@@ -89,12 +91,12 @@ class StrayQuoteDetector:
 
     def warning(self) -> str | None:
         """Return a warning if any checked row appears to contain stray quotes, else None."""
-        if self._first_suspicious is None:
+        if self._first_suspicious_row is None:
             return None
         # With one column, any multi-line cell looks like merged rows, so do not warn if over 10% of rows have one.
-        if len(self._first_suspicious.cells) == 1 and self._num_suspicious > max(1, self._num_rows // 10):
+        if len(self._first_suspicious_row.cells) == 1 and self._num_suspicious > max(1, self._num_rows // 10):
             return None
-        line, cells = self._first_suspicious
+        line, cells = self._first_suspicious_row
         last_line = line + "".join(cells).rstrip("\n").count("\n")
         others_note = (
             f", and likewise in {pluralize(self._num_suspicious - 1, 'other place')}"

@@ -43,13 +43,13 @@ class DataFile:
     @property
     def position(self) -> int:
         """Current read offset in the file on disk, in compressed bytes."""
-        return 0 if self._raw.closed else self._raw.tell()
+        return 0 if self._raw_file.closed else self._raw_file.tell()
 
     @contextmanager
     def open(self) -> Iterator[IO[bytes]]:
         """Open a decompressed binary stream. I/O and decompression errors are raised as `UserError`."""
         try:
-            with self.path.open("rb") as self._raw, self._open_decompressor(self._raw) as file:
+            with self.path.open("rb") as self._raw_file, self._open_decompressor(self._raw_file) as file:
                 yield file
         except PermissionError as error:
             raise UserError(f"{self.path}: cannot be read ({error.strerror}); change its permissions") from error

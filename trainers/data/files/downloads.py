@@ -34,11 +34,11 @@ class RemoteFile:
 
 
 class MissingFilesError(UserError):
-    """Dataset files are missing. `sought` describes the files and searched folders; `home` is the download page."""
+    """Dataset files are missing. `search_details` lists the searched paths; `home` is the download page."""
 
-    def __init__(self, sought: str, home: str) -> None:
-        super().__init__(f"{sought}\nget the files from {home} and set data.root, or set data.download=true")
-        self.sought, self.home = sought, home
+    def __init__(self, search_details: str, home: str) -> None:
+        super().__init__(f"{search_details}\nget the files from {home} and set data.root, or set data.download=true")
+        self.search_details, self.home = search_details, home
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ class PublishedDataset:
             with _download_lock(folders[1]):
                 for name, remote in self.files.items():
                     if self._find_file(folders, name) is None:
-                        _fetch(remote, folders[1])
+                        _download_and_unpack(remote, folders[1])
         paths = {name: path for name in self.files if (path := self._find_file(folders, name)) is not None}
         missing_names = [name + "[.gz]" * self.gzipped for name in self.files if name not in paths]
         if missing_names:
@@ -105,7 +105,7 @@ def write_shared(path: Path, write: Callable[[IO[bytes]], object]) -> None:
     write_atomically(path, write_with_umask)
 
 
-def _fetch(remote: RemoteFile, folder: Path) -> None:
+def _download_and_unpack(remote: RemoteFile, folder: Path) -> None:
     name = remote.url.rsplit("/", 1)[1]
     _log.info("downloading %s to %s", remote.url, folder)
     try:

@@ -18,7 +18,7 @@ from gosgd.trainers.data.files.record_limits import (
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.utils.errors import UserError
 
-_SPACE = re.compile(r"[\s\ufeff]*")  # concatenated files may contain byte order marks in the middle
+_WHITESPACE_PATTERN = re.compile(r"[\s\ufeff]*")  # concatenated files may contain byte order marks in the middle
 _MAX_TOKEN_LENGTH = 16
 """Within this many characters of the buffer's end, a number, literal or escape sequence may be truncated."""
 _DECODER = json.JSONDecoder()
@@ -27,7 +27,7 @@ _DECODER = json.JSONDecoder()
 def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
     """Yield (location, value) for each record. Every element of a top-level array counts as a record."""
     reader = _JsonStreamReader(file)
-    while reader.next_character():
+    while reader.peek_character():
         if reader.take("["):
             yield from _array_entries(reader)
         else:
@@ -39,7 +39,7 @@ def _array_entries(reader: _JsonStreamReader) -> Iterator[tuple[str, Any]]:
     if reader.take("]"):
         return
     for entry_number in itertools.count(1):
-        reader.next_character()
+        reader.peek_character()
         location = f"{reader.place}, entry {entry_number}"
         yield location, reader.value(location)
         if reader.take("]"):
@@ -70,18 +70,18 @@ class _JsonStreamReader:
     def place(self) -> str:
         return f"{self._path}, line {self._line}"
 
-    def next_character(self) -> str:
+    def peek_character(self) -> str:
         """Skip whitespace and peek at the next character. Return an empty string at the end of the file."""
         while True:
-            whitespace_match = _SPACE.match(self._buffer, self._position)
+            whitespace_match = _WHITESPACE_PATTERN.match(self._buffer, self._position)
             assert whitespace_match is not None
             self._move_to(whitespace_match.end())
-            if self._position < len(self._buffer) or not self._read(READ_BLOCK_SIZE):
+            if self._position < len(self._buffer) or not self._fill_buffer(READ_BLOCK_SIZE):
                 return self._buffer[self._position : self._position + 1]
 
     def take(self, character: str) -> bool:
         """Consume `character` if it comes next, and return whether it did."""
-        if self.next_character() != character:
+        if self.peek_character() != character:
             return False
         self._move_to(self._position + 1)
         return True
@@ -89,12 +89,14 @@ class _JsonStreamReader:
     def value(self, place: str) -> Any:
         """Parse the JSON value at the current position."""
         at_eof = False
-        while (parse_result := self._decode(place, at_eof)) is None:
+        while (parse_result := self._try_parse_value(place, at_eof)) is None:
             buffered_chars = len(self._buffer) - self._position
             capacity = MAX_RECORD_SIZE + _MAX_TOKEN_LENGTH - buffered_chars
             if capacity <= 0:
                 raise record_too_large_error(place)
-            at_eof = not self._read(min(buffered_chars + 1, capacity))  # doubling the buffer keeps parsing linear
+            at_eof = not self._fill_buffer(
+                min(buffered_chars + 1, capacity)
+            )  # doubling the buffer keeps parsing linear
         value, end = parse_result
         if end - self._position > MAX_RECORD_SIZE:
             raise record_too_large_error(place)
@@ -103,7 +105,7 @@ class _JsonStreamReader:
         self._move_to(end)
         return value
 
-    def _decode(self, location: str, at_eof: bool) -> tuple[Any, int] | None:
+    def _try_parse_value(self, location: str, at_eof: bool) -> tuple[Any, int] | None:
         """Return the parsed value and its end offset, or None if more input may be needed."""
         safe_end = len(self._buffer) - _MAX_TOKEN_LENGTH
         try:
@@ -123,7 +125,7 @@ class _JsonStreamReader:
             raise _invalid_json_error(location, "a number with too many digits") from None
         return (value, end) if at_eof or end <= safe_end else None
 
-    def _read(self, min_chars: int) -> bool:
+    def _fill_buffer(self, min_chars: int) -> bool:
         """Read at least `min_chars` more characters, or up to the end of the file. Return whether anything was read."""
         text_blocks = [self._buffer[self._position :]]
         while min_chars > 0 and (block := next(self._blocks, "")):

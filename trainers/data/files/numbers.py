@@ -18,20 +18,20 @@ _THOUSANDS_PATTERNS = {
     "comma": re.compile(r"[+-]?[1-9]\d{0,2}([.' ]\d{3})+(,\d*)?"),
 }
 # Match only well-known currency codes, so that a product code such as `SKU 123` is not read as a price.
-_CURRENCY = re.compile(r"[A-Z]{0,2}[$¥]|[¢£฿\u20a0-\u20c0]|USD|EUR|GBP|JPY|CNY|CHF|CAD|AUD|INR")
-_AMOUNT = re.compile(r"(?P<before>[-+( ]*¤?[-+( ]*)(?P<digits>[.,]?\d([\d.,' ]*\d)?)(?P<after>[) ]*¤?[) ]*)")
+_CURRENCY_PATTERN = re.compile(r"[A-Z]{0,2}[$¥]|[¢£฿\u20a0-\u20c0]|USD|EUR|GBP|JPY|CNY|CHF|CAD|AUD|INR")
+_AMOUNT_PATTERN = re.compile(r"(?P<before>[-+( ]*¤?[-+( ]*)(?P<digits>[.,]?\d([\d.,' ]*\d)?)(?P<after>[) ]*¤?[) ]*)")
 """Matches a monetary amount whose currency symbol has been replaced with the placeholder ¤."""
-_SIGNS = {"": "", "+": "", "-": "-", "()": "-"}
+_SIGN_BY_NOTATION = {"": "", "+": "", "-": "-", "()": "-"}
 """Maps sign notations to a numeric sign. In accounting, parentheses mark a negative amount."""
 
 
 def split_currency(cell: str) -> tuple[str, str]:
     """Split an amount such as `-$1,200.50` into `$` and `-1,200.50`. Other cells are unchanged and have no currency."""
     text = cell if cell.isascii() else unicodedata.normalize("NFKC", cell).replace(_MINUS_SIGN, "-")
-    currency = _CURRENCY.search(text)
-    if currency is None or not (amount := _AMOUNT.fullmatch(text.replace(currency[0], "¤", 1))):
+    currency = _CURRENCY_PATTERN.search(text)
+    if currency is None or not (amount := _AMOUNT_PATTERN.fullmatch(text.replace(currency[0], "¤", 1))):
         return "", cell
-    sign = _SIGNS.get(re.sub("[¤ ]", "", amount["before"] + amount["after"]))
+    sign = _SIGN_BY_NOTATION.get(re.sub("[¤ ]", "", amount["before"] + amount["after"]))
     return ("", cell) if sign is None else (currency[0], sign + amount["digits"])
 
 

@@ -65,7 +65,7 @@ class TextFile:
     """A decoded text file. Unicode is detected even if an encoding is configured, as a folder may mix encodings.
 
     Args:
-        given: the encoding of files that are not Unicode.
+        user_encoding: the encoding of files that are not Unicode.
         guess: when to fall back to cp1252 if no encoding is configured. Without the fallback, UTF-8 is assumed.
         is_partial: whether only the start of the file will be read, so that encoding detection can skip the rest.
 
@@ -73,27 +73,29 @@ class TextFile:
         warning: a message for the user if the encoding was guessed, else None.
     """
 
-    def __init__(self, file: DataFile, given: str | None, guess: EncodingGuessPolicy, is_partial: bool = False) -> None:
+    def __init__(
+        self, file: DataFile, user_encoding: str | None, guess: EncodingGuessPolicy, is_partial: bool = False
+    ) -> None:
         self.path = file.path
         self._file = file
         self._is_partial = is_partial
         self.warning: str | None = None
-        self.encoding = detect_utf16_or_utf32(file.head) or self._choose_encoding(given, guess)
+        self.encoding = detect_utf16_or_utf32(file.head) or self._choose_encoding(user_encoding, guess)
 
     def _choose_encoding(self, user_encoding: str | None, guess: EncodingGuessPolicy) -> str:
         if user_encoding is not None:
             # UTF-16, UTF-32 and ISO 2022 can pass as valid UTF-8, so look for their zero bytes or escape sequences.
             is_not_utf8 = b"\0" in self._file.head or b"\x1b$" in self._file.head
-            return user_encoding if is_not_utf8 or not self._is_valid("utf-8") else "utf-8"
-        if guess == "never" or self._is_valid("utf-8"):
+            return user_encoding if is_not_utf8 or not self._decodes_as("utf-8") else "utf-8"
+        if guess == "never" or self._decodes_as("utf-8"):
             return "utf-8"
         if guess == "if western" and any(map(_NON_CP1252_PATTERN.search, self._byte_blocks())):
             return "utf-8"
-        encoding = "cp1252" if self._is_valid("cp1252") else "latin-1"  # cp1252 leaves five bytes undefined
+        encoding = "cp1252" if self._decodes_as("cp1252") else "latin-1"  # cp1252 leaves five bytes undefined
         self.warning = f"{self.path} is not UTF-8 and was read as {encoding}; set data.encoding if that is wrong"
         return encoding
 
-    def _is_valid(self, encoding: str) -> bool:
+    def _decodes_as(self, encoding: str) -> bool:
         decoder = codecs.getincrementaldecoder(encoding)()
         try:
             for block in self._byte_blocks():
@@ -128,7 +130,7 @@ class TextFile:
         line_number = 1
         with self.open() as file:
             while block := file.read(READ_BLOCK_SIZE):
-                self._check_decoded(block, line_number)
+                self._reject_invalid_bytes(block, line_number)
                 line_number += block.count("\n")
                 yield block
 
@@ -144,10 +146,10 @@ class TextFile:
             for line_number, line in enumerate(iter(partial(file.readline, MAX_RECORD_SIZE + 1), ""), start=1):
                 if len(line) > MAX_RECORD_SIZE and not line.endswith("\n"):
                     raise record_too_large_error(f"{self.path}, line {line_number}")
-                self._check_decoded(line, line_number)
+                self._reject_invalid_bytes(line, line_number)
                 yield line.removeprefix("\ufeff")  # concatenated files may contain byte order marks in the middle
 
-    def _check_decoded(self, text: str, first_line: int) -> None:
+    def _reject_invalid_bytes(self, text: str, first_line: int) -> None:
         invalid = None if text.isascii() else _ESCAPED_BYTE.search(text)
         if invalid is not None:
             line = first_line + text.count("\n", 0, invalid.start())

@@ -23,7 +23,7 @@ from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
 _VALUES_PER_IMAGE = 3 * 32 * 32
-_CIFAR10_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
+_CIFAR10_CLASS_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 _BASE_URL = "https://www.cs.toronto.edu/~kriz/"
 
 
@@ -72,19 +72,19 @@ CIFAR100 = PublishedDataset(
 
 @DATA.register(Cifar10Config)
 def cifar10(config: Cifar10Config) -> RawData:
-    return replace(_read(CIFAR10, config, "labels", classes=10), class_names=_CIFAR10_NAMES)
+    return replace(_load_cifar(CIFAR10, config, "labels", classes=10), class_names=_CIFAR10_CLASS_NAMES)
 
 
 @DATA.register(Cifar100Config)
 def cifar100(config: Cifar100Config) -> RawData:
     """Read CIFAR-100, including the class names if the `meta` file exists."""
-    raw = _read(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
+    raw = _load_cifar(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
     meta_path = CIFAR100.locate(config.root, False)["train"].with_name("meta")
     names = read_arrays(meta_path).get(f"{config.labels}_label_names", []) if meta_path.is_file() else []
     return replace(raw, class_names=list(map(os.fsdecode, names))) if len(names) == raw.classes else raw
 
 
-def _read(dataset: PublishedDataset, config: FilesConfig, label_key: str, classes: int) -> RawData:
+def _load_cifar(dataset: PublishedDataset, config: FilesConfig, label_key: str, classes: int) -> RawData:
     batches = [read_batch(path, label_key, classes) for path in dataset.locate(config.root, config.download).values()]
     images, labels = zip(*batches[:-1], strict=True)
     return RawData(TensorSource(torch.cat(images), torch.cat(labels)), TensorSource(*batches[-1]), classes)
@@ -110,7 +110,7 @@ def read_batch(path: Path, label_key: str, classes: int) -> tuple[torch.Tensor, 
     return torch.tensor(data).view(-1, 3, 32, 32), torch.tensor(labels, dtype=torch.int64)
 
 
-def _encode(text: str, encoding: str) -> bytes:
+def _safe_encode(text: str, encoding: str) -> bytes:
     """Replacement for `_codecs.encode`, which pickles of protocol 2 use for bytes; only allows latin1."""
     if encoding != "latin1":
         raise pickle.UnpicklingError(f"codec {encoding!r} is not allowed")
@@ -122,7 +122,7 @@ def _reconstruct(*_: Any) -> npt.NDArray[np.uint8]:
     return np.empty(0, np.uint8)
 
 
-def _dtype(code: str, *_: Any) -> np.dtype[Any]:
+def _safe_dtype(code: str, *_: Any) -> np.dtype[Any]:
     """Replacement for `numpy.dtype` that allows only numeric types, as object arrays treat raw bytes as pointers."""
     if not re.fullmatch("[<>|=]?[iuf][1248]", code):
         raise pickle.UnpicklingError(f"type {code!r} is not allowed")
@@ -134,8 +134,8 @@ _ALLOWED_GLOBALS: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy._core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy", "ndarray"): None,  # never called, only passed to `_reconstruct`
-    ("numpy", "dtype"): _dtype,
-    ("_codecs", "encode"): _encode,
+    ("numpy", "dtype"): _safe_dtype,
+    ("_codecs", "encode"): _safe_encode,
 }
 
 

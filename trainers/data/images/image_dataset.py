@@ -25,7 +25,7 @@ _log = logging.getLogger("gosgd")
 PILLOW_NEEDED_BY = "data set 'image_folder'"
 _MAX_CORRUPT_IMAGES = 100
 """Number of corrupt images tolerated during training, or 1% of the dataset if that is more."""
-_GREY = 128
+_GREY_PIXEL_VALUE = 128
 
 
 def decode_image(image: Path | Image, form: ImageFormat, part: CropBoxFn | None = None) -> Tensor:
@@ -65,7 +65,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
                     f"{error}; {len(self._reported_indices) - 1:,} other files are unreadable too, which is too many to"
                     " replace with grey images; check data.root"
                 ) from error
-            return torch.full((self._shape[0], size, size), _GREY, dtype=torch.uint8)
+            return torch.full((self._shape[0], size, size), _GREY_PIXEL_VALUE, dtype=torch.uint8)
 
     @property
     def _shape(self) -> tuple[int, int, int]:
@@ -84,7 +84,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
 
     def find_unreadable(self, sampled_indices: Iterable[int]) -> dict[int, str]:
         """Return error messages by index for all empty files and for the corrupt images among `sampled_indices`."""
-        empty_file_indices = (index for index in range(len(self)) if _is_empty(self.paths[index]))
+        empty_file_indices = (index for index in range(len(self)) if _is_empty_file(self.paths[index]))
         errors_by_index = {}
         for index in chain(sampled_indices, empty_file_indices):
             try:
@@ -97,7 +97,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return decode_image(Path(self.paths[index]), self._image_format)
 
 
-def _is_empty(path: str) -> bool:
+def _is_empty_file(path: str) -> bool:
     try:
         return not os.stat(path).st_size  # noqa: PTH116 (a `Path` for each file would triple the time)
     except OSError:  # the caller then tries to decode the file, which reports the actual error

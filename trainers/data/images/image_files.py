@@ -30,7 +30,7 @@ IMAGE_SUFFIXES = (
     *(".pbm", ".pgm", ".pnm", ".ppm"),
 )
 # A transparent image whose visible pixels are all at least this bright would vanish on a white background.
-_NEARLY_WHITE = 224
+_NEAR_WHITE_THRESHOLD = 224
 
 
 class UnreadableImageError(UserError):
@@ -143,5 +143,5 @@ def _composite_on_background(image: Image, background: Background | None) -> Ima
 
     if background is None:
         visible_pixels = np.asarray(image.convert("L"))[np.asarray(image.getchannel("A")) > 0]
-        background = "black" if visible_pixels.size and visible_pixels.min() >= _NEARLY_WHITE else "white"
+        background = "black" if visible_pixels.size and visible_pixels.min() >= _NEAR_WHITE_THRESHOLD else "white"
     return Image.alpha_composite(Image.new("RGBA", image.size, background), image)

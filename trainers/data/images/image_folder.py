@@ -114,18 +114,18 @@ class ImageFolderConfig(ImageConfig):
 @DATA.register(ImageFolderConfig)
 def image_folder(config: ImageFolderConfig) -> RawData:
     """Read a folder of images; the classes are the folder names in alphabetical order."""
-    return _read(config, None)
+    return _load_image_folder(config, None)
 
 
 def load_images_for_resume(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
     """Load the images for a resumed run, reusing its original class indices and white level."""
-    return _read(config.model_copy(update={"white": config.white or form.white}), classes)
+    return _load_image_folder(config.model_copy(update={"white": config.white or form.white}), classes)
 
 
-def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
+def _load_image_folder(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     root = Path(config.root).expanduser()
     config = _with_label_file(config)
-    train_folder, test_folder = _split_folders(config)
+    train_folder, test_folder = _find_split_folders(config)
     val_folder = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
     test_folder = val_folder or test_folder
     if config.labels is None:
@@ -139,7 +139,9 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
             " data.root to the folder that contains the class folders, or data.labels to a file with the labels"
         )
     if test_folder is not None:
-        splits.append(list_by_folders(val_folder, classes) if val_folder else _list_test(test_folder, config, classes))
+        splits.append(
+            list_by_folders(val_folder, classes) if val_folder else _list_test_images(test_folder, config, classes)
+        )
     if config.labels is not None and test_folder is not None:
         _check_disjoint(*splits)
     max_pixel = max_high_bit_depth_pixel(_sample_paths(splits), PILLOW_NEEDED_BY)
@@ -151,7 +153,7 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         size=config.size, grayscale=config.grayscale, white=white_level, background=config.background
     )
     in_memory = _should_preload(config, image_format, splits)
-    sources = [_make_source(split, image_format, in_memory) for split in splits]
+    sources = [_make_sample_source(split, image_format, in_memory) for split in splits]
     if test_folder is None:
         test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
@@ -191,7 +193,7 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         warnings=warnings,
         class_names=classes,
         images=image_format,
-        loader_workers=_loader_workers(in_memory),
+        loader_workers=_num_loader_workers(in_memory),
         is_validation=bool(val_folder),
     )
 
@@ -204,12 +206,12 @@ def load_held_out_images(config: ImageFolderConfig, form: ImageFormat, classes: 
     if config.held_out == "test" and config.test_root is not None:
         folder = _resolve_test_root(config.test_root, classes)
     elif config.held_out == "test":
-        _, folder = _split_folders(config)
+        _, folder = _find_split_folders(config)
     if folder is None:
-        return _read(config.model_copy(update=dict(form)), classes)
-    split = _list_test(folder, config, classes)
+        return _load_image_folder(config.model_copy(update=dict(form)), classes)
+    split = _list_test_images(folder, config, classes)
     in_memory = _should_preload(config, form, [split])
-    images = _make_source(split, form, in_memory)
+    images = _make_sample_source(split, form, in_memory)
     summary = summary_line([f"{folder}: {pluralize(len(images), 'image')}"], _describe_skipped([split]))
     return RawData(
         images,
@@ -217,7 +219,7 @@ def load_held_out_images(config: ImageFolderConfig, form: ImageFormat, classes: 
         len(classes),
         summary=summary,
         warnings=_collect_warnings(folder, [split]),
-        loader_workers=_loader_workers(in_memory),
+        loader_workers=_num_loader_workers(in_memory),
     )
 
 
@@ -249,7 +251,7 @@ def _resolve_test_root(test_root: str, classes: list[str]) -> Path:
     return skip_wrapper_folders(folder, classes)
 
 
-def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
+def _find_split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
     root = Path(config.root).expanduser()
     if not root.is_dir():
         raise UserError(
@@ -274,7 +276,7 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
     return train_folder, test_folder
 
 
-def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> ImageSplit:
+def _list_test_images(folder: Path, config: ImageFolderConfig, classes: list[str]) -> ImageSplit:
     if config.test_labels is None:
         return list_by_folders(folder, classes)
     root = Path(config.root).expanduser()
@@ -304,29 +306,29 @@ def _should_preload(config: ImageFolderConfig, image_format: ImageFormat, splits
     return num_images <= _MAX_IMAGES_IN_MEMORY and pixel_bytes <= _MAX_BYTES_IN_MEMORY
 
 
-def _loader_workers(in_memory: bool) -> int:
+def _num_loader_workers(in_memory: bool) -> int:
     return 0 if in_memory else default_loader_workers(usable_processors())
 
 
-def _make_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) -> SampleSource:
+def _make_sample_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) -> SampleSource:
     """Build the sample source of a split, dropping the images that are found to be corrupt."""
     files = ImageFiles(split.paths, split.labels, image_format)
     if in_memory:
         pixels, errors_by_index = files.decode_all()
         split.skip(errors_by_index)
         return TensorSource(pixels, torch.tensor(split.labels))
-    split.skip(files.find_unreadable(range(0, len(files), _stride(len(files)))))
+    split.skip(files.find_unreadable(range(0, len(files), _inspection_stride(len(files)))))
     return DatasetSource(ImageFiles(split.paths, split.labels, image_format), torch.tensor(split.labels))
 
 
 def _sample_paths(splits: list[ImageSplit]) -> Iterator[Path]:
     """Yield an evenly spaced sample of the image paths of all splits."""
     images = ((split, image_index) for split in splits for image_index in range(len(split.paths)))
-    for split, image_index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
+    for split, image_index in islice(images, 0, None, _inspection_stride(sum(len(split.paths) for split in splits))):
         yield Path(split.paths[image_index])
 
 
-def _stride(images: int) -> int:
+def _inspection_stride(images: int) -> int:
     """Return the sampling stride for the images that are checked at startup."""
     return -(-images // _IMAGES_INSPECTED)
 

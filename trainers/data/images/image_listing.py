@@ -22,20 +22,20 @@ class PackedPaths:
     """
 
     def __init__(self, paths: Iterable[Path | str] = ()) -> None:
-        self._text = bytearray()
-        self._ends = array("q", [0])
+        self._path_bytes = bytearray()
+        self._end_offsets = array("q", [0])
         self.extend(paths)
 
     def extend(self, paths: Iterable[Path | str]) -> None:
         for path in paths:
-            self._text += os.fsencode(path)
-            self._ends.append(len(self._text))
+            self._path_bytes += os.fsencode(path)
+            self._end_offsets.append(len(self._path_bytes))
 
     def __len__(self) -> int:
-        return len(self._ends) - 1
+        return len(self._end_offsets) - 1
 
     def __getitem__(self, index: int) -> str:
-        return os.fsdecode(bytes(self._text[self._ends[index] : self._ends[index + 1]]))
+        return os.fsdecode(bytes(self._path_bytes[self._end_offsets[index] : self._end_offsets[index + 1]]))
 
 
 @dataclass

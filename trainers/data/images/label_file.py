@@ -23,8 +23,8 @@ from gosgd.trainers.data.tables.classes import assign_class_indices, class_label
 from gosgd.utils.errors import UserError, clip, suggestion
 
 _DELIMITERS = "\t,;| "
-_ROWS_INSPECTED = 50
-_BOUNDING_BOXES = re.compile(r"(\s+\d+){4}.*")
+_NUM_ROWS_TO_SNIFF = 50
+_BOUNDING_BOX_PATTERN = re.compile(r"(\s+\d+){4}.*")
 """Bounding boxes after the class, as in LOC_val_solution.csv of ImageNet."""
 
 
@@ -32,15 +32,15 @@ class _ImageLookup:
     """Looks up images by file name or trailing path components, with or without the file extension."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
-        self._by_name = defaultdict(list)
+        self._paths_by_name = defaultdict(list)
         for path in paths:
             for name in (path.name, path.stem):
-                self._by_name[_normalize_nfc(name)].append(path)
+                self._paths_by_name[_normalize_nfc(name)].append(path)
 
-    def named(self, cell: str) -> list[Path]:
+    def find_matches(self, cell: str) -> list[Path]:
         """Return all images that match the file name or partial path in `cell`."""
         *folders, name = PurePosixPath(_normalize_nfc(cell).replace("\\", "/")).parts or [""]
-        matches = self._by_name.get(name, [])
+        matches = self._paths_by_name.get(name, [])
         if not folders:
             return matches
         return [
@@ -66,7 +66,7 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     images = _ImageLookup(listing.files)
     text = TextFile(DataFile(file), None, guess="always")
     header, rows, image_column = _parse_label_file(text, images, folder)
-    class_column = _class_column(file, header, rows, image_column, is_checked=classes is not None)
+    class_column = _class_column(file, header, rows, image_column, classes_known=classes is not None)
     class_to_idx = {_normalize_nfc(name): label for label, name in enumerate(classes or [])}
     class_by_path: dict[Path, str] = {}
     width = max(len(header), len(rows[0].cells))
@@ -79,7 +79,7 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
                 f"{file}:{line}: got the row {name_list(cells)}, expected an image and one class; correct it"
             )
         if name not in class_to_idx:
-            name = _BOUNDING_BOXES.sub("", name)
+            name = _BOUNDING_BOX_PATTERN.sub("", name)
         if classes is not None and name not in class_to_idx:
             raise UserError(
                 f"{file}:{line}: got the class {clip(name, 60)!r}, expected one of the training classes"
@@ -109,7 +109,7 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
 
 
 def _resolve_image(images: _ImageLookup, cell: str, file_and_line: str, folder: Path) -> Path:
-    matches = images.named(cell)
+    matches = images.find_matches(cell)
     if not matches:
         raise UserError(f"{file_and_line}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
     if len(matches) > 1:
@@ -136,10 +136,10 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
     """Parse a label file into (header or empty list, data rows, index of the image column)."""
     image_cells = defaultdict(set)
     for delimiter in _DELIMITERS:
-        rows = [row for row in _read_rows(text, delimiter, _ROWS_INSPECTED) if len(row.cells) > 1]
+        rows = [row for row in _read_rows(text, delimiter, _NUM_ROWS_TO_SNIFF) if len(row.cells) > 1]
         for _, cells in rows:
             for column, cell in enumerate(cells):
-                if _has_suffix(cell) or images.named(cell):
+                if _has_image_suffix(cell) or images.find_matches(cell):
                     image_cells[delimiter, column].add(cell)
         if rows and not rows[0].cells[0]:  # ignore a pandas index column, which would match images such as 0.png
             candidate_keys = [key for key in image_cells if key[0] == delimiter]
@@ -151,8 +151,8 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
         )
 
     def match_score(key: tuple[str, int]) -> tuple[int, int]:
-        matched_names = [cell for cell in image_cells[key] if images.named(cell)]
-        return sum(map(_has_suffix, matched_names)), len(matched_names)
+        matched_names = [cell for cell in image_cells[key] if images.find_matches(cell)]
+        return sum(map(_has_image_suffix, matched_names)), len(matched_names)
 
     delimiter, column = max(image_cells, key=match_score)
     rows = _read_rows(text, delimiter)
@@ -165,12 +165,12 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
     return header, rows[first_data_row:], column
 
 
-def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, is_checked: bool) -> int:
+def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, classes_known: bool) -> int:
     """Return the label column's index. With several candidates, guess only if known classes can verify the guess."""
     filled_columns = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
     label_columns = [column for column in filled_columns if header and normalize_name(header[column]) in TARGET_NAMES]
     candidates = label_columns or filled_columns
-    if len(candidates) == 1 or (candidates and is_checked):
+    if len(candidates) == 1 or (candidates and classes_known):
         return candidates[0]
     raise UserError(
         f"{file}: got the columns {name_list(header or rows[0].cells)}, expected the image and its class; if there are"
@@ -178,7 +178,7 @@ def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: i
     )
 
 
-def _has_suffix(cell: str) -> bool:
+def _has_image_suffix(cell: str) -> bool:
     return cell.lower().endswith(IMAGE_SUFFIXES)
 
 

@@ -84,15 +84,15 @@ class FashionMnistConfig(FilesConfig):
 
 @DATA.register(MnistConfig)
 def mnist(config: MnistConfig) -> RawData:
-    return _read(MNIST, config)
+    return _load_mnist_files(MNIST, config)
 
 
 @DATA.register(FashionMnistConfig)
 def fashion_mnist(config: FashionMnistConfig) -> RawData:
-    return replace(_read(FASHION_MNIST, config), class_names=_FASHION_CLASS_NAMES)
+    return replace(_load_mnist_files(FASHION_MNIST, config), class_names=_FASHION_CLASS_NAMES)
 
 
-def _read(dataset: PublishedDataset, config: FilesConfig) -> RawData:
+def _load_mnist_files(dataset: PublishedDataset, config: FilesConfig) -> RawData:
     paths = list(dataset.locate(config.root, config.download).values())
     train, test = (_read_split(*split) for split in (paths[:2], paths[2:]))
     for name, first_labels in _FIRST_LABELS.items():

@@ -36,11 +36,11 @@ class SvhnConfig(FilesConfig):
 @DATA.register(SvhnConfig)
 def svhn(config: SvhnConfig) -> RawData:
     """Reads SVHN's cropped digits; the files label the digit 0 as 10, which becomes class 0."""
-    train, test = (_read(path) for path in SVHN.locate(config.root, config.download).values())
+    train, test = (_read_mat_file(path) for path in SVHN.locate(config.root, config.download).values())
     return RawData(train, test, classes=10)
 
 
-def _read(path: Path) -> TensorSource:
+def _read_mat_file(path: Path) -> TensorSource:
     try:
         from scipy.io import loadmat
     except ImportError as error:

@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError
 Sampling = Literal["independent", "sharded"]
 
 # Each use of randomness has its own id in the RNG key, so that the random streams are independent.
-_SHARED_ORDER, _LOCAL_ORDER, _AUGMENTATION, _LOADING, _BALANCE, _CHUNK_ORDER = range(6)
+_SHARED_ORDER_KEY, _LOCAL_ORDER_KEY, _AUGMENTATION_KEY, _LOADING_KEY, _BALANCE_KEY, _CHUNK_ORDER_KEY = range(6)
 
 
 def make_rng(seed: int, *key: int) -> np.random.Generator:
@@ -70,22 +70,22 @@ class SampleOrder:
                 else f"got {size} training samples for {world_size} workers, expected at least one sample per worker"
             )
         self.size, self.batch_size, self.steps = size, batch_size, samples_per_worker // batch_size
-        self._reader, self._labels = reader, labels
+        self._spec, self._labels = reader, labels
 
     def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         """Return the shuffled sample indices of one epoch, shape [steps · batch_size]."""
-        spec = self._reader
+        spec = self._spec
         if spec.sampling == "sharded":
             order = self._shared_permutation(epoch)
             shard_ids = np.empty(self.size, np.int64)
             shard_ids[self._shared_permutation(0)] = np.arange(self.size) % spec.world_size
             order = order[shard_ids[order] == (spec.rank + spec.incarnation + epoch) % spec.world_size]
             if spec.started_late:  # reshuffle, or frequent restarts would oversample the start of each shard
-                order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(order)
+                order = self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(order)
         else:
-            order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(self.size)
+            order = self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(self.size)
         if self._labels is not None:
-            order = interleave_classes(order, self._labels[order], self._worker_rng(_BALANCE, epoch))
+            order = interleave_classes(order, self._labels[order], self._worker_rng(_BALANCE_KEY, epoch))
         return order[: self.steps * self.batch_size].astype(np.int64, copy=False)
 
     def parts(self, epoch: int, count: int) -> npt.NDArray[np.int64]:
@@ -94,16 +94,16 @@ class SampleOrder:
         With sharded sampling, the initial workers visit the chunks in the same order. Any other worker gets a random
         order, so that a run shorter than one epoch does not train every worker on the same few chunks.
         """
-        if self._reader.sampling == "sharded" and not self._reader.started_late:
+        if self._spec.sampling == "sharded" and not self._spec.started_late:
             return np.arange(count, dtype=np.int64)
-        return self._worker_rng(_CHUNK_ORDER, epoch).permutation(count)
+        return self._worker_rng(_CHUNK_ORDER_KEY, epoch).permutation(count)
 
     def _shared_permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         """Return the epoch's dataset permutation that is identical on all workers."""
-        return make_rng(self._reader.seed, _SHARED_ORDER, epoch).permutation(self.size)
+        return make_rng(self._spec.seed, _SHARED_ORDER_KEY, epoch).permutation(self.size)
 
     def _worker_rng(self, stream_id: int, *key: int) -> np.random.Generator:
-        return make_rng(self._reader.seed, stream_id, self._reader.rank, self._reader.incarnation, *key)
+        return make_rng(self._spec.seed, stream_id, self._spec.rank, self._spec.incarnation, *key)
 
     def positions(self, epoch: int, position: int) -> Iterator[tuple[int, int]]:
         """Yield (epoch, position) for every batch from the given position onwards, forever."""
@@ -111,13 +111,13 @@ class SampleOrder:
             yield from ((epoch, index) for index in range(position, self.steps))
             epoch, position = epoch + 1, 0
 
-    def augmentation(self, epoch: int) -> np.random.Generator:
+    def augmentation_rng(self, epoch: int) -> np.random.Generator:
         """Return this worker's augmentation RNG for an epoch."""
-        return self._worker_rng(_AUGMENTATION, epoch)
+        return self._worker_rng(_AUGMENTATION_KEY, epoch)
 
     def loading_seed(self, epoch: int, position: int) -> int:
         """Return the seed that a DataLoader worker uses to load the given batch."""
-        return int(self._worker_rng(_LOADING, epoch, position).integers(2**63))
+        return int(self._worker_rng(_LOADING_KEY, epoch, position).integers(2**63))
 
 
 def interleave_classes(

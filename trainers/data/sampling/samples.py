@@ -73,8 +73,8 @@ class TensorSource:
     def subset(self, indices: npt.ArrayLike) -> TensorSource:
         return TensorSource(*self[torch.as_tensor(indices, device=self.device)])
 
-    def padded(self, pixels: int) -> TensorSource:
-        return TensorSource(pad(self.x, [pixels] * 4), self.labels) if pixels else self
+    def padded(self, padding: int) -> TensorSource:
+        return TensorSource(pad(self.x, [padding] * 4), self.labels) if padding else self
 
     def to(self, device: torch.device) -> TensorSource:
         return TensorSource(self.x.to(device), self.labels.to(device))
@@ -95,7 +95,7 @@ class DatasetSource:
     worker_init_fn: Callable[[int], None] | None = None
     classes: int | None = None  # number of classes, used to validate the labels of each batch
     indices: Tensor | None = None  # the subset of the dataset to use; all samples by default
-    pixels: int = 0
+    padding: int = 0
     mapping: Tensor | None = None  # lookup table from the dataset's labels to the model's class indices
     device = torch.device("cpu")
 
@@ -110,8 +110,8 @@ class DatasetSource:
         labels = None if self.labels is None else self.labels[indices]
         return replace(self, labels=labels, indices=self._indices[indices])
 
-    def padded(self, pixels: int) -> DatasetSource:
-        return replace(self, pixels=pixels)
+    def padded(self, padding: int) -> DatasetSource:
+        return replace(self, padding=padding)
 
     def to(self, device: torch.device) -> DatasetSource:
         """Do nothing, because a Dataset's samples are loaded on the CPU and moved batch by batch."""
@@ -132,7 +132,7 @@ class DatasetSource:
         if self.mapping is not None:
             labels = get_targets(batch)
             batch = with_targets(batch, self.mapping.to(labels.device)[labels])
-        return map_input_tensor(lambda x: pad(x, [self.pixels] * 4), batch) if self.pixels else batch
+        return map_input_tensor(lambda x: pad(x, [self.padding] * 4), batch) if self.padding else batch
 
 
 SampleSource = TensorSource | DatasetSource

@@ -41,15 +41,15 @@ class ColumnarTable(TableFile):
         if not self.max_rows:
             raise UserError(f"{path}: has no rows of data")
         self.names = [name.strip() for name in schema.names]
-        self._width = len(schema.names)
+        self._num_columns = len(schema.names)
         index_names = (schema.pandas_metadata or {}).get("index_columns", [])
         self.index_columns = [
             column
             for column, name in enumerate(schema.names)
             if name in index_names or name.startswith("__index_level_")
         ]
-        first_block = next(self.blocks(range(self._width)))
-        self.preview = _as_text([column[: preview_rows(self._width)] for column in first_block])
+        first_block = next(self.blocks(range(self._num_columns)))
+        self.preview = _as_text([column[: preview_rows(self._num_columns)] for column in first_block])
 
     def may_hold_text(self, column: int) -> bool:
         arrow_type = self._file.schema.types[column]
@@ -57,7 +57,7 @@ class ColumnarTable(TableFile):
         return str(arrow_type) in ("string", "large_string", "string_view")
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        for batch in self._file.batches(_rows_in_block(self._width)):
+        for batch in self._file.batches(_rows_in_block(self._num_columns)):
             yield [batch.column(column) for column in columns]
 
 

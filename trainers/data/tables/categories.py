@@ -44,11 +44,11 @@ class Categories:
     """
 
     values: list[str]
-    _positions: dict[str, int] = field(init=False)
+    _index_by_value: dict[str, int] = field(init=False)
     _spellings: dict[Decimal | str, list[str]] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._positions = {value: index for index, value in enumerate(self.values)}
+        self._index_by_value = {value: index for index, value in enumerate(self.values)}
         self._spellings = {}
         for value in self.values:
             self._spellings.setdefault(_canonical_value(value), []).append(value)
@@ -79,11 +79,11 @@ class Categories:
 
     def _position(self, value: str) -> int:
         """Return the category index, or -1 if unknown. Tolerates pandas turning `01000` into 1000 and `NA` into NaN."""
-        if value in self._positions:
-            return self._positions[value]
+        if value in self._index_by_value:
+            return self._index_by_value[value]
         spellings = self._spellings.get(_canonical_value(value), [])
         may_be_real_value = normalize_name(value) in ("na", "none")  # `NA` may mean North America, for example
-        return self._positions[spellings[0]] if len(spellings) == 1 and not may_be_real_value else -1
+        return self._index_by_value[spellings[0]] if len(spellings) == 1 and not may_be_real_value else -1
 
 
 def _canonical_value(value: str) -> Decimal | str:

@@ -42,7 +42,7 @@ class CellReader:
     """Converts the cells of one table file to feature and target arrays.
 
     Args:
-        usual_decimal: fallback decimal separator if it cannot be inferred from this file.
+        fallback_decimal: fallback decimal separator if it cannot be inferred from this file.
         currencies: the training file's currencies, keyed by column index in this file.
 
     Attributes:
@@ -55,7 +55,7 @@ class CellReader:
         columns: Columns,
         categories: dict[int, Categories],
         decimal: DecimalSeparator | None,
-        usual_decimal: DecimalSeparator | None = None,
+        fallback_decimal: DecimalSeparator | None = None,
         currencies: dict[int, str] | None = None,
     ) -> None:
         self.file = file
@@ -65,7 +65,7 @@ class CellReader:
         self.unknown_categories: dict[int, str] = {}
         numeric = [*self._numeric_columns, columns.target] if columns.has_numeric_target else self._numeric_columns
         self._currencies = Currencies(file, numeric, currencies or {})
-        self.decimal = decimal or self._find_decimal(numeric, usual_decimal)
+        self.decimal = decimal or self._infer_decimal_separator(numeric, fallback_decimal)
         self.rows = 0  # number of rows read so far
         self._missing: Counter[int] = Counter()
 
@@ -110,7 +110,7 @@ class CellReader:
                 [cells.to_pylist() for cells in arrays[num_features:]],
             )
             self.rows += len(arrays[0])
-        self._report_missing()
+        self._warn_about_imputation()
         self.file.warnings += [f"{self.file.path}: skipped {rows}" for rows in self.file.skipped[skipped_before:]]
 
     def read_into(self, x: npt.NDArray[np.float64], y: npt.NDArray[Any], values: dict[str, int]) -> None:
@@ -131,9 +131,9 @@ class CellReader:
                 else self._encode_labels(target, values)
             )
             for column, cells in zip(empty_columns, other_arrays[len(features) :], strict=True):
-                self._check_empty(column, cells)
+                self._check_column_is_empty(column, cells)
             self.rows = row_slice.stop
-        self._report_missing()
+        self._warn_about_imputation()
         if self.columns.has_numeric_target:
             self._warn_if_totals_row(y[: self.rows])
 
@@ -148,7 +148,7 @@ class CellReader:
                 " remove it"
             )
 
-    def _report_missing(self) -> None:
+    def _warn_about_imputation(self) -> None:
         if self._missing:
             count_notes = [
                 f"{num_features:,} in {self.file.name(column)}" for column, num_features in self._missing.most_common()
@@ -158,7 +158,9 @@ class CellReader:
                 f" ({name_list(count_notes)})"
             )
 
-    def _find_decimal(self, numeric: list[int], fallback: DecimalSeparator | None) -> DecimalSeparator | None:
+    def _infer_decimal_separator(
+        self, numeric: list[int], fallback: DecimalSeparator | None
+    ) -> DecimalSeparator | None:
         if not isinstance(self.file, CsvTable):  # in typed formats, only price columns hold numbers as text
             numeric = [col for col in numeric if col in self._currencies.by_column and self.file.may_hold_text(col)]
             if not numeric:
@@ -300,7 +302,7 @@ class CellReader:
             return "got a cell that contains the following rows, expected a class; close its quote"
         return None
 
-    def _check_empty(self, column: int, cells: pa.Array) -> None:
+    def _check_column_is_empty(self, column: int, cells: pa.Array) -> None:
         for value in cells.unique().to_pylist():
             if value is not None and str(value).strip():
                 row = self.rows + cells.index(value).as_py()

@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError
 
 # Warn about a single-row class only if the median class has at least this many rows.
 _MIN_MEDIAN_CLASS_SIZE = 4
-_MANY_CLASSES = 10
+_MIN_CLASSES_TO_WARN = 10
 
 
 class FractionalTargetError(UserError):
@@ -75,6 +75,6 @@ def class_label_warnings(
         warnings["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
     if not warnings and np.median(rows) >= _MIN_MEDIAN_CLASS_SIZE and len(singletons := np.flatnonzero(rows == 1)):
         warnings["single"] = f"the class {names[singletons[0]]!r} has only one row; check whether that row is data"
-    if len(names) >= _MANY_CLASSES and 2 * len(names) > rows.sum():
+    if len(names) >= _MIN_CLASSES_TO_WARN and 2 * len(names) > rows.sum():
         warnings["many"] = f"got {len(names):,} classes in {rows.sum():,} rows; check the column in data.target"
     return list(warnings.values())

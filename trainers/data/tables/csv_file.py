@@ -38,8 +38,8 @@ class CsvTable(TableFile):
     def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
         super().__init__(file.path)
         # Guessing the encoding is safe here, because a wrong guess garbles only column and class names.
-        self._text = TextFile(file, config.encoding, guess="always")
-        self.max_rows = 1 + sum(1 for _ in self._text.lines())
+        self._text_file = TextFile(file, config.encoding, guess="always")
+        self.max_rows = 1 + sum(1 for _ in self._text_file.lines())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
@@ -58,7 +58,7 @@ class CsvTable(TableFile):
             raise UserError(f"{self.path}: has no rows of data")
         self._lines_before_data = layout.body[0].line - 1
         self.preview = [record.cells for record in layout.body]
-        self.names = self._names(layout)
+        self.names = self._column_names(layout)
         width = len(self.names) if self.names else Counter(map(len, self.preview)).most_common(1)[0][0]
         for record in layout.body:
             self._check_width(record, width)
@@ -85,7 +85,7 @@ class CsvTable(TableFile):
             try:
                 block = arrow_csv.read_csv(pa.py_buffer(csv_bytes), read_options, parse_options, convert_options)
             except pa.ArrowInvalid as error:
-                for record in self._records(self.delimiter, self._lines_before_data):
+                for record in self._iter_records(self.delimiter, self._lines_before_data):
                     self._check_width(record, self.width)
                 raise unreadable_file_error(self.path, error) from error
             has_line_breaks = has_line_breaks or block.num_rows < text.count("\n")
@@ -96,7 +96,7 @@ class CsvTable(TableFile):
 
     def _check_quotes(self) -> None:
         quote_detector = StrayQuoteDetector(self.path, self.delimiter)
-        for row in csv_rows(self._text, self.delimiter, self._lines_before_data, strict=False):
+        for row in csv_rows(self._text_file, self.delimiter, self._lines_before_data, strict=False):
             quote_detector.check(row)
         warning = quote_detector.warning()
         if warning is not None and warning not in self.warnings:
@@ -104,7 +104,7 @@ class CsvTable(TableFile):
 
     def place(self, row: int) -> str:
         """Return `path:line` for a data row. This rescans the file, so that normal reading need not track lines."""
-        record = next(islice(self._records(self.delimiter, self._lines_before_data), row, None), None)
+        record = next(islice(self._iter_records(self.delimiter, self._lines_before_data), row, None), None)
         return super().place(row) if record is None else f"{self.path}:{record.line}"
 
     def _text_blocks(self) -> Iterator[str]:
@@ -112,7 +112,7 @@ class CsvTable(TableFile):
         block_chars = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
         blank_chars = _BLANK_CHARACTERS + self.delimiter
         num_empty_rows = 0
-        with self._text.open() as file:
+        with self._text_file.open() as file:
             for _ in range(self._lines_before_data):
                 file.readline()
             while lines := file.readlines(block_chars):
@@ -130,16 +130,16 @@ class CsvTable(TableFile):
         if num_empty_rows and note not in self.skipped:  # a file with categories is read twice
             self.skipped.append(note)
 
-    def _records(self, delimiter: str, skip_lines: int) -> Iterator[CsvRow]:
+    def _iter_records(self, delimiter: str, skip_lines: int) -> Iterator[CsvRow]:
         """Return the rows that are not empty, after the first `skip_lines` lines."""
-        for line, cells in csv_rows(self._text, delimiter, skip_lines, strict=False):
+        for line, cells in csv_rows(self._text_file, delimiter, skip_lines, strict=False):
             if "".join(cells).strip(_BLANK_CHARACTERS):
                 yield CsvRow(line, [cell.strip() for cell in cells])
 
     def _first_records(self, delimiter: str, skip_lines: int, max_rows: int) -> list[CsvRow]:
-        return list(islice(self._records(delimiter, skip_lines), max_rows))
+        return list(islice(self._iter_records(delimiter, skip_lines), max_rows))
 
-    def _names(self, layout: CsvLayout) -> list[str] | None:
+    def _column_names(self, layout: CsvLayout) -> list[str] | None:
         """Return the column names, adding an empty name if the header omits an index or trailing empty column."""
         if layout.header is None:
             return None
@@ -169,10 +169,10 @@ class CsvTable(TableFile):
         """Record the detected delimiter, encoding and header in the file's notes and warnings."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
-        if self._text.encoding != "utf-8":
-            self.notes.append(self._text.encoding)
-        if self._text.warning is not None:
-            self.warnings.append(self._text.warning)
+        if self._text_file.encoding != "utf-8":
+            self.notes.append(self._text_file.encoding)
+        if self._text_file.warning is not None:
+            self.warnings.append(self._text_file.warning)
         first = layout.header or layout.body[0]
         if layout.header is None:
             self.notes.append("no header")

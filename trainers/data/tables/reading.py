@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.data_file import DataFile
-from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, format_by_name
+from gosgd.trainers.data.files.formats import ARROW_DESCRIPTION, PARQUET_DESCRIPTION, describe_format, format_by_name
 from gosgd.trainers.data.preprocessing import TableLayout
 from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line
 from gosgd.trainers.data.tables.base import TableFile
@@ -38,7 +38,7 @@ from gosgd.utils.usable_memory import available_memory
 
 # Each feature value takes 8 bytes when read as float64, plus 4 for its normalized float32 copy.
 _BYTES_PER_CELL = 12
-_FORMAT_DESCRIPTIONS = {"parquet": PARQUET, "json": "JSON"}
+_FORMAT_DESCRIPTIONS = {"parquet": PARQUET_DESCRIPTION, "json": "JSON"}
 
 
 @dataclass
@@ -88,7 +88,7 @@ def read_table(
     readers = _open_readers(config, layout, is_resumed)
     train = readers[0]
     feature_names = train.feature_names()
-    x = _allocate(train.file.path, sum(reader.file.max_rows for reader in readers), len(feature_names))
+    x = _allocate_features(train.file.path, sum(reader.file.max_rows for reader in readers), len(feature_names))
     y = np.empty(len(x), np.float64 if train.columns.has_numeric_target else np.int32)
     label_to_idx = {name: index for index, name in enumerate(class_names)}
     num_rows = 0
@@ -170,17 +170,19 @@ def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_sam
     else:
         # Detect the header by a feature name, because the target column may be absent.
         name = layout.names[layout.features[0]] if layout.names else None
-        file = _open(config.model_copy(update={"target": name or -1}), "the argument", str(rows), layout.names or [])
+        file = _open_table(
+            config.model_copy(update={"target": name or -1}), "the argument", str(rows), layout.names or []
+        )
     return _reader_with_layout(layout, file, match_features(file, layout, needs_same_names), config)
 
 
 def _open_readers(config: TableConfig, layout: TableLayout | None, is_resumed: bool) -> list[CellReader]:
     if layout is None:
-        train = _open(config, "data.path", config.path, [])
+        train = _open_table(config, "data.path", config.path, [])
         columns = choose_columns(train, _config_for_file(train, config))
         train_reader = CellReader(train, columns, find_categories(train, columns), config.decimal)
     elif is_resumed:
-        train = _open(config, "data.path", config.path, [])
+        train = _open_table(config, "data.path", config.path, [])
         train_reader = _reader_with_layout(
             layout, train, resumed_columns(train, layout, _config_for_file(train, config)), config
         )
@@ -192,7 +194,7 @@ def _open_readers(config: TableConfig, layout: TableLayout | None, is_resumed: b
 
 
 def _open_with_layout(layout: TableLayout, config: TableConfig, config_key: str, name: str) -> CellReader:
-    file = _open(config, config_key, name, layout.names or [])
+    file = _open_table(config, config_key, name, layout.names or [])
     return _reader_with_layout(layout, file, match_columns(file, layout, _config_for_file(file, config)), config)
 
 
@@ -209,7 +211,7 @@ def _config_for_file(file: TableFile, config: TableConfig) -> TableConfig:
     return config.model_copy(update={"target": -1}) if isinstance(file, NpzTable) else config
 
 
-def _open(config: TableConfig, key: str, file_name: str, expected_names: list[str]) -> TableFile:
+def _open_table(config: TableConfig, key: str, file_name: str, expected_names: list[str]) -> TableFile:
     path = Path(file_name).expanduser()
     if not path.is_file():
         raise UserError(f"table: found no file {path} (in {Path.cwd()}); set {key} to a CSV, Parquet or .npz file")
@@ -219,12 +221,12 @@ def _open(config: TableConfig, key: str, file_name: str, expected_names: list[st
     file_format = describe_format(path, file.head) or _FORMAT_DESCRIPTIONS.get(format_by_name(path))
     if file_format is None:
         return CsvTable(file, config, expected_names)
-    if file_format in (PARQUET, ARROW):
-        return ColumnarTable(path, ColumnarFile(file, is_parquet=file_format == PARQUET))
+    if file_format in (PARQUET_DESCRIPTION, ARROW_DESCRIPTION):
+        return ColumnarTable(path, ColumnarFile(file, is_parquet=file_format == PARQUET_DESCRIPTION))
     raise UserError(f"{path}: got {file_format}, expected CSV, Parquet, Arrow or .npz; save the table in such a format")
 
 
-def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
+def _allocate_features(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
     # Check up front: Linux overcommits memory, so the allocation would succeed and the OOM killer would strike later.
     needed_bytes, free_bytes = _BYTES_PER_CELL * rows * features, available_memory()
     if needed_bytes > free_bytes:

@@ -81,7 +81,7 @@ class ConversationData(Data):
 
     Attributes:
         sizes: the numbers of training and held-out conversations that are used.
-        too_long: summary of how many conversations were truncated or skipped; empty if all fit into the context.
+        truncation_note: summary of how many conversations were truncated or skipped; empty if all fit into the context.
 
     Raises:
         UserError: a split has no answer that starts within the context.
@@ -104,7 +104,7 @@ class ConversationData(Data):
         self.is_chat = is_chat
         self._train = train.answered_within(context)
         self._test = test.answered_within(context)
-        self._test_tokens = test_tokens
+        self._max_eval_tokens = test_tokens
         for conversations, name in ((self._train, "training"), (self._test, "held-out")):
             if not len(conversations):
                 raise UserError(
@@ -115,12 +115,12 @@ class ConversationData(Data):
         total = len(train) + len(test)
         num_truncated = sum(int((split.lengths > context + 1).sum()) for split in (self._train, self._test))
         num_skipped = total - sum(self.sizes)
-        self.too_long = ", ".join(
+        self.truncation_note = ", ".join(
             f"{count:,} {outcome}" for count, outcome in ((num_truncated, "cut"), (num_skipped, "skipped")) if count
         )
-        if self.too_long:
+        if self.truncation_note:
             outcome_note = (
-                f" ({self.too_long} because no answer would be left)" if num_skipped else ", and are truncated"
+                f" ({self.truncation_note} because no answer would be left)" if num_skipped else ", and are truncated"
             )
             self.warnings = [
                 f"{num_truncated + num_skipped:,} of {total:,} conversations are longer than data.context = {context}"
@@ -152,17 +152,17 @@ class ConversationData(Data):
             if epoch != shuffled_epoch:
                 shuffled_epoch = epoch
                 indices = order.permutation(epoch).reshape(-1, self.batch_size)
-            yield (epoch, position), self._batch(self._train, indices[position])
+            yield (epoch, position), self._make_batch(self._train, indices[position])
 
     def _evaluation(
         self, samples: Conversations, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
         """Yield batches of evenly spaced conversations, limited to about `test_tokens` tokens in total."""
         mean_length = float(np.minimum(samples.lengths, self.shape[0]).mean())
-        num_samples = min(len(samples), max(1, int(self._test_tokens / mean_length)), most or len(samples))
+        num_samples = min(len(samples), max(1, int(self._max_eval_tokens / mean_length)), most or len(samples))
         indices = np.linspace(0, len(samples) - 1, num_samples).round().astype(np.int64)[shard.of(num_samples)]
         for offset in range(0, len(indices), self.batch_size):
-            yield self._batch(samples, indices[offset : offset + self.batch_size])
+            yield self._make_batch(samples, indices[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
         """Yield the first conversations as unpadded, unshifted `input_ids` and `labels`, including the last token."""
@@ -172,7 +172,7 @@ class ConversationData(Data):
             labels = np.where(self._train.answers[token_slice], tokens, IGNORE_INDEX)
             yield {"input_ids": torch.from_numpy(tokens)[None], "labels": torch.from_numpy(labels)[None]}
 
-    def _batch(self, conversations: Conversations, indices: npt.NDArray[np.int64]) -> Batch:
+    def _make_batch(self, conversations: Conversations, indices: npt.NDArray[np.int64]) -> Batch:
         """Return padded input ids and next-token targets, int64 [batch, length], for the selected conversations."""
         (context,) = self.shape
         lengths = np.minimum(conversations.lengths[indices] - 1, context)

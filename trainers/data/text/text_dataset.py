@@ -29,7 +29,7 @@ from gosgd.trainers.data.text.text_sequences import TextData
 from gosgd.trainers.data.text.token_sequences import NextTokenConfig, map_file
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.trainers.hub import tokenizer as tokenizers
-from gosgd.trainers.hub.tokenizer import BYTES, Tokenizer
+from gosgd.trainers.hub.tokenizer import BYTE_TOKENIZER_NAME, Tokenizer
 from gosgd.utils.errors import UserError
 
 _DEFAULT_TEXT_CONTEXT = 512
@@ -126,21 +126,21 @@ def text_preview(config: TextConfig) -> Data:
 
 
 def _build_data(config: TextConfig, is_partial: bool) -> Data:
-    as_bytes = config.tokenizer in (None, BYTES)
+    as_bytes = config.tokenizer in (None, BYTE_TOKENIZER_NAME)
     options = ReadOptions(
         config.column, config.encoding, config.format, as_bytes, config.prompt_column, is_partial=is_partial
     )
     if config.path is None:
-        source: Source = _standard_library()
+        source: Source = _stdlib_corpus()
     else:
         source = _find_source("data.path", config.path, config, options)
-    source, test_source = _with_held_out(source, config, options)
+    source, test_source = _train_and_test_sources(source, config, options)
     tokenizer = _load_tokenizer(config)
-    train = _read(source, config, options, tokenizer)
+    train = _load_corpus(source, config, options, tokenizer)
     if test_source is None and isinstance(source, HubSplit):
         candidates = [split for split in HELD_OUT_SPLITS if split in train.account.splits and split != source.split]
         test_source = dataclasses.replace(source, split=candidates[0]) if candidates else None
-    test = None if test_source is None else _read(test_source, config, options, tokenizer)
+    test = None if test_source is None else _load_corpus(test_source, config, options, tokenizer)
     if test is not None and test.is_chat != train.is_chat:
         raise UserError(
             f"got plain text in one of {train.name} and {test.name} and conversations in the other, expected the same"
@@ -155,7 +155,7 @@ def _build_data(config: TextConfig, is_partial: bool) -> Data:
         data.tokenizer = tokenizer
         target_rows = (row for _, targets in data.test_batches() for row in targets)
         data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, target_rows)
-    data.summary = _summary(config, data, train, test)
+    data.summary = _format_summary(config, data, train, test)
     warnings = (test.account.warnings if test else {}) | train.account.warnings
     all_stats = [train.account] if test is None else [train.account, test.account]
     chat_warnings = [warning for stats in all_stats for warning in stats.describe_chat_warnings()]
@@ -163,9 +163,9 @@ def _build_data(config: TextConfig, is_partial: bool) -> Data:
     return data
 
 
-def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | None) -> str:
+def _format_summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | None) -> str:
     (context,) = data.shape
-    tokenizer_note = f"tokenizer {config.tokenizer or BYTES}, context {context:,}"
+    tokenizer_note = f"tokenizer {config.tokenizer or BYTE_TOKENIZER_NAME}, context {context:,}"
     if (
         config.context is None
         and not train.is_chat
@@ -182,14 +182,14 @@ def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | Non
         parts.append(f"held out: the last {100 * config.test_fraction:g} %")
     if config.held_out == "validation":
         parts.append(validation_note(f"the last {100 * config.validation_fraction:g} %"))
-    if isinstance(data, ConversationData) and data.too_long:
-        parts.append(f"too long: {data.too_long}")
+    if isinstance(data, ConversationData) and data.truncation_note:
+        parts.append(f"too long: {data.truncation_note}")
     if train.account.is_partial or (test is not None and test.account.is_partial):
         parts.append("only the beginning was counted and checked, and --all reads the rest")
     return "; ".join(parts)
 
 
-def _standard_library() -> LocalFiles:
+def _stdlib_corpus() -> LocalFiles:
     """Return the default corpus: the single-file modules of Python's standard library."""
     folder = Path(sysconfig.get_path("stdlib"))
     files = [folder / f"{name}.py" for name in sorted(sys.stdlib_module_names)]
@@ -206,7 +206,7 @@ def _find_source(config_key: str, path: str, config: TextConfig, options: ReadOp
     raise UserError(f"{config_key}: found no file or folder {local_path.expanduser()} (in {Path.cwd()})")
 
 
-def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> tuple[Source, Source | None]:
+def _train_and_test_sources(source: Source, config: TextConfig, options: ReadOptions) -> tuple[Source, Source | None]:
     """Return the training corpus and any held-out corpus, found through `data.test_path` or the file names."""
     test_source: Source | None = None
     if isinstance(source, LocalFiles) and config.path is not None:
@@ -218,7 +218,7 @@ def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> 
 
 
 def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
-    if config.tokenizer is None or config.tokenizer == BYTES:
+    if config.tokenizer is None or config.tokenizer == BYTE_TOKENIZER_NAME:
         return None
     tokenizer = tokenizers.load_tokenizer(config.tokenizer, config.trust_remote_code)
     if config.chat_template is not None:
@@ -233,7 +233,7 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
     return tokenizer
 
 
-def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
+def _load_corpus(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
     if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
         stats = ReadStats(files=1, documents=1)
         file = CorpusFile(source.paths[0], options, stats)

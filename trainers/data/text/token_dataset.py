@@ -16,7 +16,7 @@ from gosgd.trainers.data.text.token_files import ConcatenatedTokens, inspect_fil
 from gosgd.trainers.data.text.token_sequences import MAX_BYTES_CHECKED, NextTokenConfig, NextTokenData
 from gosgd.utils.errors import UserError
 
-_SUFFIXES = (".bin", ".npy")
+_TOKEN_FILE_SUFFIXES = (".bin", ".npy")
 
 
 class TokensConfig(NextTokenConfig):
@@ -42,7 +42,7 @@ def tokens(config: TokensConfig) -> NextTokenData:
     """Load a dataset of memory-mapped token files."""
     train_files, test_files, skip_notes = _select_files(config)
     train = _concatenate_files(train_files, config.dtype)
-    train_summary = f"{config.path}: {_describe(train)}"
+    train_summary = f"{config.path}: {_describe_tokens(train)}"
     if test_files:
         test = _concatenate_files(test_files, config.dtype)
         test_note = f"held out: {name_list([path.name for path in test_files])} with {pluralize(len(test), 'token')}"
@@ -81,7 +81,7 @@ def _select_files(config: TokensConfig) -> tuple[list[Path], list[Path], list[st
 def _find_token_files(path: Path) -> tuple[list[Path], list[str]]:
     """Return the token files that match a path or glob, and descriptions of any files skipped in a folder."""
     if path.is_dir():
-        listing = list_folder(path, _SUFFIXES)
+        listing = list_folder(path, _TOKEN_FILE_SUFFIXES)
         if not listing.files:
             raise UserError(
                 f"found no .bin or .npy files in {path}; name other files with a pattern such as {path / '*.tokens'}"
@@ -101,7 +101,7 @@ def _sibling_val_files(path: Path) -> list[Path]:
     val_path = path.parent / path.name.replace("train", "val")
     if val_path == path:
         return []
-    return list_folder(val_path, _SUFFIXES).files if val_path.is_dir() else _glob_files(val_path)
+    return list_folder(val_path, _TOKEN_FILE_SUFFIXES).files if val_path.is_dir() else _glob_files(val_path)
 
 
 def _group_by_split(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
@@ -137,7 +137,7 @@ def _concatenate_files(paths: Sequence[Path], dtype: str | None) -> Concatenated
     return ConcatenatedTokens(files)
 
 
-def _describe(tokens: ConcatenatedTokens) -> str:
+def _describe_tokens(tokens: ConcatenatedTokens) -> str:
     formats = sorted({f"{file.format}, {file.dtype.name}" for file in tokens.files})
     return f"{pluralize(len(tokens), 'token')} in {pluralize(len(tokens.files), 'file')} ({' and '.join(formats)})"
 

@@ -12,18 +12,18 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.trainers.data.files.formats import NPY, describe_format
+from gosgd.trainers.data.files.formats import NPY_DESCRIPTION, describe_format
 from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.text.token_sequences import map_file
 from gosgd.utils.errors import UserError
 
 # An llm.c header has 256 int32 values. The first is the magic number, and the third is the token count.
 _LLMC_HEADER_BYTES = 1024
-_LLMC_TYPES = {20240520: "uint16", 20240801: "uint32"}
-_LLMC_MULTIPLE_CHOICE = 20240522
+_LLMC_DTYPE_BY_MAGIC = {20240520: "uint16", 20240801: "uint32"}
+_LLMC_MULTIPLE_CHOICE_MAGIC = 20240522
 # Each mapped file holds a file descriptor, and the per-process limit is often only 1,024.
 _MAX_MAPPED_FILES = 128
-_BYTES_INSPECTED = 2**16
+_NUM_BYTES_TO_SNIFF = 2**16
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ def inspect_file(path: Path, dtype: str | None) -> TokenFile:
     """
     with path.open("rb") as stream:
         file_format = describe_format(path, stream.read(32))
-    if file_format == NPY:
+    if file_format == NPY_DESCRIPTION:
         return _inspect_npy(path)
     if file_format is not None:
         raise UserError(
@@ -55,10 +55,10 @@ def inspect_file(path: Path, dtype: str | None) -> TokenFile:
             " np.save; for a text use data.name=text"
         )
     header = np.fromfile(path, "<i4", 3).tolist()
-    if len(header) == 3 and header[0] in _LLMC_TYPES:
-        file = TokenFile(path, "llm.c", np.dtype(_LLMC_TYPES[header[0]]), _LLMC_HEADER_BYTES, header[2])
+    if len(header) == 3 and header[0] in _LLMC_DTYPE_BY_MAGIC:
+        file = TokenFile(path, "llm.c", np.dtype(_LLMC_DTYPE_BY_MAGIC[header[0]]), _LLMC_HEADER_BYTES, header[2])
         return _with_checked_size(file)
-    if header[:1] == [_LLMC_MULTIPLE_CHOICE]:
+    if header[:1] == [_LLMC_MULTIPLE_CHOICE_MAGIC]:
         raise UserError(f"{path}: got multiple-choice questions in llm.c format, expected a file of token ids")
     return _inspect_headerless(path, dtype)
 
@@ -87,7 +87,7 @@ def _with_checked_size(file: TokenFile) -> TokenFile:
 
 def _inspect_headerless(path: Path, dtype: str | None) -> TokenFile:
     size = path.stat().st_size
-    token_dtype = np.dtype(dtype or _detect_type(path))
+    token_dtype = np.dtype(dtype or _detect_dtype(path))
     if not size:
         raise damaged_file_error(path, "is empty, expected token ids")
     if size % token_dtype.itemsize:
@@ -102,9 +102,9 @@ def _inspect_headerless(path: Path, dtype: str | None) -> TokenFile:
     return TokenFile(path, "no header", token_dtype, 0, size // token_dtype.itemsize)
 
 
-def _detect_type(path: Path) -> str:
+def _detect_dtype(path: Path) -> str:
     """Guess whether the ids are uint16 or uint32. The upper 16 bits of uint32 ids are zero or small."""
-    uint16_values = np.fromfile(path, "<u2", _BYTES_INSPECTED // 2)
+    uint16_values = np.fromfile(path, "<u2", _NUM_BYTES_TO_SNIFF // 2)
     max_low_half, max_high_half = (int(uint16_values[start::2].max(initial=0)) for start in (0, 1))
     size = path.stat().st_size
     if max_low_half and size % 8 == 0 and not uint16_values.reshape(-1, 4)[:, 2:].any():
@@ -114,7 +114,7 @@ def _detect_type(path: Path) -> str:
 
 def _is_text(path: Path) -> bool:
     """Guess whether a file is text: text has no byte below 9 (tab), whereas the high byte of a small token id is."""
-    first_bytes = np.fromfile(path, np.uint8, _BYTES_INSPECTED)
+    first_bytes = np.fromfile(path, np.uint8, _NUM_BYTES_TO_SNIFF)
     has_utf16_bom = first_bytes[:2].tobytes() == b"\xff\xfe"
     return has_utf16_bom or bool((first_bytes >= ord("\t")).all())
 
@@ -127,19 +127,19 @@ class ConcatenatedTokens:
     def __init__(self, files: Sequence[TokenFile]) -> None:
         self.files = [file for file in files if file.count]
         self.nbytes = sum(file.count * file.dtype.itemsize for file in self.files)
-        self._starts = np.cumsum([0, *(file.count for file in self.files)])
-        self._folder = Path.cwd()
-        self._cached_mmap = lru_cache(_MAX_MAPPED_FILES)(self._map)
+        self._file_starts = np.cumsum([0, *(file.count for file in self.files)])
+        self._base_dir = Path.cwd()
+        self._cached_mmap = lru_cache(_MAX_MAPPED_FILES)(self._mmap_file)
 
     def __len__(self) -> int:
-        return int(self._starts[-1])
+        return int(self._file_starts[-1])
 
     def __getitem__(self, positions: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         result = np.empty(positions.shape, self.dtype)
-        file_indices = np.searchsorted(self._starts, positions, side="right") - 1
+        file_indices = np.searchsorted(self._file_starts, positions, side="right") - 1
         for file_index in np.flatnonzero(np.bincount(file_indices.ravel())).tolist():
             in_file = file_indices == file_index
-            ids = self._cached_mmap(file_index)[positions[in_file] - self._starts[file_index]]
+            ids = self._cached_mmap(file_index)[positions[in_file] - self._file_starts[file_index]]
             result[in_file] = self._check_non_negative(ids, file_index)
         return result
 
@@ -150,7 +150,7 @@ class ConcatenatedTokens:
     def split(self, cut: int) -> tuple[ConcatenatedTokens, ConcatenatedTokens]:
         """Split the tokens into `[:cut]` and `[cut:]` without copying."""
         files_before, files_after = [], []
-        for file, start in zip(self.files, self._starts.tolist(), strict=False):
+        for file, start in zip(self.files, self._file_starts.tolist(), strict=False):
             local_cut = min(max(cut - start, 0), file.count)
             files_before.append(file.part(0, local_cut))
             files_after.append(file.part(local_cut, file.count))
@@ -160,9 +160,9 @@ class ConcatenatedTokens:
         for file_index in range(len(self.files)):
             yield self._check_non_negative(self._cached_mmap(file_index), file_index)
 
-    def _map(self, file_index: int) -> npt.NDArray[Any]:
+    def _mmap_file(self, file_index: int) -> npt.NDArray[Any]:
         file = self.files[file_index]
-        return np.frombuffer(map_file(self._folder / file.path, np.uint8), file.dtype, file.count, file.offset)
+        return np.frombuffer(map_file(self._base_dir / file.path, np.uint8), file.dtype, file.count, file.offset)
 
     def _check_non_negative(self, ids: npt.NDArray[Any], file_index: int) -> npt.NDArray[Any]:
         if ids.dtype.kind == "i" and (min_id := ids.min()) < 0:

@@ -80,12 +80,12 @@ class NextTokenData(Data):
     """
 
     task = "language_model"
-    _subset: npt.NDArray[np.int64] | None = None
+    _subset_indices: npt.NDArray[np.int64] | None = None
 
     def __init__(self, config: NextTokenConfig, train: TokenArray, test: TokenArray, vocab_size: int) -> None:
         super().__init__((config.context,), vocab_size, batch_size=config.batch_size)
         self.bytes_per_token = 1.0 if train.dtype == np.uint8 else None
-        self._train, self._test, self._test_tokens = train, test, config.test_tokens
+        self._train, self._test, self._max_eval_tokens = train, test, config.test_tokens
         for tokens, name in ((train, "for training"), (test, "held out")):
             self._check_split(tokens, name)
 
@@ -103,19 +103,19 @@ class NextTokenData(Data):
             )
 
     def train_size(self) -> int:
-        return (len(self._train) - 1) // self.shape[0] if self._subset is None else len(self._subset)
+        return (len(self._train) - 1) // self.shape[0] if self._subset_indices is None else len(self._subset_indices)
 
     def subset(self, indices: npt.NDArray[np.int64]) -> NextTokenData:
         """Return a copy with only the given sequences. Their boundaries never shift, so that shards cannot overlap."""
         data = copy.copy(self)
-        data._subset = indices if self._subset is None else self._subset[indices]
+        data._subset_indices = indices if self._subset_indices is None else self._subset_indices[indices]
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        order, num_chunks = self._order(reader)
+        order, num_chunks = self._chunked_order(reader)
         return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size)
 
-    def _order(self, sampler_spec: SamplerSpec) -> tuple[SampleOrder, int]:
+    def _chunked_order(self, sampler_spec: SamplerSpec) -> tuple[SampleOrder, int]:
         """Split a large epoch into separately shuffled chunks, and return (order within a chunk, number of chunks)."""
         num_sequences = self.train_size()
         num_chunks = -(-num_sequences // _MAX_SHUFFLE_SIZE)
@@ -123,7 +123,7 @@ class NextTokenData(Data):
 
     def _iter_training_batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         """Yield training batches forever. Each epoch consists of interleaved chunks that are shuffled separately."""
-        order, num_chunks = self._order(reader)
+        order, num_chunks = self._chunked_order(reader)
         # A worker's shard rotates with `shuffle_id` below. A stride coprime to the world size makes it visit them all.
         stride = next(stride for stride in count(num_chunks) if math.gcd(stride, reader.world_size) == 1)
         (context,), batch_size, epoch_steps = self.shape, self.batch_size, order.steps * num_chunks
@@ -135,30 +135,30 @@ class NextTokenData(Data):
                 current_shuffle_id, indices = shuffle_id, order.permutation(shuffle_id)
                 first_sequence = order.parts(epoch, num_chunks)[chunk]
             sequence_ids = indices[offset * batch_size : (offset + 1) * batch_size] * num_chunks + first_sequence
-            if self._subset is None:
+            if self._subset_indices is None:
                 starts = sequence_ids * context + int(epoch * _EPOCH_SHIFT % 1 * context)
             else:
-                starts = self._subset[sequence_ids] * context
-            yield (epoch, position), self._batch(self._train, starts % (len(self._train) - context))
+                starts = self._subset_indices[sequence_ids] * context
+            yield (epoch, position), self._make_batch(self._train, starts % (len(self._train) - context))
 
     def _evaluation(
         self, tokens: TokenArray, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
         """Yield batches of evenly spaced, non-overlapping sequences, with at most `test_tokens` tokens in total."""
         (context,) = self.shape
-        num_sequences = max(1, min(len(tokens) - 1, self._test_tokens) // context)
+        num_sequences = max(1, min(len(tokens) - 1, self._max_eval_tokens) // context)
         num_sequences = min(num_sequences, most or num_sequences)
         starts = np.linspace(0, len(tokens) - 1 - context, num_sequences).astype(np.int64)[shard.of(num_sequences)]
         for offset in range(0, len(starts), self.batch_size):
-            yield self._batch(tokens, starts[offset : offset + self.batch_size])
+            yield self._make_batch(tokens, starts[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
         """Yield the first `count` training sequences, using the sequence boundaries of epoch 0."""
         (context,) = self.shape
         for start in range(0, len(self._train) - context, context)[:count]:
-            yield self._batch(self._train, np.array([start]))
+            yield self._make_batch(self._train, np.array([start]))
 
-    def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
+    def _make_batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
         """Return input ids and next-token targets, int64 [batch, context], for sequences at the offsets `starts`."""
         windows = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
         self._check_token_range(windows)

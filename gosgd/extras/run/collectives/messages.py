@@ -46,7 +46,7 @@ class PointToPoint(ScriptWork):
         name = f"message-{group.name}-{own.position}-{self._ranks.visible_rank}-{kind}-{group.counts[kind]}"
         group.counts[kind] += 1
         self._result = KeptResult(name, own.position, None, None)
-        self._waiting = self._ranks.waits.begin_message(call.name, self._ranks.rank, self._peer, own.position)
+        self._waiting = self._ranks.waits.begin_p2p(call.name, self._ranks.rank, self._peer, own.position)
         if not self._replay():
             group.results.write(self._result._replace(name=f"{name}-begun"), self._is_in_step)
             self._start()

@@ -14,7 +14,13 @@ from gosgd.extras.run.files.job_marks import JobMarks
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.run_files.run_summary import RunSummary, empty_summary, summarize, summary_text, write_summary
+from gosgd.trainers.run_files.run_summary import (
+    RunSummary,
+    build_run_summary,
+    empty_summary,
+    summary_text,
+    write_summary,
+)
 
 
 class ScriptRecords:
@@ -54,7 +60,7 @@ class ScriptRecords:
         facts = {name: value for name, value in (("steps", steps), ("samples_per_step", samples_per_step)) if value}
         if not facts.items() <= self._announced.items():
             self._announced |= facts
-            self._directory.add_to_environment(**self._announced)
+            self._directory.update_env_file(**self._announced)
 
     def note(self, **figures: Any) -> None:
         """Add metrics to the next line of metrics. A tensor is read from its device only then."""
@@ -93,7 +99,7 @@ class ScriptRecords:
         assert exchange is not None
         method = exchange.Options.model_fields["method"].default
         began = exchange.job.started_at()
-        summary = summarize(self._run.name, method, exchange, self._directory, self._samples_per_step, began)
+        summary = build_run_summary(self._run.name, method, exchange, self._directory, self._samples_per_step, began)
         summary["interrupted"] = interrupted
         if exchange.job.workers > 1:
             self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])

@@ -35,7 +35,7 @@ from gosgd.extras.run.worker import ScriptWorker
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.diagnosis.tracebacks import format_for_user, format_user_frames
+from gosgd.launch.diagnosis.tracebacks import format_user_frames, format_user_traceback
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, print_message
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.supervisor.job_spec import Command
@@ -178,7 +178,7 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
     except Exception as error:
         if not worker.start_all_again(error):
             reporter.note_failure(error)
-            _print_failure(format_for_user(error))
+            _print_failure(format_user_traceback(error))
         elif not isinstance(error, MovedWorkError | NoMemberLeftError):  # a line has given its reason
             traceback.print_exception(error)
         return FAILED

@@ -20,7 +20,7 @@ from gosgd.extras.run.ranks.running_ranks import RunningRanks
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory
 from gosgd.launch.jobs.local_files import LocalFiles
-from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_from_options
+from gosgd.launch.supervisor.job_spec import Command, RestartFallback, limits_from_options
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
@@ -65,7 +65,7 @@ class ScriptPlan(JobPlan):
 
     def local_files(self) -> LocalFiles:
         """Read the script, the modules beside it, and the files that it names."""
-        return LocalFiles.of_script(self.loaded.config.script)
+        return LocalFiles.from_script(self.loaded.config.script)
 
     def liveness_reports(self, directory: ShmDirectory) -> RunningRanks:
         return RunningRanks(directory)
@@ -74,7 +74,7 @@ class ScriptPlan(JobPlan):
         """Return the command that runs the script of the run directory."""
         return Command("gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *extra_arguments])
 
-    def fallback(self, output: Sequence[str]) -> Fallback | None:
+    def fallback(self, output: Sequence[str]) -> RestartFallback | None:
         """Return the argument that moves a worker's messages to host memory, if it has failed with a CUDA error."""
         exchange = self.loaded.config.run.exchange
         if method_of(exchange) != GOSSIP or exchange.get("memory") == "host":

@@ -89,7 +89,7 @@ class ScriptReporter(Reporter):
         """Keep the whole traceback. Before the training, an error may have a cause that passes, like a busy server."""
         os.write(self._dump, "".join(traceback.format_exception(error)).encode(errors="replace"))
         if self._ranks.own.position != START:
-            self.note_error(error, self._ranks.own.position)
+            self.record_exception(error, self._ranks.own.position)
 
     def close(self, has_failed: bool) -> None:
         """Report at once, because the process is about to end."""
@@ -137,7 +137,7 @@ class ScriptReporter(Reporter):
     def _add_wait(self, state: RankState, stack: Stack) -> None:
         waits = self._ranks.waits
         # In this order, the counts are at least as new as the wait.
-        state.wait = waits.present or (Wait("") if self._is_polling else None)
+        state.wait = waits.current_wait or (Wait("") if self._is_polling else None)
         if state.wait is None and not self._script.strategy.is_training:
             self._add_pending_collective(state, stack)
         state.begun = state.begun | waits.begun.copy()

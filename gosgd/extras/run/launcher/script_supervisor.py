@@ -50,7 +50,7 @@ class ScriptSupervisor(Supervisor):
 
     def _enter_job(self) -> None:
         super()._enter_job()
-        self._marks = JobMarks(self._job, self.plan.directory)
+        self._marks = JobMarks(self._shm_dir, self.plan.directory)
         if self._membership.is_whole_job:
             self._marks.mark_one_launcher()
 
@@ -58,16 +58,16 @@ class ScriptSupervisor(Supervisor):
         try:
             return super()._run_processes()
         finally:
-            if hasattr(self, "_marks") and not self._job.ranks_in_use() - set(self._membership.ranks):
+            if hasattr(self, "_marks") and not self._shm_dir.ranks_in_use() - set(self._membership.ranks):
                 shutil.rmtree(self._marks.spill, ignore_errors=True)
 
-    def _watch(self) -> None:
+    def _monitor_processes(self) -> None:
         try:
-            super()._watch()
+            super()._monitor_processes()
         finally:
             self._output.show_news(self._workers)
         if self._failure_after_training is not None and not self.interrupted:
-            raise self._run_failed(self._failure_after_training, "the script has failed after the training")
+            raise self._make_run_error(self._failure_after_training, "the script has failed after the training")
 
     def _shut_down_gracefully(self) -> None:
         self._marks.keep_stop_signal(self.interrupted)
@@ -82,18 +82,18 @@ class ScriptSupervisor(Supervisor):
             if self._failure_after_training is not None:
                 return True
             self._is_saving = True
-            self._not_restarted.clear()
+            self._postponed_workers.clear()
             first.done, first.due = False, time.monotonic()
-            self._progress.say(f"restarting {first.name} so that the script can save the final model")
+            self._progress.print_line(f"restarting {first.name} so that the script can save the final model")
             return False
         return super()._has_ended()
 
     def _ranks(self) -> list[int]:
         return [worker.rank for worker in self._workers if worker.rank is not None]
 
-    def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
+    def _handle_clean_exit(self, worker: WorkerProcess, rank: int) -> None:
         if not self._marks.has_completed(rank):
-            super()._check_departure(worker, rank)
+            super()._handle_clean_exit(worker, rank)
 
     def _collect_exits(self) -> list[ProcessExit]:
         failures = super()._collect_exits()
@@ -110,10 +110,10 @@ class ScriptSupervisor(Supervisor):
         if not self._has_reported_lost_output and self._marks.has_lost_output():
             self._has_reported_lost_output = True
             lost = "the script's output, gosgd's warnings and new checkpoints are lost until you delete files there"
-            self._progress.say(f"{WARNING}the disk of {directory.path} is full; the job continues, but {lost}")
+            self._progress.print_line(f"{WARNING}the disk of {directory.path} is full; the job continues, but {lost}")
         if directory.unwritten_summary is None and (summary := self._marks.unwritten_summary()):
             directory.unwritten_summary = summary
-            self._progress.say(f"{WARNING}{directory.summary} could not be written; check the space on its disk")
+            self._progress.print_line(f"{WARNING}{directory.summary} could not be written; check the space on its disk")
 
     def _trains_again(self, worker: WorkerProcess) -> bool:
         member = None if worker.rank is None else self._view.newest(worker.rank)
@@ -127,22 +127,22 @@ class ScriptSupervisor(Supervisor):
         if is_planned is not None:
             for failure in failures:
                 if failure.code < 0:  # the others may have reacted to it before this poll
-                    self._progress.say(str(failure))
+                    self._progress.print_line(str(failure))
             self._start_all_again(failures[0], is_planned)
             return
         if self._marks.is_plain() and all(failure.code != INVALID_INPUT for failure in failures):
             first = min(failures, key=lambda failure: failure.code > 0)
             self._log_event("failure", first.process, **{"signal" if first.code < 0 else "exit_code": abs(first.code)})
-            raise self._run_failed(first, self._why_plain_job_ends(first))
+            raise self._make_run_error(first, self._why_plain_job_ends(first))
         self._killed |= {failure.process for failure in failures if failure.code < 0}
         raised = [failure for failure in failures if failure.code > 0]
         late = [one for one in raised if self._marks.has_failed_after_training(one.process.rank or 0)]
         for failure in late:
             self._log_event("failure", failure.process, exit_code=failure.code)
             failure.process.done = True
-            self._job.give_up(failure.process.rank or 0)
+            self._shm_dir.abandon_rank(failure.process.rank or 0)
             if not self._marks.is_attached():  # as under torchrun; otherwise another worker may still be saving
-                raise self._run_failed(failure, "the script has failed with an error that a restart cannot fix")
+                raise self._make_run_error(failure, "the script has failed with an error that a restart cannot fix")
             self._failure_after_training = self._failure_after_training or failure
         self._raised |= {failure.process: failure for failure in raised if failure not in late}
         if others := [failure for failure in failures if failure not in late]:
@@ -167,17 +167,17 @@ class ScriptSupervisor(Supervisor):
         if not is_planned:
             self._new_starts += 1
             if self._new_starts > self.plan.limits.restarts:
-                raise self._run_failed(
+                raise self._make_run_error(
                     failure, f"no surviving worker has the weights, and {self._restart_limit_message()}"
                 )
-            self._progress.say(
+            self._progress.print_line(
                 "no surviving worker has the weights; restarting all workers, from the checkpoint if there is one"
             )
         self._log_event("restart_all", failure.process)
-        self._stop(0.0)
+        self._stop_processes(0.0)
         shutil.rmtree(self._marks.spill, ignore_errors=True)
         self._raised.clear()
-        self._not_restarted.clear()
+        self._postponed_workers.clear()
         self._begin_new_job(time.monotonic())
         self._marks.keep_deaths(self._deaths)
 
@@ -190,7 +190,7 @@ class ScriptSupervisor(Supervisor):
 
     def _restart(self, failure: ProcessExit) -> None:
         if len(self._raised) == len(self._workers) and failure.code > 0 and self._marks.failed_rows() is None:
-            raise self._run_failed(failure, "the script has failed in every worker")
+            raise self._make_run_error(failure, "the script has failed in every worker")
         self._show_traceback(failure)
         super()._restart(failure)
 
@@ -199,13 +199,13 @@ class ScriptSupervisor(Supervisor):
         was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
         return not self._is_saving and (was_killed or super()._can_continue_without(failure))
 
-    def _give_up(self, failure: ProcessExit) -> None:
-        self._job.give_up(failure.process.rank or 0)
-        super()._give_up(failure)
+    def _abandon_worker(self, failure: ProcessExit) -> None:
+        self._shm_dir.abandon_rank(failure.process.rank or 0)
+        super()._abandon_worker(failure)
 
     def _show_traceback(self, failure: ProcessExit) -> bool:
         """Show the traceback with which a script has ended, unless it repeats one. Return whether it is explained."""
-        if failure.process.cause:  # torch's error about a dead loader process adds nothing to it
+        if failure.process.failure_cause:  # torch's error about a dead loader process adds nothing to it
             return True
         log: Sequence[str] = failure.process.output()
         if FAILURE not in log:
@@ -213,10 +213,10 @@ class ScriptSupervisor(Supervisor):
         traceback = "\n".join(log[log.index(FAILURE) + 1 :])
         if traceback not in self._shown_errors:
             self._shown_errors.add(traceback)
-            self._progress.say(traceback)
+            self._progress.print_line(traceback)
         return True
 
-    def _run_failed(self, failure: ProcessExit, why: str) -> RunFailedError:
+    def _make_run_error(self, failure: ProcessExit, why: str) -> RunFailedError:
         if failure.process.logs is None or not self._show_traceback(failure):
-            return super()._run_failed(failure, why)
+            return super()._make_run_error(failure, why)
         return RunFailedError(f"{failure}; {why}; its log: {failure.process.logs.stderr}")

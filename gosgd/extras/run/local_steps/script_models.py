@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.weights.flat_parameters import keep_address
+from gosgd.gossip.weights.flat_parameters import keep_storage_address
 
 
 class ScriptModels:
@@ -84,7 +84,7 @@ class ScriptModels:
         for module in self.in_training:
             for parameter in module.parameters():
                 if has_captured_graph or _has_alias(parameter):
-                    keep_address(parameter)
+                    keep_storage_address(parameter)
 
     @contextlib.contextmanager
     def unfrozen(self) -> Iterator[None]:

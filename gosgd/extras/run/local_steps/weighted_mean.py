@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from gosgd.extras.run.collectives.roll_call import Team
-from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, pieces
+from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, iter_chunks
 from gosgd.gossip.weights.weight_means import summation_dtype, weighted_sum
 
 _BUCKET = 1 << 21
@@ -126,7 +126,7 @@ def _pieces(
         else:
             values, factor = tensor.data, masses.get(own, 0) / sum(masses.values())
             dtype = summation_dtype(first.dtype)
-        yield from ((dtype, _Term(piece, factor)) for piece in pieces(values))
+        yield from ((dtype, _Term(piece, factor)) for piece in iter_chunks(values))
 
 
 def _buckets(typed: Iterator[tuple[torch.dtype, _Term]]) -> Iterator[tuple[torch.dtype, list[_Term]]]:

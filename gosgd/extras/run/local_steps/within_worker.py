@@ -14,7 +14,7 @@ from torch import nn
 from gosgd.extras.run.collectives.script_group import new_script_group
 from gosgd.extras.run.ddp_setup import IGNORED, all_gather_integers
 from gosgd.extras.run.process import ScriptProcess
-from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT
 
 _log = logging.getLogger("gosgd")
 
@@ -55,7 +55,7 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
     members = list(range(rank - group.index, rank - group.index + group.size))
     replaces_groups, process.collectives.replaces_groups = process.collectives.replaces_groups, False
     try:
-        own: dist.ProcessGroup = dist.new_group(members, GROUP_TIMEOUT, backend)
+        own: dist.ProcessGroup = dist.new_group(members, INTRA_WORKER_TIMEOUT, backend)
     finally:
         process.collectives.replaces_groups = replaces_groups
     group.process_group = own

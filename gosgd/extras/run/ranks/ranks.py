@@ -140,7 +140,7 @@ class Ranks:
 
     def announce(self) -> None:
         """Write the status of this process to the board."""
-        self.own.waits_in = self.waits.present
+        self.own.waits_in = self.waits.current_wait
         self.board.replace(f"rank-{self.rank}", pickle.dumps(self.own))
         self.on_announcement()
 

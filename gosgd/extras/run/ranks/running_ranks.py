@@ -29,7 +29,7 @@ class RunningRanks:
         self._file = directory.path / "running-elsewhere.json"
         self._host = directory.host()
 
-    def find_local(self) -> list[str]:
+    def list_local_processes(self) -> list[str]:
         """Return the processes of this host that are neither dead nor stopped."""
         found = []
         with contextlib.suppress(FileNotFoundError):  # the job has ended
@@ -41,7 +41,7 @@ class RunningRanks:
                         found.append(_name_of(process))
         return found
 
-    def write_remote(self, reported_at: Mapping[str, float]) -> None:
+    def record_remote_liveness(self, reported_at: Mapping[str, float]) -> None:
         """Store when each process of the other hosts was last reported, by the monotonic clock of this host."""
         with contextlib.suppress(OSError):  # the shared memory is full; the heartbeats remain
             write_shm_text(self._file, json.dumps(reported_at))

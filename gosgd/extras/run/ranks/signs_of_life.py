@@ -40,7 +40,7 @@ class SignsOnBoard:
         """Return the file that a process locks for as long as it lives."""
         return self._board.folder / f".{rank}-{generation}.lock"
 
-    def add_beat(self) -> None:
+    def advance_heartbeat(self) -> None:
         """Replace the heartbeat of this rank."""
         self._board.replace(f"beat-{self._rank}", f"{os.getpid()} {next(self._beats)}".encode())
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gosgd.extras.run.state.flat_values import FlatValue
-from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
+from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 
 _FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 
@@ -56,7 +56,7 @@ def digests_of(values: Sequence[FlatValue]) -> list[Digest]:
 
 
 def _crc32(tensor: Tensor, checksum: int) -> int:
-    for piece in pieces(tensor) if tensor.numel() else ():
+    for piece in iter_chunks(tensor) if tensor.numel() else ():
         dense = piece.contiguous()
         checksum = zlib.crc32((ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()), checksum)
     return checksum

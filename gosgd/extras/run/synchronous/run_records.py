@@ -59,7 +59,7 @@ class RunRecords:
             self._transport = SharedMemory(self._job.directory, self._job.rank, VectorSpec(1, torch.float32))
             self._transport.status.become_active()
             self._transport.status.set_job_phase(JobPhase.BEGUN)
-            self._transport.status.set_part(0)
+            self._transport.status.set_local_batch_size(0)
             self._transport.appear()
         if not self._ranks.is_extra_worker:
             self.log(
@@ -81,7 +81,7 @@ class RunRecords:
             return
         part = account.parts.get(self._ranks.rank, 0)
         self._transport.status.set_steps(steps, steps - self._first_step)
-        self._transport.status.set_part(part)
+        self._transport.status.set_local_batch_size(part)
         self._figures = functools.partial(account.figures, self._ranks.rank)
         if steps % self._run.run.log_every == 0:
             self._records.announce(samples_per_step=sum(account.parts.values()) // self._job.workers)
@@ -164,7 +164,7 @@ class RunRecords:
     def leave(self, finish: StopReason) -> None:
         """Tell the launcher that this worker makes no more steps."""
         if self._transport is not None:
-            self._transport.status.set_finish(finish)
+            self._transport.status.set_stop_reason(finish)
             self._transport.status.become_gone()
             self._transport.close()
             self._transport = None

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.nixl import page_aligned_tensor
 
 _log = logging.getLogger("gosgd")
-_PAUSE_S = 0.005
+_POLL_INTERVAL_S = 0.005
 _FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
 _SERVE_TIMEOUT_S = 60.0
@@ -41,8 +41,8 @@ class FinalModelSharing:
         self._status = transport.status
         self._weights = weights
         self._interrupted = interrupted
-        self._copy: Tensor | None = None
-        self._arrived = threading.Event()
+        self._model_buffer: Tensor | None = None
+        self._download_done = threading.Event()
 
     def request(self) -> None:
         """Signal that this worker wants the final model. Call this before it stops exchanging messages."""
@@ -60,19 +60,19 @@ class FinalModelSharing:
         self._status.become_gone()
         if self._status.final_model != FinalModel.WANTED:
             return False
-        has_model = self._wait(timeout_s)
+        has_model = self._wait_for_model(timeout_s)
         if not has_model:
             self._status.set_final_model(FinalModel.NOT_WANTED)
         return has_model
 
-    def _wait(self, timeout_s: float) -> bool:
+    def _wait_for_model(self, timeout_s: float) -> bool:
         transport = self._transport
         last_progress = None
         deadline = 0.0
         while not self._interrupted() and not self._held_on_this_host():
-            if self._arrived.is_set():
-                assert self._copy is not None
-                self._weights.copy_(self._copy)
+            if self._download_done.is_set():
+                assert self._model_buffer is not None
+                self._weights.copy_(self._model_buffer)
                 return self._offer_final_model()
             peers = self._live_peers()
             model_available = any(status.final_model == FinalModel.HELD for status in peers.values())
@@ -89,7 +89,7 @@ class FinalModelSharing:
                     peer for peer in waiting_peers if peer < transport.me and transport.same_host(peer, transport.me)
                 ]
                 if timed_out or not lower_ranked_peers:
-                    self._fetch()
+                    self._start_download()
             elif timed_out or (not peer_states and self._has_most_mass(waiting_peers)):
                 _log.warning(
                     "worker %d: this worker's own weights become the final model, because the worker that was to"
@@ -97,7 +97,7 @@ class FinalModelSharing:
                     transport.me.rank,
                 )
                 return self._offer_final_model(own=True)
-            time.sleep(_PAUSE_S)
+            time.sleep(_POLL_INTERVAL_S)
         return False
 
     def _live_peers(self) -> dict[WorkerId, WorkerStatus]:
@@ -114,17 +114,19 @@ class FinalModelSharing:
         priority = -self._status.held_mass, self._transport.me
         return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting_peers.items())
 
-    def _fetch(self) -> None:
-        if self._copy is None:
-            self._copy = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype)
-            self._transport.fetch_vector(self._copy, self._arrived.set, final=True)
+    def _start_download(self) -> None:
+        if self._model_buffer is None:
+            self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype)
+            self._transport.fetch_vector(self._model_buffer, self._download_done.set, final=True)
 
     def _offer_final_model(self, own: bool = False) -> bool:
         """Serve the weights as the final model. Returns whether this worker is the first on its host to do so."""
         if self._requested_by_other_host():
-            if own or self._copy is None:  # allocate a new buffer, as a download may still write the old one
-                self._copy = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
-            self._transport.offer_vector(self._copy, final=True)
+            if own or self._model_buffer is None:  # allocate a new buffer, as a download may still write the old one
+                self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(
+                    self._weights
+                )
+            self._transport.offer_vector(self._model_buffer, final=True)
         self._status.set_job_phase(JobPhase.OVER)
         self._status.set_final_model(FinalModel.HELD)
         return self._transport.directory.claim(_FINAL_MODEL_MARKER)
@@ -142,4 +144,4 @@ class FinalModelSharing:
             return
         deadline = time.monotonic() + _SERVE_TIMEOUT_S + self._weights.nbytes / _MIN_BYTES_PER_S
         while self._requested_by_other_host() and not self._interrupted() and time.monotonic() < deadline:
-            time.sleep(_PAUSE_S)
+            time.sleep(_POLL_INTERVAL_S)

@@ -35,13 +35,15 @@ class MultiHostJoinPolicy(JoinPolicy):
         self._transport = transport
         self._status = transport.status
         self._peer_responded = False
-        self._initial_requested = False
-        self._last_step = 0, 0.0
+        self._download_started = False
+        self._last_step_and_time = 0, 0.0
         worker_id = transport.me
         if worker_id.generation == 0 and worker_id.rank < transport.directory.founders:
             transport.directory.claim(_INITIAL_HOST_MARKER)
         nbytes = transport.spec.dimension * transport.spec.dtype.itemsize
-        self._bootstrap_selector = BootstrapPeerSelector(worker_id, self._status, transport.local_host.living, nbytes)
+        self._bootstrap_selector = BootstrapPeerSelector(
+            worker_id, self._status, transport.local_host.live_peers, nbytes
+        )
         if select_bootstrap_peer:
             transport.poll_callbacks.append(self._update_bootstrap)
 
@@ -66,7 +68,7 @@ class MultiHostJoinPolicy(JoinPolicy):
                 " ports in the firewall"
             )
 
-    def awaits_members(self) -> bool:
+    def awaits_remote_peers(self) -> bool:
         now = time.monotonic()
         silent_peers = [remote for remote in self._transport.remotes() if not (remote.serial or remote.ended)]
         return any(now - remote.heard_at < ABSENCE_TIMEOUT_S for remote in silent_peers)
@@ -82,22 +84,22 @@ class MultiHostJoinPolicy(JoinPolicy):
             transport.same_host(transport.me, member) or transport.status_of(member).bootstrap_peer == transport.me.rank
         )
 
-    def offer_initial(self, weights: Tensor) -> None:
+    def offer_initial_weights(self, weights: Tensor) -> None:
         transport = self._transport
         remote_initial_ranks = set(range(transport.directory.founders)) - set(transport.hosts.local_ranks)
         if remote_initial_ranks:  # offer only if needed, because the transport keeps the tensor alive
             transport.offer_vector(weights)
         transport.cancel_fetch()
 
-    def fetch_initial(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
+    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
         """Download the job's initial weights, if this worker is the lowest live rank on its host."""
         transport = self._transport
         worker_id = transport.me
         lower_ranked_peers = (
             member for member in transport.members() if member < worker_id and transport.same_host(member, worker_id)
         )
-        if not self._initial_requested and all(map(transport.dead, lower_ranked_peers)):
-            self._initial_requested = True
+        if not self._download_started and all(map(transport.dead, lower_ranked_peers)):
+            self._download_started = True
             transport.fetch_vector(place(), on_complete)
 
     def _update_bootstrap(self, now: float) -> None:
@@ -105,9 +107,9 @@ class MultiHostJoinPolicy(JoinPolicy):
         transport = self._transport
         remotes = transport.remotes()
         self._bootstrap_selector.update(remotes, now)
-        steps, last_step_time = self._last_step
+        steps, last_step_time = self._last_step_and_time
         if steps != self._status.process_steps:
-            self._last_step = self._status.process_steps, now
+            self._last_step_and_time = self._status.process_steps, now
         elif now - last_step_time > _SLOW_STEP_S and transport.blocks > 1:
             required_slots = transport.blocks + 2  # two slots remain for the messages to other peers
             requests_our_weights = (

@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
 from gosgd.utils.atomic_files import write_shm_text
 
-_ADDRESS = "address"
+_ADDRESS_FILE_PREFIX = "address"
 
 
 class LocalHost:
@@ -29,7 +29,7 @@ class LocalHost:
         self._members = JobMembers(directory, blocks)
         self.history = JobHistory.read(directory)
 
-    def living(self) -> dict[WorkerId, WorkerStatus]:
+    def live_peers(self) -> dict[WorkerId, WorkerStatus]:
         """Return the status of every other live worker on this host."""
         members = self._members
         peers = [
@@ -39,7 +39,7 @@ class LocalHost:
 
     def ended(self) -> dict[WorkerId, ControlBlock]:
         """Return exited local workers' control blocks. Empty unless this is the lowest live rank, to report once."""
-        if any(worker_id < self._worker_id for worker_id in self.living()):
+        if any(worker_id < self._worker_id for worker_id in self.live_peers()):
             return {}
         members = self._members
         return {worker_id: members.open(worker_id) for worker_id in members.all_members() if members.dead(worker_id)}
@@ -53,12 +53,14 @@ class LocalHost:
 
     def save_address(self, address: WorkerAddress) -> None:
         """Cache a remote worker's address, so that a restarted worker can rejoin without the rendezvous store."""
-        write_shm_text(self._directory.path / f"{_ADDRESS}-{address.member.rank}", json.dumps(address.to_record()))
+        write_shm_text(
+            self._directory.path / f"{_ADDRESS_FILE_PREFIX}-{address.member.rank}", json.dumps(address.to_record())
+        )
 
     def saved_addresses(self) -> list[WorkerAddress]:
         """Return the most recently cached address of each remote rank."""
         addresses = []
-        for path in self._directory.path.glob(f"{_ADDRESS}-*"):
+        for path in self._directory.path.glob(f"{_ADDRESS_FILE_PREFIX}-*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
                 addresses.append(WorkerAddress.from_record(json.loads(path.read_text())))
         return addresses

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX_MASK, ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.communication.membership.member import FinalModel, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -29,7 +29,7 @@ from gosgd.gossip.communication.transports.remote.nixl import (
     page_aligned_tensor,
     restrict_to_interface,
 )
-from gosgd.gossip.communication.transports.remote.registrar import Registrar
+from gosgd.gossip.communication.transports.remote.registrar import PeerDiscoveryThread
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import Codec, NoteUpdate, WorkerAddress
 from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFetcher
@@ -75,28 +75,28 @@ class MultiHost(SharedMemory):
             restrict_to_interface(hosts.interface)
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
-        self._registrar: Registrar | None = None
+        self._registrar: PeerDiscoveryThread | None = None
         self._local_host: LocalHost | None = None
         super().__init__(directory, rank, spec, hosts.next_generation(rank), ipc)
         self.reaches_all = False
         self.hosts = hosts
-        self._published: Tensor | None = None
-        self._initial: Tensor | None = None
-        self._registered: dict[str, int] = {}
-        self._final: Tensor | None = None
+        self._published_weights: Tensor | None = None
+        self._initial_weights: Tensor | None = None
+        self._registered_addresses: dict[str, int] = {}
+        self._final_weights: Tensor | None = None
         self.poll_callbacks: list[Callable[[float], None]] = []
         self.reads_remote_publications = True
         self._metadata = b""
         codec = Codec(hosts.key)
         control_words = self._words[self.me]
-        self._header = torch.frombuffer(control_words, dtype=torch.int64)
+        self._control_tensor = torch.frombuffer(control_words, dtype=torch.int64)
         try:
             self._local_host = LocalHost(directory, self.me, spec.blocks)
             self._history = self._local_host.history
             self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
-            self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
+            self._receive_buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
-            self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._buffers)
+            self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._receive_buffers)
             self._network = NetworkThread(
                 codec, self._fetcher, self.address, self._local_host, self._run_poll_callbacks
             )
@@ -141,7 +141,7 @@ class MultiHost(SharedMemory):
             raise UserError(_REGISTRATION_ERROR.format(error)) from error
         super().appear()
         self._network.start()
-        self._registrar = Registrar(self.hosts, self.capacity, address, self.add_member)
+        self._registrar = PeerDiscoveryThread(self.hosts, self.capacity, address, self.add_member)
         self._registrar.start()
 
     def add_member(self, address: WorkerAddress) -> None:
@@ -156,16 +156,16 @@ class MultiHost(SharedMemory):
             LinkError: registration failed before the network thread started. Later failures are only logged.
         """
         assert self._agent is not None
-        host_slots = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host.own())}
+        host_slots = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host_slots.own())}
         gpu = {} if self._gpu is None else dict(enumerate(self._gpu.own()))
         slots = host_slots | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
-        control_ptr = self._register("words", self._header)
-        published_ptr = self._register("snapshots", self._published)
-        initial_ptr = self._register("weights", self._initial)
-        final_ptr = self._register("final model", self._final)
+        control_ptr = self._register("words", self._control_tensor)
+        published_ptr = self._register("snapshots", self._published_weights)
+        initial_ptr = self._register("weights", self._initial_weights)
+        final_ptr = self._register("final model", self._final_weights)
         if not self._metadata:
             self._metadata = self._agent.metadata()
-        device = self._buffers[0].get_device()
+        device = self._receive_buffers[0].get_device()
         return WorkerAddress(
             self.me, self._metadata, control_ptr, slots, published_ptr, initial_ptr, device, final=final_ptr
         )
@@ -174,12 +174,12 @@ class MultiHost(SharedMemory):
         """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
         if memory is None:
             return 0
-        if name not in self._registered:
+        if name not in self._registered_addresses:
             assert self._agent is not None
             try:
                 if not self._fetcher.has_registered(memory):  # pages must not be pinned twice
                     self._agent.register(memory)
-                self._registered[name] = memory.data_ptr()
+                self._registered_addresses[name] = memory.data_ptr()
             except LinkError as error:
                 if self._network is None or not self._network.is_alive():
                     raise
@@ -190,10 +190,10 @@ class MultiHost(SharedMemory):
                     name,
                     error,
                 )
-                self._registered[name] = 0
-                self._exhausted |= {self._host, self._storage}
+                self._registered_addresses[name] = 0
+                self._full_storages |= {self._host_slots, self._storage}
             self._metadata = b""
-        return self._registered[name]
+        return self._registered_addresses[name]
 
     def _run_poll_callbacks(self, now: float) -> None:
         for callback in self.poll_callbacks:
@@ -255,7 +255,7 @@ class MultiHost(SharedMemory):
     def total_steps(self, earlier: bool = False) -> int:
         """Like `MemberTable.total_steps`, but also counts the steps of workers on lost hosts."""
         history = self._update_history()
-        return history.contained_steps if earlier else history.steps
+        return history.steps_in_weights if earlier else history.steps
 
     def lost_steps(self) -> int:
         return self._update_history().lost_steps
@@ -275,20 +275,20 @@ class MultiHost(SharedMemory):
         if word is None or self._remote(receiver) is None:
             return word
         name = f"GPU slot {slot}" if word & ON_GPU else f"slot {slot}"
-        return word if self._registered.get(name) else None
+        return word if self._registered_addresses.get(name) else None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
         """Return the message for the slot descriptor `word`. A remote message is in a local receive buffer."""
         if self._remote(member) is None:
             return super().slot(member, word)
-        return self.spec.decode(self._buffers[word & SLOT_INDEX], word)
+        return self.spec.decode(self._receive_buffers[word & SLOT_INDEX_MASK], word)
 
     def dead(self, member: WorkerId) -> bool:
         """Return whether a worker has exited. A remote exit is known only after a peer has reported it."""
         remote = self._remote(member)
         if remote is not None:
             return remote.ended
-        return super().dead(member) if member in self._probes or self.is_local(member) else True
+        return super().dead(member) if member in self._lock_probes or self.is_local(member) else True
 
     def has_ended(self, member: WorkerId) -> bool:
         if self._history.has_ended(member) or self.generations()[member.rank] > member.generation + 1:
@@ -383,7 +383,7 @@ class MultiHost(SharedMemory):
         for old_id in local_workers:
             if old_id >= worker_id or self.directory.glob(f"{old_id.rank}-{old_id.generation}.*-*"):
                 continue  # remaining slot files may still hold unread messages
-            if self.words[control_block.PUBLISHED] >= self.blocks:  # keep at least one snapshot for recovery
+            if self.words[control_block.PUBLISH_COUNT] >= self.blocks:  # keep at least one snapshot for recovery
                 self.file(old_id, "published").unlink(missing_ok=True)
             # Keep the files of the rank's newest local process, because local peers still open them.
             if old_id != local_workers[-1] and not self.file(old_id, "published").exists():
@@ -396,9 +396,9 @@ class MultiHost(SharedMemory):
         if remote is None:
             ring_buffer = super().publication(member, create)
             if create:
-                self._published = ring_buffer
+                self._published_weights = ring_buffer
             return ring_buffer
-        self._fetcher.watching = self.reads_remote_publications and self.evaluated_here(member)
+        self._fetcher.fetches_snapshots = self.reads_remote_publications and self.evaluated_here(member)
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots
@@ -406,17 +406,17 @@ class MultiHost(SharedMemory):
     def offer_vector(self, weights: Tensor, final: bool = False) -> None:
         """Expose the job's initial weights to other hosts, or the final model if `final` is set."""
         if final:
-            self._final = weights
+            self._final_weights = weights
         else:
-            self._initial = weights
+            self._initial_weights = weights
 
     def fetch_vector(self, weights: Tensor, on_complete: Callable[[], None], final: bool = False) -> None:
         """Download the initial or final weights from any host. The network thread calls `on_complete` on completion."""
-        self._fetcher.wants_final = final
-        self._fetcher.wanted = weights, on_complete
+        self._fetcher.wants_final_model = final
+        self._fetcher.pending_request = weights, on_complete
 
     def cancel_fetch(self) -> None:
-        self._fetcher.wanted = None
+        self._fetcher.pending_request = None
 
     def close(self) -> None:
         """Send this worker's final state to the other hosts, and release all resources."""

@@ -45,28 +45,28 @@ SILENCE_S = 5.0
 """A peer that has been silent for this long is marked as unreachable."""
 _FIRST_RESPONSE_TIMEOUT_S = 15.0
 """A warning is logged if a new peer has not responded within this time."""
-_RECONNECT_S, _RECONNECT_FRACTION = 15.0, 0.25
+_RECONNECT_TIMEOUT_S, _RECONNECT_FRACTION = 15.0, 0.25
 """A silent connection is reopened after this timeout or this fraction of the total silence, whichever is longer. With
 this backoff, a peer that is suspended for a day costs a hundred sockets instead of ten thousand."""
-_UPDATE_S, _TRAINING_UPDATE_S = 1.0, 0.25
+_IDLE_UPDATE_INTERVAL_S, _TRAINING_UPDATE_INTERVAL_S = 1.0, 0.25
 """Interval between periodic status updates to a peer, when idle and during training."""
-_UPDATE_COST_S = 0.002
+_INTERVAL_PER_PEER_S = 0.002
 """The status update interval grows by this much per peer, which bounds the overhead in large jobs."""
 _MIN_POLL_S, _MAX_POLL_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
 """The polling interval is this fraction of the time since the last message, clamped to this minimum and maximum."""
-_BYTES_PER_ROUND = 32 << 10
+_BYTES_PER_POLL = 32 << 10
 """Target bytes received per poll. Each poll interrupts the training thread, so slow links are polled less often."""
 _URGENT_FIELDS = (
     control_block.STATE,
     control_block.STOP_REASON,
-    control_block.PUBLISHED,
+    control_block.PUBLISH_COUNT,
     control_block.FINAL_MODEL,
     control_block.BOOTSTRAP_PEER,
 )
 """Header fields whose changes are sent immediately, like announcements and acknowledgements."""
 _ERROR_BACKOFF_S = 1.0
-_DEATHS_S = 0.25
-_HISTORY_S = 1.0
+_EXIT_CHECK_INTERVAL_S = 0.25
+_HISTORY_INTERVAL_S = 1.0
 """Interval at which the job history is saved and gossiped to a random peer."""
 _FINAL_ACK_TIMEOUT_S = 1.0
 _MAX_AUDITORS = 8
@@ -74,9 +74,9 @@ _MAX_AUDITORS = 8
 _FINAL_SERIAL = 1 << 63  # sequence number of a worker's final update, which supersedes all others
 
 
-def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
+def polling_interval_s(quiet_s: float, throughput: float | None) -> float:
     """Return the sleep time between polls, given the link's idle time and recent throughput in bytes per second."""
-    min_interval_s = _MIN_POLL_S if throughput is None else max(_MIN_POLL_S, _BYTES_PER_ROUND / throughput)
+    min_interval_s = _MIN_POLL_S if throughput is None else max(_MIN_POLL_S, _BYTES_PER_POLL / throughput)
     return min(_MAX_POLL_S, max(min_interval_s, quiet_s * _IDLE_FRACTION))
 
 
@@ -117,7 +117,7 @@ class NetworkThread(threading.Thread):
         self._fetcher = fetcher
         self._current_address = address
         self._host = host
-        self._after_messages = on_poll
+        self._on_poll = on_poll
         self._history = host.history
         self._worker_id = fetcher.me
         self._agent = fetcher.agent
@@ -127,14 +127,14 @@ class NetworkThread(threading.Thread):
         self.generations = [0] * self._mailboxes.capacity
         self.note = NoteUpdate(self._worker_id, 0, "")
         self._new_addresses: list[WorkerAddress] = []
-        self._stopping = threading.Event()
-        self._warned = False
+        self._stop_event = threading.Event()
+        self._has_warned = False
         self._address: WorkerAddress | None = None
         self._serial = 0
-        self._reported: dict[WorkerId, ControlBlock] = {}
-        self._replaced: dict[WorkerId, tuple[Connection, float]] = {}
-        self._active_at = 0.0
-        self._checked_at = 0.0
+        self._reported_exits: dict[WorkerId, ControlBlock] = {}
+        self._replaced_connections: dict[WorkerId, tuple[Connection, float]] = {}
+        self._last_message_at = 0.0
+        self._exits_checked_at = 0.0
         self._history_shared_at = 0.0
 
     # ---- called by other threads
@@ -144,7 +144,7 @@ class NetworkThread(threading.Thread):
 
     def stop(self) -> None:
         """Send this worker's final state to its peers, and stop the thread."""
-        self._stopping.set()
+        self._stop_event.set()
         self.join(10.0)
 
     # ---- main loop
@@ -152,7 +152,7 @@ class NetworkThread(threading.Thread):
     def run(self) -> None:
         self._agent.bind_thread()
         interval_s, last_error = 0.0, ""
-        while not self._stopping.wait(interval_s):
+        while not self._stop_event.wait(interval_s):
             try:
                 is_transferring = self._exchange(time.monotonic())
             except Exception as error:
@@ -161,8 +161,8 @@ class NetworkThread(threading.Thread):
                     last_error = repr(error)
                     _log.exception("worker %d: exchange with other hosts failed; retrying", self._worker_id.rank)
             else:
-                idle_s = 0.0 if is_transferring else time.monotonic() - self._active_at
-                interval_s = pause_between_rounds(idle_s, self._fetcher.throughput)
+                idle_s = 0.0 if is_transferring else time.monotonic() - self._last_message_at
+                interval_s = polling_interval_s(idle_s, self._fetcher.throughput)
         try:
             self._send_final_state()
             self._host.save_history()
@@ -175,14 +175,14 @@ class NetworkThread(threading.Thread):
     def _exchange(self, now: float) -> bool:
         """Poll and update every remote peer once. Returns whether a weight transfer may be in progress."""
         while self._new_addresses:
-            self._add_or_update(self._new_addresses.pop())
+            self._add_or_update_peer(self._new_addresses.pop())
         self._receive(now)
-        self._after_messages(now)
-        if now - self._checked_at > _DEATHS_S:
-            self._checked_at = now
+        self._on_poll(now)
+        if now - self._exits_checked_at > _EXIT_CHECK_INTERVAL_S:
+            self._exits_checked_at = now
             self._report_exited_workers()
-            self._drop_ended(now)
-        if now - self._history_shared_at > _HISTORY_S:
+            self._drop_exited_peers(now)
+        if now - self._history_shared_at > _HISTORY_INTERVAL_S:
             self._history_shared_at = now
             self._share_history()
         address = self._current_address()
@@ -195,12 +195,12 @@ class NetworkThread(threading.Thread):
                 continue
             try:
                 if self._ensure_connected(remote, now):
-                    self._update(remote, now)
+                    self._send_update_if_due(remote, now)
                 if remote.reachable:
-                    remote.unread = remote.unread and remote.may_read(
+                    remote.has_unread = remote.has_unread and remote.may_be_downloading(
                         self._worker_id, self._control_block, self._mailboxes
                     )
-                    is_transferring |= self._fetcher.fetch(remote) or remote.unread
+                    is_transferring |= self._fetcher.fetch(remote) or remote.has_unread
                     is_transferring |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
             except LinkError as error:
                 self._disconnect(remote, now, str(error))
@@ -213,23 +213,23 @@ class NetworkThread(threading.Thread):
             LinkError: the connection has failed or has been silent for too long.
         """
         connection = remote.connection
-        if not connection.usable:
+        if not connection.is_usable:
             remote.answer = True
             return remote.address is not None and connection.open(remote.address.metadata, now)
         silent_s = now - max(remote.heard_at, connection.changed_at)
-        silence_limit_s = max(SILENCE_S, 4 * _UPDATE_COST_S * len(self.members))
+        silence_limit_s = max(SILENCE_S, 4 * _INTERVAL_PER_PEER_S * len(self.members))
         if silent_s > silence_limit_s:
             self._mark_unreachable(remote, f"silent for {silent_s:.0f} s")
-        timeout_s = _RECONNECT_S if remote.heard_at > connection.changed_at else silence_limit_s
-        if silent_s > max(timeout_s, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
+        timeout_s = _RECONNECT_TIMEOUT_S if remote.heard_at > connection.changed_at else silence_limit_s
+        if silent_s > max(timeout_s, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.is_reading:
             raise LinkError(f"silent for {silent_s:.0f} s")
         return True
 
     def _mark_unreachable(self, remote: RemotePeer, reason: str) -> None:
         if remote.reachable:
             _log.warning("worker %d: worker %d is unreachable: %s", self._worker_id.rank, remote.member.rank, reason)
-        elif not (remote.serial or self._warned) and self._first_response_overdue(remote):
-            self._warned = True
+        elif not (remote.serial or self._has_warned) and self._first_response_overdue(remote):
+            self._has_warned = True
             _log.warning(
                 "worker %d: worker %d has started on another host, but does not answer: %s; set UCX_NET_DEVICES to a"
                 " network interface that connects both hosts, and open the ports of UCX_TCP_PORT_RANGE in the"
@@ -242,7 +242,7 @@ class NetworkThread(threading.Thread):
 
     def _first_response_overdue(self, remote: RemotePeer) -> bool:
         """Return whether a peer has not responded in time. False if it has stopped taking steps, as it may be dead."""
-        steps = self._history.steps_of(remote.member)
+        steps = self._history.worker_steps(remote.member)
         if remote.steps_at_discovery is None:
             remote.steps_at_discovery = steps
         seems_alive = steps is None or steps != remote.steps_at_discovery
@@ -250,32 +250,32 @@ class NetworkThread(threading.Thread):
 
     def _disconnect(self, remote: RemotePeer, now: float, reason: str) -> None:
         self._mark_unreachable(remote, reason)
-        remote.connection.fail(now, silent_s=now - remote.heard_at)
+        remote.connection.mark_failed(now, silent_s=now - remote.heard_at)
 
     # ---- exited workers
 
-    def _drop_ended(self, now: float) -> None:
+    def _drop_exited_peers(self, now: float) -> None:
         """Disconnect from exited workers, and forget them once the training thread no longer needs them."""
         for worker_id, remote in [*self.members.items()]:
             was_replaced = self.generations[worker_id.rank] > worker_id.generation + 1
             # Keep a reachable peer connected, because its final acknowledgements may still arrive.
             if not remote.ended and self._history.has_ended(worker_id) and (was_replaced or not remote.reachable):
                 remote.ended = True
-                remote.connection.fail(now)
+                remote.connection.mark_failed(now)
             if remote.ended and (remote.forgotten or not remote.serial) and not remote.connection.name:
                 del self.members[worker_id]
-        for worker_id, (connection, opened_at) in [*self._replaced.items()]:
+        for worker_id, (connection, opened_at) in [*self._replaced_connections.items()]:
             if now - opened_at > SILENCE_S:
                 connection.close()
-                del self._replaced[worker_id]
+                del self._replaced_connections[worker_id]
 
     def _notify_replaced_worker(self, address: WorkerAddress, now: float) -> None:
         """Send the job history to a worker whose rank was reassigned, so that it exits and its host can rejoin."""
         remote = self.members.get(address.member)
-        if address.member in self._replaced or (remote is not None and remote.connection.name):
+        if address.member in self._replaced_connections or (remote is not None and remote.connection.name):
             return  # safe to skip for now, because the peer resends its address until it gets a response
         connection = Connection(self._agent)
-        self._replaced[address.member] = connection, now
+        self._replaced_connections[address.member] = connection, now
         with contextlib.suppress(LinkError):
             connection.open(address.metadata, now)
             connection.send(self._history_message())
@@ -295,7 +295,7 @@ class NetworkThread(threading.Thread):
 
     def _receive(self, now: float) -> None:
         for message in self._agent.messages():
-            self._active_at = now
+            self._last_message_at = now
             try:
                 content = self._codec.decode(message)
             except ValueError as error:
@@ -303,7 +303,7 @@ class NetworkThread(threading.Thread):
                 continue
             remote = None
             if isinstance(content, StateUpdate):
-                remote = self._apply(content, now)
+                remote = self._apply_update(content, now)
             elif isinstance(content, HistoryUpdate):
                 if not self._history.has_ended(content.sender):  # ignore replaced workers, whose steps no longer count
                     self._history.merge(content.record)
@@ -314,12 +314,12 @@ class NetworkThread(threading.Thread):
             elif self._history.has_ended(content.member):
                 self._notify_replaced_worker(content, now)
             else:
-                remote = self._add_or_update(content)
+                remote = self._add_or_update_peer(content)
             if remote is not None:
                 remote.heard_at = now
                 remote.connection.retry_soon()
 
-    def _add_or_update(self, address: WorkerAddress) -> RemotePeer | None:
+    def _add_or_update_peer(self, address: WorkerAddress) -> RemotePeer | None:
         if address.member.rank == self._worker_id.rank or self._history.has_ended(address.member):
             return None
         remote = self.members.get(address.member)
@@ -329,14 +329,14 @@ class NetworkThread(threading.Thread):
         if remote.address is not None and address.edition > remote.address.edition:
             metadata_changed = address.metadata != remote.address.metadata
             remote.address = address
-            if metadata_changed and remote.connection.usable:
+            if metadata_changed and remote.connection.is_usable:
                 try:
                     self._agent.connect(address.metadata)  # refreshes the peer's registered memory regions
                 except LinkError as error:
                     self._disconnect(remote, time.monotonic(), str(error))
         return remote
 
-    def _apply(self, update: StateUpdate, now: float) -> RemotePeer | None:
+    def _apply_update(self, update: StateUpdate, now: float) -> RemotePeer | None:
         remote = self.members.get(update.member)
         if update.member == self._worker_id or not (update.ended or (remote is not None and not remote.ended)):
             return None
@@ -350,16 +350,16 @@ class NetworkThread(threading.Thread):
         self.generations[rank] = max(self.generations[rank], generation + 1)
         remote.answer |= remote.acknowledgements_known  # a leaving worker waits for this confirmation
         if remote.ended:
-            self._try_to_send(remote, self._codec.encode_update(self._state_for(remote)))
-            remote.connection.fail(now)
-        elif remote.connection.usable and not remote.reachable:
+            self._try_to_send(remote, self._codec.encode_update(self._build_update(remote)))
+            remote.connection.mark_failed(now)
+        elif remote.connection.is_usable and not remote.reachable:
             remote.reachable = remote.answer = True
             _log.info("worker %d: worker %d is reachable", self._worker_id.rank, rank)
         return remote
 
     # ---- outgoing messages
 
-    def _update(self, remote: RemotePeer, now: float) -> None:
+    def _send_update_if_due(self, remote: RemotePeer, now: float) -> None:
         """Send this worker's state to a peer if an urgent field has changed or a periodic update is due.
 
         Raises:
@@ -371,31 +371,31 @@ class NetworkThread(threading.Thread):
             *_urgent_fields_getter(remote.member.rank, self._mailboxes)(control_words),
             self._address.edition,
         )
-        remote.unread |= urgent_values != remote.last_sent
-        interval_s = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
+        remote.has_unread |= urgent_values != remote.last_sent
+        interval_s = max(_IDLE_UPDATE_INTERVAL_S, _INTERVAL_PER_PEER_S * len(self.members))
         if remote.reachable and WorkerStatus(control_words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
-            interval_s = max(_TRAINING_UPDATE_S, interval_s / 4)
+            interval_s = max(_TRAINING_UPDATE_INTERVAL_S, interval_s / 4)
         note = self.note
-        needs_update = remote.answer or note.edition != remote.note_sent
+        needs_update = remote.answer or note.edition != remote.sent_note_version
         if needs_update or urgent_values != remote.last_sent or now > remote.updated_at + interval_s:
             if not remote.reachable or urgent_values[-1:] != remote.last_sent[-1:]:
                 remote.connection.send(self._codec.encode_address(self._address))
-                for worker_id, final_words in self._reported.items():
-                    self._send(remote, self._last_state(remote, worker_id, final_words, complete=False))
+                for worker_id, final_words in self._reported_exits.items():
+                    self._send(remote, self._final_update(remote, worker_id, final_words, complete=False))
                 remote.connection.send(self._history_message())
             if note.edition and (needs_update or not remote.reachable):
                 remote.connection.send(self._codec.encode_note(note))
-                remote.note_sent = note.edition
+                remote.sent_note_version = note.edition
             remote.last_sent, remote.answer, remote.updated_at = urgent_values, False, now
-            self._send(remote, self._state_for(remote))
+            self._send(remote, self._build_update(remote))
 
-    def _state_for(self, remote: RemotePeer) -> StateUpdate:
+    def _build_update(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
         control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes)
         # Send the whole control block before exiting, because peers need it for the final mass conservation check.
         has_left = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
-        complete = has_final_model or (has_left and remote in self._auditors())
+        complete = has_final_model or (has_left and remote in self._lowest_ranked_peers())
         if complete:
             control_words = self._nonzero_words(self._control_block) | control_words
         return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words)
@@ -407,10 +407,10 @@ class NetworkThread(threading.Thread):
             int(index): control_words[index] for index in np.flatnonzero(np.frombuffer(control_words, dtype=np.uint64))
         }
 
-    def _auditors(self) -> list[RemotePeer]:
+    def _lowest_ranked_peers(self) -> list[RemotePeer]:
         return sorted(self._reachable_peers(), key=lambda remote: remote.member)[:_MAX_AUDITORS]
 
-    def _last_state(
+    def _final_update(
         self, remote: RemotePeer, worker_id: WorkerId, control_words: ControlBlock, complete: bool
     ) -> StateUpdate:
         payload = control_words_for_peer(remote.member.rank, control_words, self._mailboxes)
@@ -423,7 +423,7 @@ class NetworkThread(threading.Thread):
 
     def _try_to_send(self, remote: RemotePeer, message: bytes) -> None:
         try:
-            if remote.connection.usable:
+            if remote.connection.is_usable:
                 remote.connection.send(message)
         except LinkError as error:
             self._disconnect(remote, time.monotonic(), str(error))
@@ -434,25 +434,25 @@ class NetworkThread(threading.Thread):
 
     def _broadcast_final_state(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
         """Broadcast a local worker's final state. The lowest-ranked peers get its whole control block."""
-        auditors = self._auditors()
+        auditors = self._lowest_ranked_peers()
         for remote in self._reachable_peers():
-            update = self._last_state(remote, worker_id, control_words, complete=remote in auditors)
+            update = self._final_update(remote, worker_id, control_words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))
 
     def _report_exited_workers(self) -> None:
         exited_workers = self._host.ended()
         for worker_id, control_words in exited_workers.items():
-            if worker_id not in self._reported:
+            if worker_id not in self._reported_exits:
                 self._broadcast_final_state(worker_id, control_words)
-        self._reported = exited_workers
+        self._reported_exits = exited_workers
 
     def _send_final_state(self) -> None:
         """Send this worker's final state, and wait briefly for the peers to confirm it."""
         sent_serials = {}
         for remote in self._reachable_peers():
-            if self.note.edition != remote.note_sent:
+            if self.note.edition != remote.sent_note_version:
                 self._try_to_send(remote, self._codec.encode_note(self.note))
-            update = self._state_for(remote)
+            update = self._build_update(remote)
             self._try_to_send(remote, self._codec.encode_update(update))
             sent_serials[remote] = update.serial
         self._broadcast_final_state(self._worker_id, self._control_block)

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.transports.cuda_driver import Driver
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
-_DEFAULTS = {
+_ENV_DEFAULTS = {
     "UCX_TCP_CONN_NB": "y",  # otherwise one unresponsive host blocks messages to all hosts for minutes
     "UCX_TCP_USER_TIMEOUT": "10s",  # otherwise the kernel retransmits for 15 minutes
     "UCX_TCP_KEEPIDLE": "5s",
@@ -42,7 +42,7 @@ class LinkError(Exception):
     """The other agent cannot be reached, or a request to it failed."""
 
 
-def rdma(devices: Path = _RDMA_DEVICES_DIR) -> bool:
+def has_rdma(devices: Path = _RDMA_DEVICES_DIR) -> bool:
     """Return whether this host has an active RDMA device, which is needed to read GPU memory without the CPU."""
     try:
         return any("ACTIVE" in state.read_text() for state in devices.glob("*/ports/*/state"))
@@ -60,7 +60,7 @@ def check_installed() -> None:
         )
 
 
-def _api() -> Any:
+def _import_nixl_api() -> Any:
     check_installed()
     try:
         import nixl._api
@@ -98,9 +98,9 @@ class Agent:
 
     def __init__(self, name: str, device: torch.device | None = None) -> None:
         self._device = device
-        for env_name, value in _DEFAULTS.items():
+        for env_name, value in _ENV_DEFAULTS.items():
             os.environ.setdefault(env_name, value)
-        api = _api()
+        api = _import_nixl_api()
         self.bind_thread()
         # NIXL's own progress thread never sleeps and would take a core from training.
         self._agent: Any = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=False, backends=["UCX"]))
@@ -146,13 +146,13 @@ class Agent:
         Args:
             device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
         """
-        local_region = self._describe(destination.data_ptr(), size, destination.get_device())
-        remote_region = self._describe(address, size, device)
+        local_region = self._memory_descriptor(destination.data_ptr(), size, destination.get_device())
+        remote_region = self._memory_descriptor(address, size, device)
         handle = self._call("initialize_xfer", "READ", local_region, remote_region, name, b"")
         self._call("transfer", handle)
         return handle
 
-    def _describe(self, address: int, size: int, device: int) -> Any:
+    def _memory_descriptor(self, address: int, size: int, device: int) -> Any:
         memory_type = "DRAM" if device == HOST_DEVICE_INDEX else "VRAM"
         return self._call("get_xfer_descs", [(address, size, max(0, device))], memory_type)
 

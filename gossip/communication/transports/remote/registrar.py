@@ -15,11 +15,11 @@ from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
 
 _log = logging.getLogger("gosgd")
-_FIRST_PAUSE_S, _MAX_PAUSE_S, _IDLE_PAUSE_S = 0.05, 1.0, 5.0
+_INITIAL_POLL_S, _MAX_POLL_S, _IDLE_POLL_S = 0.05, 1.0, 5.0
 _RECORD_TIMEOUT_S = 10.0
 
 
-class Registrar(threading.Thread):
+class PeerDiscoveryThread(threading.Thread):
     """Publishes this worker's address, and polls the store until it has found an address for every other rank.
 
     Two workers connect as soon as either finds the other, and then no longer need the store. In an elastic job polling
@@ -39,13 +39,13 @@ class Registrar(threading.Thread):
         """Poll for addresses until the thread is stopped or the store becomes unreachable."""
         hosts = Hosts(clone_store(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
         rank = self._address.member.rank
-        interval_s = _FIRST_PAUSE_S
+        interval_s = _INITIAL_POLL_S
         try:
             hosts.put(f"member/{rank}", self._address.to_record())
             while not self.ended.wait(interval_s):
                 for peer_rank in sorted(self._missing):
                     self._discover_peer(hosts, peer_rank)
-                interval_s = min(1.2 * interval_s, _MAX_PAUSE_S) if self._missing else _IDLE_PAUSE_S
+                interval_s = min(1.2 * interval_s, _MAX_POLL_S) if self._missing else _IDLE_POLL_S
                 hosts.has("directory")  # connectivity check: raises if the store is unreachable
         except (DistError, RuntimeError) as error:
             if not self.ended.is_set():

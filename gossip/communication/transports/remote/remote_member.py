@@ -16,10 +16,10 @@ from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, WorkerAddress
 
 _SNAPSHOT_WORDS = {
-    control_block.PUBLISHING,
-    control_block.PUBLISHED,
-    control_block.PUBLISHED_AT,
-    *range(control_block.PUBLICATION, control_block.HEADER_SIZE),
+    control_block.PUBLISH_STARTED,
+    control_block.PUBLISH_COUNT,
+    control_block.PUBLISHED_STEP,
+    *range(control_block.SNAPSHOT_METADATA, control_block.HEADER_SIZE),
 }
 """Header fields that describe published weights. They are replicated only after the weights have been downloaded."""
 
@@ -49,17 +49,17 @@ class RemotePeer:
     steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
     published: int = 0  # number of weight blocks that the peer has published
-    fetched: int = 0  # sequence number of the last published block that was downloaded
+    fetched_sequence: int = 0  # sequence number of the last published block that was downloaded
     snapshots: Tensor | None = None  # local buffer for the peer's published weights
     serial: int = 0  # sequence number of the latest update from the peer, or 0 before the first update
     confirmed: int = 0  # sequence number of our latest update that the peer has confirmed
     answer: bool = False  # whether the peer needs a status update immediately
     updated_at: float = 0.0  # time of our last status update to the peer
     last_sent: tuple[int, ...] = ()  # fields of our last update whose changes trigger a new update
-    unread: bool = False  # whether the peer may still have to read a message from this worker
+    has_unread: bool = False  # whether the peer may still have to read a message from this worker
     note: str = ""  # the peer's latest membership message
     note_version: int = 0
-    note_sent: int = 0  # version of our last membership message to the peer
+    sent_note_version: int = 0  # version of our last membership message to the peer
 
     @property
     def status(self) -> WorkerStatus:
@@ -87,7 +87,7 @@ class RemotePeer:
             word = update.words.get(indices[0], 0)  # missing if the peer's model has fewer blocks (rejected later)
             announcement = Announcement.decode(word)
             is_for_us = announcement.sequence > 0 and announcement.generation == me.generation
-            if is_for_us and not announcement.taken_back:
+            if is_for_us and not announcement.is_reclaimed:
                 if word != self.words[indices[0]]:
                     self.announcements[block] = {index: update.words[index] for index in indices}
             elif is_for_us and block in self.announcements:  # reclaimed mid-download; takes effect afterwards
@@ -95,12 +95,12 @@ class RemotePeer:
             elif is_for_us or update.complete:
                 # Copy the metadata even of messages that we will not download, for the mass conservation check.
                 self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
-        self.published = max(self.published, update.words[control_block.PUBLISHED])
+        self.published = max(self.published, update.words[control_block.PUBLISH_COUNT])
         self.complete = self.complete or update.complete
         self.ended = self.ended or update.ended
         return True
 
-    def may_read(self, local_id: WorkerId, words: ControlBlock, mailboxes: MailboxLayout) -> bool:
+    def may_be_downloading(self, local_id: WorkerId, words: ControlBlock, mailboxes: MailboxLayout) -> bool:
         """Return whether the peer may be downloading one of our messages, which requires frequent NIXL polling."""
         local_reader = MailboxReader(words, mailboxes)
         peer_reader = MailboxReader(self.words, mailboxes)

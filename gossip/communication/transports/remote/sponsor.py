@@ -36,17 +36,17 @@ class BootstrapPeerSelector:
     ) -> None:
         self._worker_id = me
         self._status = status
-        self._neighbors = get_local_peers
-        self._copy_s = nbytes / _MIN_BYTES_PER_S
+        self._get_local_peers = get_local_peers
+        self._max_download_s = nbytes / _MIN_BYTES_PER_S
         self._joining_since: float | None = None
         self._bootstrap_peer: RemotePeer | None = None
-        self._progress_at = 0.0
+        self._last_progress_at = 0.0
 
     def update(self, remotes: Sequence[RemotePeer], now: float) -> None:
         """Select a bootstrap peer, replace an unresponsive peer, or clear the selection once it is not needed."""
         if self._status.state != State.JOINING:
             self._joining_since = None
-            self._select(None, now)
+            self._select_peer(None, now)
             return
         if self._joining_since is None:
             self._joining_since = now
@@ -57,28 +57,28 @@ class BootstrapPeerSelector:
         ]
         bootstrap_peer = self._bootstrap_peer
         if bootstrap_peer is not None and bootstrap_peer.announcements:
-            self._progress_at = now
+            self._last_progress_at = now
         if not candidates or self._has_local_source(now - self._joining_since):
-            self._select(None, now)
-        elif bootstrap_peer not in candidates or now - self._progress_at > _BOOTSTRAP_TIMEOUT_S:
+            self._select_peer(None, now)
+        elif bootstrap_peer not in candidates or now - self._last_progress_at > _BOOTSTRAP_TIMEOUT_S:
             next_candidates = [
                 remote for remote in candidates if bootstrap_peer is not None and remote.member > bootstrap_peer.member
             ]
-            self._select(min(next_candidates or candidates, key=lambda remote: remote.member), now)
+            self._select_peer(min(next_candidates or candidates, key=lambda remote: remote.member), now)
 
     def _has_local_source(self, waited_s: float) -> bool:
         """Return whether a local peer already has weights, or is responsible for downloading them."""
-        if waited_s > _BOOTSTRAP_TIMEOUT_S + self._copy_s:  # the local peer may be suspended
+        if waited_s > _BOOTSTRAP_TIMEOUT_S + self._max_download_s:  # the local peer may be suspended
             return False
         priority = self._bootstrap_peer is None, self._worker_id
-        for worker_id, status in self._neighbors().items():
+        for worker_id, status in self._get_local_peers().items():
             if status.state == State.ACTIVE and self._bootstrap_peer is None:
                 return True
             if status.state == State.JOINING and (status.bootstrap_peer is None, worker_id) < priority:
                 return True
         return False
 
-    def _select(self, bootstrap_peer: RemotePeer | None, now: float) -> None:
+    def _select_peer(self, bootstrap_peer: RemotePeer | None, now: float) -> None:
         self._bootstrap_peer = bootstrap_peer
-        self._progress_at = now
-        self._status.set_sponsor(None if bootstrap_peer is None else bootstrap_peer.member.rank)
+        self._last_progress_at = now
+        self._status.set_bootstrap_peer(None if bootstrap_peer is None else bootstrap_peer.member.rank)

@@ -19,7 +19,7 @@ from gosgd.gossip.communication.store.signed_records import sign, verify
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX
 
 _TAG_BYTES = 8
-_ADDRESS, _HISTORY, _NOTE, _UPDATE = b"A", b"H", b"N", b"U"
+_MSG_ADDRESS, _MSG_HISTORY, _MSG_NOTE, _MSG_UPDATE = b"A", b"H", b"N", b"U"
 _HEADER = struct.Struct("<QQQQ??I")
 _MAX_WORDS = 1 << 22
 
@@ -109,33 +109,33 @@ class Codec:
 
     def encode_address(self, address: WorkerAddress) -> bytes:
         """Addresses are signed, because they determine which memory the receiver reads."""
-        return self.tag + _ADDRESS + sign(self._key, "address", address.to_record())
+        return self.tag + _MSG_ADDRESS + sign(self._key, "address", address.to_record())
 
     def encode_history(self, update: HistoryUpdate) -> bytes:
         """The history is signed, because it determines when the job ends and which workers still belong to it."""
-        return self.tag + _HISTORY + sign(self._key, "history", update)
+        return self.tag + _MSG_HISTORY + sign(self._key, "history", update)
 
     def encode_note(self, update: NoteUpdate) -> bytes:
         """Membership messages are signed, because they determine which workers form a process group."""
-        return self.tag + _NOTE + sign(self._key, "note", update)
+        return self.tag + _MSG_NOTE + sign(self._key, "note", update)
 
     def encode_update(self, update: StateUpdate) -> bytes:
         worker_id, *fields, words = update
         payload = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
-        return self.tag + _UPDATE + _HEADER.pack(*worker_id, *fields, len(words)) + zlib.compress(payload, 1)
+        return self.tag + _MSG_UPDATE + _HEADER.pack(*worker_id, *fields, len(words)) + zlib.compress(payload, 1)
 
     def decode(self, message: bytes) -> WorkerAddress | HistoryUpdate | NoteUpdate | StateUpdate:
         """Decode a control message. Raises `ValueError` if it is malformed or belongs to another job."""
         tag, kind, content = message[:_TAG_BYTES], message[_TAG_BYTES : _TAG_BYTES + 1], message[_TAG_BYTES + 1 :]
-        if tag == self.tag and kind == _ADDRESS:
+        if tag == self.tag and kind == _MSG_ADDRESS:
             return WorkerAddress.from_record(verify(self._key, "address", content))
-        if tag == self.tag and kind == _HISTORY:
+        if tag == self.tag and kind == _MSG_HISTORY:
             sender, record = verify(self._key, "history", content)
             return HistoryUpdate(WorkerId(*sender), record)
-        if tag == self.tag and kind == _NOTE:
+        if tag == self.tag and kind == _MSG_NOTE:
             worker_id, version, text = verify(self._key, "note", content)
             return NoteUpdate(WorkerId(*worker_id), version, text)
-        if tag != self.tag or kind != _UPDATE:
+        if tag != self.tag or kind != _MSG_UPDATE:
             raise ValueError("got a message of another job")
         try:
             rank, generation, serial, confirmed, ended, complete, count = _HEADER.unpack_from(content)

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX_MASK, ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.communication.membership.published_weights import newest
+from gosgd.gossip.communication.membership.published_weights import latest_sequence
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -49,13 +49,13 @@ class WeightFetcher:
         self._buffers = buffers
         self._buffer_owners: list[tuple[RemotePeer, int] | None] = [None] * len(buffers)
         self._snapshots: dict[int, tuple[RemotePeer, Tensor, Tensor]] = {}
-        self._registered: Tensor | None = None
-        self._source: RemotePeer | None = None
+        self._registered_tensor: Tensor | None = None
+        self._source_peer: RemotePeer | None = None
         self._throughputs: deque[float] = deque(maxlen=_THROUGHPUT_WINDOW)
         self.throughput: float | None = None  # median bytes per second of recent messages
-        self.watching = False
-        self.wants_final = False  # whether the pending request is for the final model, not the initial weights
-        self.wanted: tuple[Tensor, Callable[[], None]] | None = None  # (destination, completion callback)
+        self.fetches_snapshots = False
+        self.wants_final_model = False  # whether the pending request is for the final model, not the initial weights
+        self.pending_request: tuple[Tensor, Callable[[], None]] | None = None  # (destination, completion callback)
 
     def fetch(self, remote: RemotePeer) -> bool:
         """Start the next pending download from a reachable peer. Returns whether a read is in progress.
@@ -64,20 +64,20 @@ class WeightFetcher:
             LinkError: the connection has failed.
         """
         address = remote.address
-        if remote.connection.idle() and address is not None:
+        if remote.connection.poll_idle() and address is not None:
             for block in [*remote.announcements]:
                 if self._fetch_message(remote, block, address.slots, address.device):
                     return True
-            request = self.wanted
-            weights_ptr = address.final if self.wants_final else address.initial
+            request = self.pending_request
+            weights_ptr = address.final if self.wants_final_model else address.initial
             if request is not None and weights_ptr:
-                source = self._source  # several peers may offer the same weights, so read from only one
-                if source is None or source.ended or not (source.reachable and source.connection.reading):
-                    self._source = remote
+                source = self._source_peer  # several peers may offer the same weights, so read from only one
+                if source is None or source.ended or not (source.reachable and source.connection.is_reading):
+                    self._source_peer = remote
                     self._fetch_full_weights(remote, weights_ptr, *request)
-            elif self.watching and address.published and remote.published > remote.fetched:
+            elif self.fetches_snapshots and address.published and remote.published > remote.fetched_sequence:
                 self._fetch_snapshot(remote, address.published, address.words)
-        return remote.connection.reading
+        return remote.connection.is_reading
 
     def _fetch_message(self, remote: RemotePeer, block: int, slot_pointers: Mapping[int, int], device: int) -> bool:
         """Start downloading a message. Returns False if its address is unknown or no receive buffer is free."""
@@ -86,7 +86,7 @@ class WeightFetcher:
         slot_word_index = control_block.details_index(mailbox, sequence) + control_block.SLOT
         slot_word = announcement[slot_word_index]
         # The address of a newly allocated send buffer may not have arrived yet.
-        address = slot_pointers.get(slot_word & (SLOT_INDEX | ON_GPU), 0)
+        address = slot_pointers.get(slot_word & (SLOT_INDEX_MASK | ON_GPU), 0)
         buffer_index = self._buffer_for((remote, block)) if address else None
         if buffer_index is None:
             return False
@@ -98,7 +98,7 @@ class WeightFetcher:
             announcement[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(elapsed_s * 1e9)
             self._throughputs.append(vector.nbytes / elapsed_s)
             self.throughput = median(self._throughputs)
-            announcement[slot_word_index] = buffer_index | slot_word & ~SLOT_INDEX
+            announcement[slot_word_index] = buffer_index | slot_word & ~SLOT_INDEX_MASK
             for index in sorted(announcement, reverse=True):
                 remote.words[index] = announcement[index]
             del remote.announcements[block]
@@ -131,18 +131,18 @@ class WeightFetcher:
 
     def has_registered(self, vector: Tensor) -> bool:
         """Return whether this tensor is already registered with NIXL as a download destination."""
-        return vector is self._registered
+        return vector is self._registered_tensor
 
     def _fetch_full_weights(
         self, remote: RemotePeer, address: int, vector: Tensor, callback: Callable[[], None]
     ) -> None:
-        if vector is not self._registered:
+        if vector is not self._registered_tensor:
             self.agent.register(vector)
-            self._registered = vector
+            self._registered_tensor = vector
 
         def on_complete() -> None:
-            if self.wanted is not None:  # another host may have been faster
-                self.wanted = None
+            if self.pending_request is not None:  # another host may have been faster
+                self.pending_request = None
                 callback()
 
         remote.connection.read(vector, address, vector.nbytes, on_complete, HOST_DEVICE_INDEX)
@@ -150,26 +150,26 @@ class WeightFetcher:
     def _fetch_snapshot(self, remote: RemotePeer, snapshots_ptr: int, header_ptr: int) -> None:
         """Read the next published block, then the header, which shows whether the block was overwritten meanwhile."""
         snapshots, header = self._snapshot_buffers(remote)
-        ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISHED] + 1
-        remote_sequence = newest(remote.published, (local_sequence - 1) % (ring_size - 1), ring_size - 1)
+        ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISH_COUNT] + 1
+        remote_sequence = latest_sequence(remote.published, (local_sequence - 1) % (ring_size - 1), ring_size - 1)
         block = snapshots[local_sequence % ring_size]
-        remote.words[control_block.PUBLISHING] = local_sequence
+        remote.words[control_block.PUBLISH_STARTED] = local_sequence
 
         def read_header() -> None:
             remote.connection.read(header, header_ptr, header.nbytes, on_complete, HOST_DEVICE_INDEX)
 
         def on_complete() -> None:
             header_values = header.tolist()
-            if header_values[control_block.PUBLISHING] < remote_sequence + ring_size:
-                for word in (control_block.PUBLICATION, control_block.PUBLICATION + 1):
+            if header_values[control_block.PUBLISH_STARTED] < remote_sequence + ring_size:
+                for word in (control_block.SNAPSHOT_METADATA, control_block.SNAPSHOT_METADATA + 1):
                     remote.words[word + 2 * (local_sequence % ring_size)] = header_values[
                         word + 2 * (remote_sequence % ring_size)
                     ]
-                remote.words[control_block.PUBLISHED], remote.fetched = local_sequence, remote_sequence
+                remote.words[control_block.PUBLISH_COUNT], remote.fetched_sequence = local_sequence, remote_sequence
                 if local_sequence % (ring_size - 1) == 0:  # the last block
-                    remote.words[control_block.PUBLISHED_AT] = header_values[control_block.PUBLISHED_AT]
+                    remote.words[control_block.PUBLISHED_STEP] = header_values[control_block.PUBLISHED_STEP]
             else:
-                remote.published = max(remote.published, header_values[control_block.PUBLISHED])
+                remote.published = max(remote.published, header_values[control_block.PUBLISH_COUNT])
 
         remote.connection.read(
             block,
@@ -183,11 +183,13 @@ class WeightFetcher:
         """Return buffers for a peer's published weights and header, reusing the rank's previous buffers if idle."""
         owner, snapshots, header = self._snapshots.get(remote.member.rank) or (None, *self._allocate_snapshots())
         if owner is not None and owner is not remote:
-            if owner.connection.reading:
+            if owner.connection.is_reading:
                 snapshots, header = self._allocate_snapshots()
             else:
-                owner.words[control_block.PUBLISHING] = control_block.MASK  # invalidate reads of the old snapshots
-                owner.words[control_block.PUBLISHED] = 0
+                owner.words[control_block.PUBLISH_STARTED] = (
+                    control_block.UINT64_MASK
+                )  # invalidate reads of the old snapshots
+                owner.words[control_block.PUBLISH_COUNT] = 0
                 owner.snapshots = None
         self._snapshots[remote.member.rank] = remote, snapshots, header
         remote.snapshots = snapshots

@@ -1,7 +1,7 @@
 """Ways to keep state beside the weights. The arguments are a pattern and optionally a fault, which happens in step 20.
 
 A pattern builds its modules, and returns a function that makes one step. Its docstring names a public repository that
-trains in this way. `SIGNALS` has the faults, with their ranks and moments.
+trains in this way. `LAUNCHER_SIGNALS` has the faults, with their ranks and moments.
 """
 
 import collections

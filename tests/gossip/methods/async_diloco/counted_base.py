@@ -42,4 +42,4 @@ class CountedMember:
     def check_counts(self):
         """The numbers that this member reports are those of the packets in its base."""
         for names, log in zip(self.blocks, self.delivery.logs, strict=True):
-            assert not log.present or len(names) == sum(stream.added for stream in log.streams.values())
+            assert not log.has_block or len(names) == sum(stream.added for stream in log.streams.values())

@@ -485,7 +485,12 @@ def test_elastic_hosts_agree_on_final_model_without_fetching_weight_snapshots(mo
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     remote = "gosgd.gossip.communication.transports.remote"
-    for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
+    for name in (
+        "_IDLE_UPDATE_INTERVAL_S",
+        "_TRAINING_UPDATE_INTERVAL_S",
+        "_EXIT_CHECK_INTERVAL_S",
+        "_HISTORY_INTERVAL_S",
+    ):
         monkeypatch.setattr(f"{remote}.network_thread.{name}", 0.05)
     monkeypatch.setattr(f"{remote}.multi_host.ABSENCE_TIMEOUT_S", 0.5)
     with elastic_job(founders=2, capacity=6, method="async_diloco", period=2) as job:

@@ -121,7 +121,7 @@ def test_compressed_updates_match_numpy_reference(monkeypatch, device, rule, pla
 
 def test_cpu_and_gpu_decompression_paths_are_bitwise_identical():
     bases = [BaseWeights(torch.zeros(PARAMETERS), PARAMETERS) for _ in range(2)]
-    bases[1]._compression.selects_groups = False
+    bases[1]._compression.skips_unrotated_groups = False
     weights = torch.zeros(PARAMETERS)
     sender = BaseWeights(weights, PARAMETERS)
     weights += random_vector(1)
@@ -189,7 +189,7 @@ def test_orthogonalization_boosts_small_singular_values_and_caps_norm_at_2x():
 
 
 def test_pinned_memory_chunks_waste_under_2_percent_on_power_of_two_padding():
-    lengths = host_vector.part_lengths(1_100_000_000 // 16)
+    lengths = host_vector.pinned_chunk_sizes(1_100_000_000 // 16)
     assert sum(lengths) == 1_100_000_000 // 16
     assert sum(1 << (length - 1).bit_length() for length in lengths) < 1.02 * sum(lengths)
 
@@ -260,7 +260,7 @@ def test_outer_step_needs_no_host_device_sync(rule):
             return function(*arguments, **options or {})
 
     base = BaseWeights(random_vector(0, PARAMETERS + 16), PARAMETERS, MATRICES)
-    base._compression.selects_groups = False  # as on a GPU
+    base._compression.skips_unrotated_groups = False  # as on a GPU
     with Recording():
         add_all(base, packets_of(base, Header(0.5, 2, False), rule))
         base.load_block(0, base.copy_block(0))

@@ -110,13 +110,13 @@ class Process:
 
     # ---- moves
 
-    def poll(self, view, patient=True):
-        if quorum := self.agree(view, lambda agreement: agreement.poll(patient)):
+    def poll(self, view, wait_for_busy=True):
+        if quorum := self.agree(view, lambda agreement: agreement.poll(wait_for_busy)):
             self.quorum = unique(quorum)
             self._enter(GREET, (self.commits.standing, self.gradient, self.outcome))
 
     def lose_patience(self, view):
-        self.poll(view, patient=False)
+        self.poll(view, wait_for_busy=False)
 
     def pass_over_dissenter(self, view):
         self.agree(view, QuorumProtocol.pass_over_dissenter)

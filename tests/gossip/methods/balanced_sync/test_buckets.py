@@ -29,7 +29,7 @@ def buckets():
 def send(buckets, value):
     group = RecordingGroup()
     buckets.parameters[0].grad = torch.full((8,), value)
-    buckets.send_rest(group)
+    buckets.send_remaining_buckets(group)
     return group.summed[0]
 
 

@@ -11,7 +11,7 @@ from support.in_process import InProcess, Meeting
 import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_link import SimulatedLinks
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, RateBottleneck, best_rho
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
@@ -37,7 +37,7 @@ class Worker:
     def __init__(self, meeting, rank, hosts, slots=4, **options):
         self.transport = OnHost(meeting, rank, 1, slots=slots)
         self.transport.hosts = hosts
-        self.queue = MessageQueue(self.transport, TOTAL // len(hosts), lambda *_: None, lambda *_: None, **options)
+        self.queue = MessageQueue(self.transport, TOTAL_MASS // len(hosts), lambda *_: None, lambda *_: None, **options)
         self.transport.status.become_active()
         self.transport.appear()
         self.pacer = LinkPacer(self.queue, MESSAGE_BYTES, 1, random.Random(rank))
@@ -49,7 +49,7 @@ class Worker:
         for _ in range(count):
             self.queue.counters.sent += 1
             self.queue.counters.received += 1
-            self.automatic.meter.add_exchange(message_s)
+            self.automatic.meter.add_exchange_time(message_s)
             self.now += step_s + message_s
             self.automatic.end_step(self.now)
 
@@ -162,10 +162,10 @@ def test_auto_message_rate_uses_over_70_percent_of_slow_link_bandwidth():
 def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():
     workers = job([0, 1])
     train(workers, [1.0] * 2, message_s=0.001)
-    assert not workers[0].automatic.settled
+    assert not workers[0].automatic.has_settled
     workers[0].transport.transfer_s = 4.0
     train(workers, [1.0] * 2, message_s=0.001, steps=4)
-    assert workers[0].automatic.settled
+    assert workers[0].automatic.has_settled
     assert "(0.25 to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
 
 

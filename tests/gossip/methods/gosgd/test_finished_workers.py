@@ -7,7 +7,7 @@ import pytest
 from support.remote_objects import until
 from support.workers import Impatient
 
-from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
 
 
 @pytest.mark.slow
@@ -28,11 +28,11 @@ def test_finished_worker_keeps_gossiping_with_training_peers(team):
         masses.append(sum(worker.ask("mass") for worker in others))
     assert not early.answered(), "it waits for the workers that train"
     assert sum(worker.ask("stats")["received"] for worker in others) > sum(before) + 20
-    assert min(masses) > TOTAL // 100, "mass comes back"
+    assert min(masses) > TOTAL_MASS // 100, "mass comes back"
     for worker in others:
         worker.begin("close")
     outcomes = [worker.answer() for worker in job.workers]
-    assert job.last(outcomes).ask("mass") == TOTAL
+    assert job.last(outcomes).ask("mass") == TOTAL_MASS
 
 
 @pytest.mark.slow
@@ -52,7 +52,7 @@ def test_paused_worker_forwards_push_sum_mass_and_tracks_peer_weights(team):
         way = np.mean(trained, axis=0) - before
         parts_of_the_way.append((paused_at - before) @ way / (way @ way))
     assert job.audit().balanced
-    assert paused.ask("mass") < TOTAL // 2
+    assert paused.ask("mass") < TOTAL_MASS // 2
     assert np.mean(parts_of_the_way[-6:]) > 0.8  # a single one depends on the order of the last few messages
     job.last(job.ask("close"))
 
@@ -64,7 +64,7 @@ def test_final_model_stays_close_to_only_worker_that_kept_training(team):
     job.workers[1].ask("steps", 60, 0.1, 0.003)
     alone = job.workers[1].ask("vector")
     # The final model need not differ from `alone`: after two messages have crossed, both workers have the average.
-    assert job.workers[1].ask("mass") < 0.9 * TOTAL, "the finished worker has kept its part in the average"
+    assert job.workers[1].ask("mass") < 0.9 * TOTAL_MASS, "the finished worker has kept its part in the average"
     job.workers[1].begin("close")
     last = job.last([worker.answer() for worker in job.workers])
     final = last.ask("vector")
@@ -78,7 +78,7 @@ def test_worker_closing_without_waiting_for_peers_hands_over_its_push_sum_mass_a
     job.workers[0].begin("close", 60.0, False)
     until(lambda: job.workers[1].ask("steps", 1, 0.0) and job.workers[0].answered())
     assert job.workers[0].answer() is False
-    assert job.workers[1].ask("mass") == TOTAL
+    assert job.workers[1].ask("mass") == TOTAL_MASS
     assert job.workers[1].ask("close") is True
 
 
@@ -95,7 +95,7 @@ def test_close_before_start_blocks_no_worker(team):
 @pytest.mark.parametrize("method", ["none", "gosgd", "async_diloco"])
 def test_startup_does_not_wait_for_removed_worker(team, method):
     job = team(method, 2, {}, absent=[1], worker=Impatient)
-    job.directory.give_up(1)
+    job.directory.abandon_rank(1)
     if method == "gosgd":  # the successor of the only worker does not wait either
         job.workers.pop().kill()
         job.workers.append(job.run(0))

@@ -6,7 +6,7 @@ import torch
 from support.remote_objects import RemoteError, until
 from support.workers import Worker
 
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 
 
 @pytest.mark.slow
@@ -88,7 +88,7 @@ def test_message_rate_above_1_sends_one_buffer_to_multiple_peers_per_step(team):
     for other in others:
         other.ask("maintain")
     assert [other.ask("stats")["received"] for other in others] == [1, 1, 1]
-    assert sender.ask("mass") == TOTAL // 16
+    assert sender.ask("mass") == TOTAL_MASS // 16
     job.last(job.ask("close"))
 
 

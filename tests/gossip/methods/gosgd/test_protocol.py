@@ -8,7 +8,7 @@ from support.model_transport import Player, Scenario
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL_MASS
 from gosgd.gossip.methods.gosgd import leaving, receiving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -214,7 +214,7 @@ def test_last_worker_holds_all_push_sum_mass_after_all_workers_leave():
         results = tuple(one.outcome for one in ends.values())
         if "gave up" not in results:
             assert sorted(results) == ["gone", "last"]
-            assert [one.held for one in ends.values() if one.outcome == "last"] == [TOTAL]
+            assert [one.held for one in ends.values() if one.outcome == "last"] == [TOTAL_MASS]
         return results
 
     programs = {A: [meet, *leave(4)], B: [meet, push(0), *leave(4)]}
@@ -226,7 +226,7 @@ def test_one_worker_ends_with_all_weight_chunks_when_workers_leave_concurrently(
     """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
 
     def end(ends, ledger):
-        assert [one.held for one in ends.values() if one.outcome == "last"] in ([], [TOTAL])
+        assert [one.held for one in ends.values() if one.outcome == "last"] in ([], [TOTAL_MASS])
         return held_is_what_the_words_say(ends, ledger)
 
     report = explore({A: [meet, *leave(3)], B: [meet, *leave(3)]}, 2, end, crashes=0, blocks=2, slots=1)

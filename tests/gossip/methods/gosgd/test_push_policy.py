@@ -9,7 +9,7 @@ from support.in_process import InProcess, Meeting
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
-from gosgd.gossip.communication.queue.mass import TOTAL
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd.peer_selection import chooser
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import ByteBudget, ProportionalPushes, RandomPushes
@@ -27,7 +27,7 @@ def queues(workers, blocks=1):
     found = []
     for rank in range(workers):
         transport = InProcess(meeting, rank, 1, slots=4 * blocks)
-        found.append(MessageQueue(transport, TOTAL // workers, lambda slot, message_id: None, read))
+        found.append(MessageQueue(transport, TOTAL_MASS // workers, lambda slot, message_id: None, read))
         transport.words[control_block.STATE] = State.ACTIVE
         transport.appear()
     for queue in found:
@@ -149,7 +149,7 @@ def test_bandwidth_limit_skips_messages_without_losing_push_sum_mass(monkeypatch
         sender.poll()
     assert sender.counters.sent == 20 + 19, "a second's budget at once, and then so many a second"
     assert sender.counters.skipped_bandwidth == steps - sender.counters.sent
-    assert sender.mass + receiver.mass == TOTAL
+    assert sender.mass + receiver.mass == TOTAL_MASS
 
 
 def test_byte_budget_supports_less_than_one_message_per_second(monkeypatch):
@@ -187,7 +187,7 @@ def test_send_uses_buffer_that_was_added_to_pool_concurrently():
     for member in members:
         member.words[control_block.STATE] = State.ACTIVE
         member.appear()
-    queue = MessageQueue(members[0], TOTAL, lambda *message: None, lambda *message: None)
+    queue = MessageQueue(members[0], TOTAL_MASS, lambda *message: None, lambda *message: None)
     queue.discover()
     for peer in queue.peers:
         assert queue.push(peer, 1, 1)

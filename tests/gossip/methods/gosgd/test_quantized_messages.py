@@ -143,7 +143,7 @@ def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
     distance = (flat.vector - receiver.flat.vector)[: flat.parameter_size].square().sum().item()
     push(sender, receiver)
     messages = sender.queue.peers[0].pending.values()
-    nbytes = sum(sender.transport.slot(sender.me, message.location).nbytes for message in messages)
+    nbytes = sum(sender.transport.slot(sender.me, message.slot_descriptor).nbytes for message in messages)
     receiver.queue.poll()
     stats = receiver.stats()
     assert stats["merged_bytes"] == nbytes < 0.4 * flat.vector.nbytes

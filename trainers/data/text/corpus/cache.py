@@ -51,31 +51,31 @@ def load_or_tokenize(identity: Any, version: Any, tokenize: Tokenize) -> tuple[A
 
     `identity` is the cache key, and `version` is a fingerprint of the content. Both must be JSON-serializable.
     """
-    entry_dir, version_hash = _entry_path(identity), _digest(version)
+    entry_dir, version_hash = _entry_path(identity), _json_digest(version)
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(_lock_entry(entry_dir))
         except OSError as error:
-            return _open(entry_dir, version_hash) or _without_cache(tokenize, error)
-        return _open(entry_dir, version_hash) or _write(entry_dir, version_hash, tokenize)
+            return _open_entry(entry_dir, version_hash) or _tokenize_with_cache_warning(tokenize, error)
+        return _open_entry(entry_dir, version_hash) or _write_entry(entry_dir, version_hash, tokenize)
 
 
 def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
     """Memory-map a cached corpus, or return None on a cache miss. This does not wait for a concurrent writer."""
-    return _open(_entry_path(identity), _digest(version))
+    return _open_entry(_entry_path(identity), _json_digest(version))
 
 
 def tokenize_uncached(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Tokenize into temporary files, which stay mapped after their removal."""
     with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
-        return _write(Path(folder), "", tokenize)
+        return _write_entry(Path(folder), "", tokenize)
 
 
 def _entry_path(cache_key: Any) -> Path:
-    return cache_folder() / _digest([_VERSION, cache_key])
+    return cache_folder() / _json_digest([_VERSION, cache_key])
 
 
-def _digest(value: Any) -> str:
+def _json_digest(value: Any) -> str:
     return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:32]
 
 
@@ -91,7 +91,7 @@ def _lock_entry(entry_dir: Path) -> Iterator[None]:
         yield
 
 
-def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStats]:
+def _tokenize_with_cache_warning(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStats]:
     arrays, stats = tokenize_uncached(tokenize)
     stats.warn(
         "cache",
@@ -101,7 +101,7 @@ def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStat
     return arrays, stats
 
 
-def _open(entry_dir: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
+def _open_entry(entry_dir: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
     """Memory-map a cache entry. Return None if it is missing, stale or corrupt."""
     try:
         metadata = json.loads((entry_dir / _METADATA_FILE).read_text())
@@ -115,15 +115,15 @@ def _open(entry_dir: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None
     return arrays, ReadStats(**metadata["account"])
 
 
-def _write(entry_dir: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+def _write_entry(entry_dir: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     stats = ReadStats()
-    _clear(entry_dir)
+    _clear_entry(entry_dir)
     try:
-        array_specs = _append_all(entry_dir, tokenize(stats))
+        array_specs = _write_chunks(entry_dir, tokenize(stats))
         metadata = json.dumps({"stamp": version_hash, "arrays": array_specs, "account": dataclasses.asdict(stats)})
         write_atomically(entry_dir / _METADATA_FILE, lambda path: path.write_text(metadata))
     except BaseException as error:
-        _clear(entry_dir)
+        _clear_entry(entry_dir)
         if isinstance(error, OSError):
             raise UserError(
                 f"cannot write the tokenized corpus to {entry_dir.parent} ({error.strerror}); free up disk space, or"
@@ -133,7 +133,7 @@ def _write(entry_dir: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arra
     return {name: map_file(entry_dir / name, dtype) for name, (dtype, _) in array_specs.items()}, stats
 
 
-def _clear(entry_dir: Path) -> None:
+def _clear_entry(entry_dir: Path) -> None:
     """Remove the files of an entry. They are never overwritten, because a running job may have mapped them."""
     (entry_dir / _METADATA_FILE).unlink(missing_ok=True)
     for path in entry_dir.iterdir():
@@ -141,7 +141,7 @@ def _clear(entry_dir: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def _append_all(entry_dir: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
+def _write_chunks(entry_dir: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
     """Append the chunks to one file per non-empty array, and return each array's dtype and length."""
     array_specs: dict[str, tuple[str, int]] = {}
     files: dict[str, IO[bytes]] = {}

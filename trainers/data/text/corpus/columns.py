@@ -31,15 +31,23 @@ _PROMPT_ANSWER_PAIRS = (
     ("problem", "solution"),
     ("input", "output"),
 )
-INPUT = ("input", "context")
-HISTORY = ("history",)
-SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-TOOLS = ("tools", "functions")
-TEMPLATE_OPTIONS = ("chat_template_kwargs",)
-RATING = ("label", "kto_tag", "weight")
-CHOSEN = ("chosen",)
+INPUT_COLUMNS = ("input", "context")
+HISTORY_COLUMNS = ("history",)
+SYSTEM_COLUMNS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
+TOOL_COLUMNS = ("tools", "functions")
+TEMPLATE_KWARGS_COLUMNS = ("chat_template_kwargs",)
+RATING_COLUMNS = ("label", "kto_tag", "weight")
+CHOSEN_COLUMNS = ("chosen",)
 """Column of preference datasets that holds the preferred answer."""
-AUXILIARY_COLUMNS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING, *CHOSEN)
+AUXILIARY_COLUMNS = (
+    *INPUT_COLUMNS,
+    *HISTORY_COLUMNS,
+    *SYSTEM_COLUMNS,
+    *TOOL_COLUMNS,
+    *TEMPLATE_KWARGS_COLUMNS,
+    *RATING_COLUMNS,
+    *CHOSEN_COLUMNS,
+)
 """Auxiliary columns that are read along with a conversation's messages."""
 _SIGNIFICANT_COLUMNS = (
     *AUXILIARY_COLUMNS,

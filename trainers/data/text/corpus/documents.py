@@ -69,7 +69,7 @@ class _RowReader:
 
     def __init__(self, names: list[str], options: ReadOptions, stats: ReadStats) -> None:
         self._columns = matching_columns(names, options)[0]
-        self._advice = _advice_on_other_columns(names, options)
+        self._hint_by_column = _advice_on_other_columns(names, options)
         self._options = options
         self._stats = stats
         self._has_chats: bool | None = None
@@ -79,18 +79,18 @@ class _RowReader:
     def read(self, values: dict[str, Any], place: str) -> Document | None:
         """Return the document of a row, or None if the row is skipped."""
         extras = {name: cell for name, cell in values.items() if name not in self._columns.names and not is_empty(cell)}
-        document = self._document(values, extras, place)
+        document = self._build_document(values, extras, place)
         for name, value in extras.items():
             if name in self._stats.unused or (document is None and normalize_name(name) in AUXILIARY_COLUMNS):
                 continue
             if has_text(value) or (isinstance(document, Conversation) and is_significant_column(name)):
-                self._stats.record_unused_column(name, place, self._advice.get(name))
+                self._stats.record_unused_column(name, place, self._hint_by_column.get(name))
         return document
 
     def skip_without_column(self, place: str) -> None:
         self._stats.skip(f"row without the column {self._columns.main!r}", place)
 
-    def _document(self, values: dict[str, Any], extra_cells: dict[str, Any], location: str) -> Document | None:
+    def _build_document(self, values: dict[str, Any], extra_cells: dict[str, Any], location: str) -> Document | None:
         columns = self._columns
         if columns.main not in values:
             self.skip_without_column(location)

@@ -18,8 +18,8 @@ from gosgd.trainers.hub.tokenizer import (
     added_tokens,
     bos_token_ids,
     eos_token_strings,
-    plain_backend,
     token_dtype,
+    unpadded_backend,
 )
 from gosgd.utils.errors import UserError
 
@@ -89,7 +89,7 @@ def _encode_as_bytes(texts: Iterable[Text], separator: str | None) -> Iterator[A
     yield {"tokens": np.frombuffer(byte_buffer, np.uint8)}
 
 
-class _Piece(NamedTuple):
+class _TextPiece(NamedTuple):
     text: str
     begins_document: bool
     ends_document: bool
@@ -100,7 +100,7 @@ class _Piece(NamedTuple):
 
 
 def _encode_with_tokenizer(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) -> Iterator[Arrays]:
-    backend = plain_backend(tokenizer)
+    backend = unpadded_backend(tokenizer)
     prefix_ids = backend.encode(_DUMMY_PREFIX, add_special_tokens=False).ids
     bos_ids = bos_token_ids(tokenizer)
     if separator is None and tokenizer.eos_token_id is not None:
@@ -132,7 +132,7 @@ def _encode_with_tokenizer(texts: Iterable[Text], tokenizer: Tokenizer, separato
         yield {"tokens": np.array(ids, token_dtype(tokenizer))}
 
 
-def _split_text(text: Text) -> Iterator[_Piece]:
+def _split_text(text: Text) -> Iterator[_TextPiece]:
     """Split a long text into chunks at word boundaries, where splitting does not change the tokenization."""
     buffer = ""
     is_first_piece = True
@@ -143,8 +143,8 @@ def _split_text(text: Text) -> Iterator[_Piece]:
             end = start + _MAX_PIECE_CHARS
             word = _LAST_SPACE_BETWEEN_WORDS.match(buffer, start, end) or _LAST_LINE_BREAK.match(buffer, start, end)
             split_at = end if word is None else word.end()
-            yield _Piece(buffer[start:split_at], is_first_piece, ends_document=False)
+            yield _TextPiece(buffer[start:split_at], is_first_piece, ends_document=False)
             is_first_piece = False
             start = split_at
         buffer = buffer[start:]
-    yield _Piece(buffer, is_first_piece, ends_document=True)
+    yield _TextPiece(buffer, is_first_piece, ends_document=True)

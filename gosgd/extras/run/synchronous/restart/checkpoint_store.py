@@ -26,7 +26,7 @@ from gosgd.extras.run.ranks.status import Position
 from gosgd.extras.run.synchronous.restart.positions import LoopPosition, SavedAt, SavePoint
 from gosgd.extras.run.synchronous.restart.snapshots import StateSnapshot
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import Part, Scattered
+from gosgd.gossip.weights.sharded_replicas import ShardedTensorSlices, TensorSlice
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import package_versions
@@ -273,9 +273,9 @@ class ScriptCheckpointStore:
         return self._evaluated / f"position-{position.step}.safetensors"
 
 
-def _joined(tensors: Sequence[Tensor]) -> Scattered:
+def _joined(tensors: Sequence[Tensor]) -> ShardedTensorSlices:
     """Return tensors as one vector of a type that holds all their values. Only those of other types are copied."""
     dtype = functools.reduce(torch.promote_types, {one.dtype for one in tensors} or {torch.float32})
     starts = list(itertools.accumulate((one.numel() for one in tensors), initial=0))
     of_one_type = (one.detach() if one.dtype == dtype else one.detach().to("cpu").to(dtype) for one in tensors)
-    return Scattered(torch.Size([starts[-1]]), dtype, list(map(Part, starts, of_one_type)))
+    return ShardedTensorSlices(torch.Size([starts[-1]]), dtype, list(map(TensorSlice, starts, of_one_type)))

@@ -16,7 +16,7 @@ from gosgd.trainers.data.text.corpus.document_types import Conversation
 from gosgd.utils.errors import UserError, describe
 
 _CHANGE_TEMPLATE_HINT = "choose another model, or set data.chat_template"
-_SPACE = re.compile(r"\s*")
+_WHITESPACE_PATTERN = re.compile(r"\s*")
 
 
 class FormattedConversation(NamedTuple):
@@ -44,27 +44,27 @@ class _AnswerSpanFinder:
         self._template = template
         self._messages = template.adapt_messages(conversation.messages)
         self._text, self._generation_spans = template.render(self._messages, conversation.tools)
-        self._tagged = TaggedMessages(self._messages)
-        self._tagged.locate(self._text, template.render(self._tagged.messages, conversation.tools).text)
-        self._rendered_passages = [passage for passage in self._tagged.passages if passage.places]
-        self._answers: dict[int, list[Passage]] = defaultdict(list)
+        self._tagged_chat = TaggedMessages(self._messages)
+        self._tagged_chat.locate(self._text, template.render(self._tagged_chat.messages, conversation.tools).text)
+        self._rendered_passages = [passage for passage in self._tagged_chat.passages if passage.places]
+        self._answer_passages: dict[int, list[Passage]] = defaultdict(list)
         for passage in self._rendered_passages:
             if passage.message in conversation.trained:
-                self._answers[passage.message].append(passage)
+                self._answer_passages[passage.message].append(passage)
         self._warnings: dict[str, None] = {}
 
     def result(self) -> FormattedConversation:
-        self._check_text()
-        self._check_fields()
-        if len(self._messages) - 1 in self._answers:
+        self._check_for_dropped_text()
+        self._warn_about_unused_fields()
+        if len(self._messages) - 1 in self._answer_passages:
             self._text += self._template.missing_stop_token(has_calls="tool_calls" in self._messages[-1])
         spans = (
             [] if self._template.mask_includes_prompt else self._include_end_tokens(self._trained_generation_spans())
         )
         if self._find_wrongly_masked(spans) is not None:  # the template's `generation` blocks are missing or wrong
-            spans = self._include_end_tokens(map(self._infer_answer_span, self._answers))
+            spans = self._include_end_tokens(map(self._infer_answer_span, self._answer_passages))
         if (passage := self._find_wrongly_masked(spans)) is not None:
-            where = "excluded from" if passage.message in self._answers else "included in"
+            where = "excluded from" if passage.message in self._answer_passages else "included in"
             raise UserError(
                 f"{self._conversation.place}: with this chat template, {self._describe(passage)} would be {where} the"
                 " loss; set data.chat_template to one that has each answer in a {% generation %} block"
@@ -79,10 +79,10 @@ class _AnswerSpanFinder:
     def _warn(self, warning: str) -> None:
         self._warnings[warning] = None
 
-    def _check_text(self) -> None:
+    def _check_for_dropped_text(self) -> None:
         """Raise an error if the template drops a whole message, and warn if it drops only details such as reasoning."""
         location = self._conversation.place
-        for passage in self._tagged.passages:
+        for passage in self._tagged_chat.passages:
             if passage.places:
                 if self._is_shortened(passage):
                     self._warn(f"the chat template drops a part of a message; {_CHANGE_TEMPLATE_HINT}")
@@ -103,10 +103,10 @@ class _AnswerSpanFinder:
                 raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {hint}")
         if self._conversation.tools and not self._template.renders_tools:
             self._warn(f"the chat template drops the descriptions of the tools; {_CHANGE_TEMPLATE_HINT}")
-        if self._answers and self._conversation.trained - self._answers.keys():
+        if self._answer_passages and self._conversation.trained - self._answer_passages.keys():
             self._warn("an answer is empty, and is excluded from the loss")
 
-    def _check_fields(self) -> None:
+    def _warn_about_unused_fields(self) -> None:
         for message in self._conversation.messages:
             for key in extra_fields(message):
                 if is_significant_field(key, message[key]) and not self._template.reads_field(key):
@@ -125,7 +125,7 @@ class _AnswerSpanFinder:
         """Return the spans of the template's `generation` blocks, except for answers excluded from the loss."""
         spans = _merge_spans(self._generation_spans)
         untrained_answers = {index for index, message in enumerate(self._messages) if message["role"] == "assistant"}
-        untrained_answers -= self._answers.keys()
+        untrained_answers -= self._answer_passages.keys()
         if not untrained_answers:
             return spans
         occurrences = sorted(
@@ -136,7 +136,7 @@ class _AnswerSpanFinder:
             first, last = (bisect.bisect_left(occurrences, (position,)) for position in (start, end))
             # A span without message text, such as a lone EOS token, belongs to the preceding message.
             message_ids = {message for _, message in occurrences[first:last] or occurrences[max(first - 1, 0) : first]}
-            if message_ids.isdisjoint(untrained_answers) and not message_ids.isdisjoint(self._answers):
+            if message_ids.isdisjoint(untrained_answers) and not message_ids.isdisjoint(self._answer_passages):
                 trained_spans.append((start, end))
         return trained_spans
 
@@ -146,19 +146,19 @@ class _AnswerSpanFinder:
         Templates may rewrite earlier turns when a turn is added, so only the text after the last message is compared.
         Earlier turns therefore need not be rendered, which keeps the total time linear.
         """
-        messages = self._tagged.messages
+        messages = self._tagged_chat.messages
         question_index = next((turn for turn in range(index, 0, -1) if messages[turn]["role"] == "user"), 0)
         system_messages = messages[:1] if question_index and messages[0]["role"] == "system" else []
         prompt_messages = [*system_messages, *messages[question_index:index]]
-        occurrences = [passage.places[0] for passage in self._answers[index]]
+        occurrences = [passage.places[0] for passage in self._answer_passages[index]]
         start, end = min(occurrences)[0], max(occurrences)[1]
         if prompt_messages:
             prompt = self._template.render(prompt_messages, self._conversation.tools, asks=True).text
-            position, suffix = self._tagged.after_last_passage(prompt)
+            position, suffix = self._tagged_chat.after_last_passage(prompt)
             if position <= start:
                 start = min(start, self._template.common_prefix_end(suffix, self._text, position))
         text_with_answer = self._template.render([*prompt_messages, messages[index]], self._conversation.tools).text
-        position, suffix = self._tagged.after_last_passage(text_with_answer)
+        position, suffix = self._tagged_chat.after_last_passage(text_with_answer)
         if position >= end:
             for stop_token in self._template.stops:  # cut at the stop token, as some templates add a prompt after it
                 suffix = "".join(suffix.partition(stop_token)[:2])
@@ -172,7 +172,7 @@ class _AnswerSpanFinder:
         for start, end in _merge_spans(spans):
             span_text = self._text[start:end].rstrip()
             if not span_text.endswith(end_of_turn_tokens):
-                whitespace = _SPACE.match(self._text, end)
+                whitespace = _WHITESPACE_PATTERN.match(self._text, end)
                 assert whitespace is not None
                 if marker := next(
                     (token for token in end_of_turn_tokens if self._text.startswith(token, whitespace.end())), None
@@ -187,7 +187,7 @@ class _AnswerSpanFinder:
         """Return the first piece of message text that `spans` wrongly includes in or excludes from the loss, if any."""
         for passage in self._rendered_passages:
             overlaps = [(char_range, _overlapping_span(spans, char_range)) for char_range in passage.places]
-            if passage.message in self._answers:
+            if passage.message in self._answer_passages:
                 if not any(span is not None and span[0] <= start and end <= span[1] for (start, end), span in overlaps):
                     return passage
             elif any(span is not None for _, span in overlaps):
@@ -195,7 +195,7 @@ class _AnswerSpanFinder:
         return None
 
     def _check_stop_tokens(self, spans: list[Span]) -> None:
-        for passages in self._answers.values():
+        for passages in self._answer_passages.values():
             occurrences = [
                 (bounds, _overlapping_span(spans, bounds)) for passage in passages for bounds in passage.places
             ]

@@ -108,7 +108,7 @@ class _ConversationBuilder:
     def is_rejected(self) -> bool:
         """Return whether the row is rated as bad. A `label` of `false` counts, but 0 does not: it may be a class."""
         has_bad_rating = False
-        for name in known.match_names(self._unused_columns, known.RATING):
+        for name in known.match_names(self._unused_columns, known.RATING_COLUMNS):
             value = self._unused_columns[name]
             rating = _parse_weight(value) if normalize_name(name) == "weight" else _parse_bool(value)
             if rating in (0, 1):
@@ -119,14 +119,14 @@ class _ConversationBuilder:
     def has_prompt(self, prompt: Any, columns: Columns) -> bool:
         if columns.pair == known.PROMPT_COMPLETION_PAIR and isinstance(prompt, str):
             return True  # an empty prompt is valid and trains unconditional generation
-        return not is_empty(prompt) or self._has_input(columns)
+        return not is_empty(prompt) or self._has_input_column(columns)
 
-    def _has_input(self, columns: Columns) -> bool:
-        return columns.is_known_pair and self._find_column(known.INPUT) is not None
+    def _has_input_column(self, columns: Columns) -> bool:
+        return columns.is_known_pair and self._find_column(known.INPUT_COLUMNS) is not None
 
     def build_from_messages(self, entries: list[Any], columns: Columns) -> Conversation:
         """Build a conversation from a message list, appending the `chosen` answer of a preference dataset."""
-        chosen_col = self._find_column(known.CHOSEN)
+        chosen_col = self._find_column(known.CHOSEN_COLUMNS)
         if chosen_col is not None and message_list(entries, self._location) and not is_assistant_message(entries[-1]):
             return self.pair(entries, self._pop_column([chosen_col]), Columns(chosen_col, prompt=columns.main))
         return self.chat(entries, len(entries))
@@ -139,42 +139,46 @@ class _ConversationBuilder:
         if (
             form == "instruction"
             and columns.pair == known.PROMPT_COMPLETION_PAIR
-            and self._find_column(known.SYSTEM) is None
+            and self._find_column(known.SYSTEM_COLUMNS) is None
         ):
             form = "completion"
         if answer_messages is None:
-            answer_messages = [{"role": "assistant", "content": self._text(answer, columns.main)}]
+            answer_messages = [{"role": "assistant", "content": self._cell_to_text(answer, columns.main)}]
         elif _answer_repeats_prompt(answer_messages, prompt_messages or [{"role": "user", "content": prompt}]):
             return self.chat(answer_messages, len(answer_messages))
         if prompt_messages is None:
             parts = [
                 prompt,
-                self._pop_column(known.INPUT) if form != "completion" and self._has_input(columns) else None,
+                self._pop_column(known.INPUT_COLUMNS)
+                if form != "completion" and self._has_input_column(columns)
+                else None,
             ]
             names = [columns.names[0], "input"]
-            texts = [self._text(part, name) for part, name in zip(parts, names, strict=True) if not is_empty(part)]
+            texts = [
+                self._cell_to_text(part, name) for part, name in zip(parts, names, strict=True) if not is_empty(part)
+            ]
             prompt_messages = [{"role": "user", "content": "\n\n".join(texts)}]
-        history = [] if form == "completion" else self._history()
+        history = [] if form == "completion" else self._history_messages()
         entries = [*history, *prompt_messages, *answer_messages]
         return self.chat(entries, len(entries) if history else len(answer_messages), form)
 
     def _as_messages(self, value: Any, columns: Columns) -> list[Any] | None:
         if not isinstance(value, str):
             return message_list([value] if isinstance(value, dict) else value, self._location)
-        if columns.pair[1] in known.CHOSEN and value.lstrip().startswith("{"):
+        if columns.pair[1] in known.CHOSEN_COLUMNS and value.lstrip().startswith("{"):
             value = f"[{value}]"  # wrap a single JSON-encoded message from a CSV cell in a list
         # Strings may be JSON-encoded messages, as in CSV. In instruction data, however, JSON is kept as literal text.
         entries = None if columns.pair[0] == "instruction" else message_list(value, self._location)
         return entries if entries and get_role(entries[0]) in (*ROLES, *ROLE_FALLBACKS) else None
 
-    def _text(self, value: Any, column: str) -> str:
+    def _cell_to_text(self, value: Any, column: str) -> str:
         if not isinstance(value, str | int | float):
             raise UserError(f"{self._location}: got {describe(value)} in {column!r}, expected text or messages")
         return value if isinstance(value, str) else json.dumps(value)
 
-    def _history(self) -> list[Any]:
+    def _history_messages(self) -> list[Any]:
         """Convert Alpaca's `history` column of [question, answer] pairs to messages."""
-        history = parse_nested(self._pop_column(known.HISTORY), self._location) or []
+        history = parse_nested(self._pop_column(known.HISTORY_COLUMNS), self._location) or []
         if message_list(history, self._location):
             return list(history)
         if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
@@ -206,12 +210,12 @@ class _ConversationBuilder:
         self._add_system_prompt(messages)
         is_share_gpt = any(isinstance(entry, dict) and "from" in entry for entry in entries)
         has_bare_functions = is_share_gpt or form == "instruction" or self._find_column(["tools"]) is None
-        tools = convert_tools(self._pop_column(known.TOOLS), location, wrap=has_bare_functions)
-        answer_ids = self._trained_answers(messages, len(messages) - trained)
+        tools = convert_tools(self._pop_column(known.TOOL_COLUMNS), location, wrap=has_bare_functions)
+        answer_ids = self._answer_indices_in_loss(messages, len(messages) - trained)
         return Conversation(messages, answer_ids, location, form, tools, self._template_options())
 
     def _add_system_prompt(self, messages: list[Message]) -> None:
-        name = self._find_column(known.SYSTEM)
+        name = self._find_column(known.SYSTEM_COLUMNS)
         if name is None:
             return
         raw_prompt = self._unused_columns[name]
@@ -222,7 +226,7 @@ class _ConversationBuilder:
         if messages[0]["content"] == system_message["content"]:
             self._pop_column([name])
 
-    def _trained_answers(self, messages: list[Message], first_trained: int) -> frozenset[int]:
+    def _answer_indices_in_loss(self, messages: list[Message], first_trained: int) -> frozenset[int]:
         answer_ids = set()
         weights: set[float | None] = set()
         for index, message in enumerate(messages):
@@ -238,7 +242,7 @@ class _ConversationBuilder:
         return frozenset(answer_ids)
 
     def _template_options(self) -> dict[str, Any] | None:
-        options = parse_nested(self._pop_column(known.TEMPLATE_OPTIONS), self._location)
+        options = parse_nested(self._pop_column(known.TEMPLATE_KWARGS_COLUMNS), self._location)
         if options is not None and not isinstance(options, dict):
             raise UserError(f"{self._location}: got {describe(options)} in 'chat_template_kwargs', expected an object")
         return options

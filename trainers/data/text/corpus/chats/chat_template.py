@@ -22,16 +22,23 @@ _SPECIAL_TOKEN_PATTERN = r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]"
 _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 
 # Probe messages, which are rendered to discover how a template behaves.
-_QUESTION = {"role": "user", "content": "Probe-question"}
-_REPLY = "Probe-reply"
-_ANSWER = {"role": "assistant", "content": _REPLY}
+_PROBE_QUESTION = {"role": "user", "content": "Probe-question"}
+_PROBE_REPLY_TEXT = "Probe-reply"
+_PROBE_ANSWER = {"role": "assistant", "content": _PROBE_REPLY_TEXT}
 _PROBE_REASONING = "Probe-thought"
-_FUNCTION = "probe_function"
-_TOOL_RESULT_MESSAGE = {"role": "tool", "content": "Probe-result", "tool_call_id": "call00001", "name": _FUNCTION}
-_PARAMETERS = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": []}
-_TOOL = {"type": "function", "function": {"name": _FUNCTION, "description": "A tool.", "parameters": _PARAMETERS}}
-_CALL = {"id": "call00001", "type": "function", "function": {"name": _FUNCTION, "arguments": {"key": "value"}}}
-_TOOL_CALL_MESSAGE = {"role": "assistant", "content": "", "tool_calls": [_CALL]}
+_PROBE_FUNCTION = "probe_function"
+_TOOL_RESULT_MESSAGE = {"role": "tool", "content": "Probe-result", "tool_call_id": "call00001", "name": _PROBE_FUNCTION}
+_PROBE_SCHEMA = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": []}
+_PROBE_TOOL = {
+    "type": "function",
+    "function": {"name": _PROBE_FUNCTION, "description": "A tool.", "parameters": _PROBE_SCHEMA},
+}
+_PROBE_CALL = {
+    "id": "call00001",
+    "type": "function",
+    "function": {"name": _PROBE_FUNCTION, "arguments": {"key": "value"}},
+}
+_TOOL_CALL_MESSAGE = {"role": "assistant", "content": "", "tool_calls": [_PROBE_CALL]}
 
 
 class TemplateError(Exception):
@@ -47,7 +54,7 @@ class Rendering(NamedTuple):
 
 class _ToolCallFormat(NamedTuple):
     arguments_as_text: bool
-    without_content: bool
+    omit_empty_content: bool
 
 
 class _AnswerStart(NamedTuple):
@@ -61,11 +68,11 @@ class ChatTemplate:
     """A Jinja chat template bound to a tokenizer. `options` holds template variables such as `enable_thinking`."""
 
     def __init__(self, source: str, tokenizer: Tokenizer, options: dict[str, Any]) -> None:
-        self._source = source
+        self._jinja_source = source
         self._tokenizer = tokenizer
         self._variables = tokenizer.special_tokens_map | options
         # Bypass `apply_chat_template`, which returns only a token mask, because character spans are needed.
-        self._render = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
+        self._render_jinja = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
         self._has_generation_blocks = _GENERATION_BLOCK.search(source) is not None
         self.special_tokens = added_tokens(tokenizer)
         self.stops = eos_token_strings(tokenizer)  # end-of-sequence token strings
@@ -77,10 +84,10 @@ class ChatTemplate:
     def render(self, messages: list[Message], tools: list[Any] | None = None, *, asks: bool = False) -> Rendering:
         """Render messages as text. With `asks`, append the prompt for the assistant's next turn."""
         try:
-            texts, generation_spans = self._render(
+            texts, generation_spans = self._render_jinja(
                 conversations=[[_with_all_reasoning_keys(message) for message in messages]],
                 tools=tools,
-                chat_template=self._source,
+                chat_template=self._jinja_source,
                 return_assistant_tokens_mask=self._has_generation_blocks,
                 add_generation_prompt=asks,
                 **self._variables,
@@ -89,9 +96,9 @@ class ChatTemplate:
             raise TemplateError(clip(" ".join(str(error).split()), 200)) from error
         return Rendering(texts[0], generation_spans[0] if generation_spans else [])
 
-    def _probe(self, *messages: Message, tools: list[Any] | None = None) -> str:
+    def _render_probe(self, *messages: Message, tools: list[Any] | None = None) -> str:
         try:
-            return self.render([_QUESTION, *messages], tools).text
+            return self.render([_PROBE_QUESTION, *messages], tools).text
         except TemplateError:
             return ""
 
@@ -110,8 +117,8 @@ class ChatTemplate:
     @cached_property
     def _start(self) -> _AnswerStart:
         try:
-            prompt = self.render([_QUESTION], asks=True).text
-            text, generation_spans = self.render([_QUESTION, _ANSWER])
+            prompt = self.render([_PROBE_QUESTION], asks=True).text
+            text, generation_spans = self.render([_PROBE_QUESTION, _PROBE_ANSWER])
         except TemplateError:
             return _AnswerStart(follows_prompt=False, generation_offset=0)
         span_start = next((start for start, end in generation_spans if start < end), None)
@@ -127,11 +134,11 @@ class ChatTemplate:
         """Return whether `other` renders and masks simple chats identically, or better matches the inference prompt."""
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
-        return self.plain_text == other.plain_text and other._start.generation_offset == 0
+        return self.probe_chat_text == other.probe_chat_text and other._start.generation_offset == 0
 
     def reads_field(self, key: str) -> bool:
         """Return whether the template source appears to access the message field `key`."""
-        return re.search(rf"[.'\"]{re.escape(key)}\b", self._source) is not None
+        return re.search(rf"[.'\"]{re.escape(key)}\b", self._jinja_source) is not None
 
     def adapt_messages(self, messages: list[Message]) -> list[Message]:
         """Convert the roles, reasoning and tool calls of `messages` to the format that this template expects."""
@@ -139,7 +146,7 @@ class ChatTemplate:
         for original_message in messages:
             message = dict(original_message)
             role = message["role"]
-            if role in ROLE_FALLBACKS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._source):
+            if role in ROLE_FALLBACKS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._jinja_source):
                 message["role"] = ROLE_FALLBACKS[role]
             if role == "assistant":
                 message["content"] = self._strip_end_token(message["content"])
@@ -148,7 +155,7 @@ class ChatTemplate:
                 message = _convert_tool_calls(message, self._tool_call_format)
             chat_messages.append(message)
         bos_token = self._tokenizer.bos_token
-        if bos_token and chat_messages[0]["content"].startswith(bos_token) and bos_token in self.plain_text:
+        if bos_token and chat_messages[0]["content"].startswith(bos_token) and bos_token in self.probe_chat_text:
             chat_messages[0]["content"] = chat_messages[0]["content"].removeprefix(bos_token)
         return chat_messages
 
@@ -165,7 +172,7 @@ class ChatTemplate:
 
     def _with_reasoning(self, message: Message) -> Message:
         if "reasoning_content" in message:
-            if _PROBE_REASONING not in self._text_with_reasoning_key and "</think>" in self._source:
+            if _PROBE_REASONING not in self._text_with_reasoning_key and "</think>" in self._jinja_source:
                 reasoning = message.pop("reasoning_content").strip("\n")
                 message["content"] = f"<think>\n{reasoning}\n</think>\n\n{message['content']}"
         elif (think_match := _INLINE_REASONING.fullmatch(message["content"])) and self._needs_reasoning_key:
@@ -176,13 +183,15 @@ class ChatTemplate:
 
     @cached_property
     def _text_with_reasoning_key(self) -> str:
-        return self._probe(_ANSWER | {"reasoning_content": _PROBE_REASONING})
+        return self._render_probe(_PROBE_ANSWER | {"reasoning_content": _PROBE_REASONING})
 
     @cached_property
     def _needs_reasoning_key(self) -> bool:
         """Whether inline `<think>` text must move to `reasoning_content` to avoid lost reasoning or duplicate tags."""
         text_with_key = self._text_with_reasoning_key
-        inline_text = self._probe(_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_REPLY}"})
+        inline_text = self._render_probe(
+            _PROBE_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_PROBE_REPLY_TEXT}"}
+        )
         return _PROBE_REASONING in text_with_key and (
             _PROBE_REASONING not in inline_text or inline_text.count("</think>") > text_with_key.count("</think>")
         )
@@ -193,36 +202,36 @@ class ChatTemplate:
             _ToolCallFormat(as_text, omit_content) for omit_content in (False, True) for as_text in (False, True)
         ]
         for call_format in call_formats:
-            text = self._probe(_convert_tool_calls(_TOOL_CALL_MESSAGE, call_format))
-            if _FUNCTION in text and "{'key'" not in text:  # single quotes mean a Python repr instead of JSON
+            text = self._render_probe(_convert_tool_calls(_TOOL_CALL_MESSAGE, call_format))
+            if _PROBE_FUNCTION in text and "{'key'" not in text:  # single quotes mean a Python repr instead of JSON
                 return call_format
         return call_formats[0]
 
     @cached_property
     def renders_tools(self) -> bool:
         """Whether the template renders the tool schemas."""
-        text = self._probe(_ANSWER, tools=[_TOOL])
-        return not text or _FUNCTION in text
+        text = self._render_probe(_PROBE_ANSWER, tools=[_PROBE_TOOL])
+        return not text or _PROBE_FUNCTION in text
 
     @cached_property
-    def plain_text(self) -> str:
+    def probe_chat_text(self) -> str:
         """The rendered text of a dummy two-round chat without tools or reasoning, used to compare templates."""
-        return self._probe(_ANSWER, _QUESTION, _ANSWER)
+        return self._render_probe(_PROBE_ANSWER, _PROBE_QUESTION, _PROBE_ANSWER)
 
     @cached_property
     def end_of_turn_tokens(self) -> tuple[str, ...]:
         """End-of-turn tokens of assistant messages. Some templates use a different token for the final answer."""
-        end_tokens = self._markers_after_replies(self.plain_text)
+        end_tokens = self._markers_after_replies(self.probe_chat_text)
         return tuple(filter(None, dict.fromkeys([*end_tokens, self.missing_stop_token(has_calls=True)])))
 
     @property
     def generation_stop_tokens(self) -> list[str]:
         """Stop tokens for generation."""
-        end_tokens = self._markers_after_replies(self._probe(_ANSWER))
+        end_tokens = self._markers_after_replies(self._render_probe(_PROBE_ANSWER))
         return list(filter(None, dict.fromkeys([*end_tokens, *self._next_turn_markers])))
 
     def _markers_after_replies(self, text: str) -> list[str]:
-        return re.findall(rf"{_REPLY}\s*({self.marker.pattern})", text)
+        return re.findall(rf"{_PROBE_REPLY_TEXT}\s*({self.marker.pattern})", text)
 
     def missing_stop_token(self, *, has_calls: bool) -> str:
         """Return the stop token to append to the last answer, for templates that emit it only with the next turn."""
@@ -230,16 +239,16 @@ class ChatTemplate:
 
     @cached_property
     def _next_turn_markers(self) -> tuple[str, str]:
-        if not self.plain_text.rstrip().endswith(_REPLY):
+        if not self.probe_chat_text.rstrip().endswith(_PROBE_REPLY_TEXT):
             return "", ""
         call_message = _convert_tool_calls(_TOOL_CALL_MESSAGE, self._tool_call_format)
-        return self._next_turn_marker(_ANSWER, _QUESTION, _REPLY), self._next_turn_marker(
-            call_message, _TOOL_RESULT_MESSAGE, _FUNCTION
+        return self._next_turn_marker(_PROBE_ANSWER, _PROBE_QUESTION, _PROBE_REPLY_TEXT), self._next_turn_marker(
+            call_message, _TOOL_RESULT_MESSAGE, _PROBE_FUNCTION
         )
 
     def _next_turn_marker(self, answer: Message, next_message: Message, probe_text: str) -> str:
-        rest_of_answer = self._probe(answer).partition(probe_text)[2].rstrip()
-        following_text = self._probe(answer, next_message).partition(probe_text)[2]
+        rest_of_answer = self._render_probe(answer).partition(probe_text)[2].rstrip()
+        following_text = self._render_probe(answer, next_message).partition(probe_text)[2]
         token_match = self.marker.match(following_text.removeprefix(rest_of_answer).lstrip())
         return "" if token_match is None else token_match[0]
 
@@ -270,5 +279,5 @@ def _convert_tool_calls(message: Message, call_format: _ToolCallFormat) -> Messa
         elif not isinstance(arguments, str):
             arguments = json.dumps(arguments, ensure_ascii=False, default=str)
         calls.append(call | {"function": call["function"] | {"arguments": arguments}})
-    content = None if call_format.without_content and not message["content"] else message["content"]
+    content = None if call_format.omit_empty_content and not message["content"] else message["content"]
     return message | {"content": content, "tool_calls": calls}

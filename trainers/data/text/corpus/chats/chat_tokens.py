@@ -47,8 +47,8 @@ def conversation_arrays(
             "the data contains conversations or prompt-completion pairs, which need a tokenizer with a chat template"
             " or an EOS token; set data.tokenizer, or data.format=text to train on the file as it is"
         )
-    formatter = _Formatter(tokenizer, has_custom_template, stats)
-    backend = tokenizers.plain_backend(tokenizer)
+    formatter = _ConversationFormatter(tokenizer, has_custom_template, stats)
+    backend = tokenizers.unpadded_backend(tokenizer)
     dtype = tokenizers.token_dtype(tokenizer)
     token_offset = 0
     samples = map(formatter.sample, conversations)
@@ -79,7 +79,7 @@ class _Sample(NamedTuple):
     start: list[int]  # token ids to prepend to the text, such as BOS
 
 
-class _Formatter:
+class _ConversationFormatter:
     """Renders each conversation with the appropriate template, and records the choice in the `ReadStats`."""
 
     def __init__(self, tokenizer: Tokenizer, has_custom_template: bool, stats: ReadStats) -> None:
@@ -88,8 +88,8 @@ class _Formatter:
         self._stats = stats
         self._start = tokenizers.bos_token_ids(tokenizer)
         self._eos_texts = tokenizers.eos_token_strings(tokenizer)
-        self._template = lru_cache(_TEMPLATE_CACHE_SIZE)(self._make_template)
-        self._training_source = cache(partial(tokenizers.training_template, tokenizer))
+        self._get_template = lru_cache(_TEMPLATE_CACHE_SIZE)(self._make_template)
+        self._get_trl_source = cache(partial(tokenizers.training_template, tokenizer))
 
     def sample(self, conversation: Conversation) -> _Sample:
         if not conversation.trained:
@@ -115,14 +115,16 @@ class _Formatter:
         options_json = json.dumps(conversation.options or {}, default=str)
         if not self._tokenizer.chat_template:
             self._stats.record_template(INSTRUCTION_TEMPLATE)
-            return self._template(tokenizers.instruction_template(self._tokenizer), options_json)
+            return self._get_template(tokenizers.instruction_template(self._tokenizer), options_json)
         source = tokenizers.chat_template(self._tokenizer, bool(conversation.tools))
-        model_template = self._template(source, options_json)
-        if (training_source := self._training_source(source)) is not None:
-            trl_template = self._template(training_source, options_json)
+        model_template = self._get_template(source, options_json)
+        if (training_source := self._get_trl_source(source)) is not None:
+            trl_template = self._get_template(training_source, options_json)
             # Use the TRL library's training version of the template, unless it would change how a simple chat renders.
-            if not _is_plain(conversation) or model_template.can_be_replaced_by(trl_template):
-                renders_same_text = _is_plain(conversation) and model_template.plain_text == trl_template.plain_text
+            if not _is_simple_chat(conversation) or model_template.can_be_replaced_by(trl_template):
+                renders_same_text = (
+                    _is_simple_chat(conversation) and model_template.probe_chat_text == trl_template.probe_chat_text
+                )
                 self._stats.record_template(TOKENIZER_TEMPLATE if renders_same_text else _TRAINING_TEMPLATE)
                 return trl_template
         self._stats.record_template(TOKENIZER_TEMPLATE)
@@ -132,7 +134,7 @@ class _Formatter:
         return ChatTemplate(source, self._tokenizer, json.loads(options_json))
 
 
-def _is_plain(conversation: Conversation) -> bool:
+def _is_simple_chat(conversation: Conversation) -> bool:
     """Return whether a conversation has neither tools nor reasoning."""
     return not conversation.tools and not any(
         "tool_calls" in message or "reasoning_content" in message or "</think>" in message["content"]

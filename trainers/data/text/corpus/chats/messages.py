@@ -23,15 +23,15 @@ _ROLE_SYNONYMS = {
     **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "chatbot", "ai"), "assistant"),
     **dict.fromkeys(("observation", "function_response", "tool_response"), "tool"),
 }
-_CALL_ROLES = ("function_call", "tool_call")
+_TOOL_CALL_ROLES = ("function_call", "tool_call")
 _ROLE_KEYS = ("role", "from")
 _CONTENT_KEYS = ("content", "value", "text", "parts", "refusal")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "label")
 """Message fields that OpenAI and other fine-tuning formats use to exclude a message from the loss."""
-_TEXT_PARTS = ("text", "input_text", "output_text")
-_REASONING_PARTS = ("thinking", "reasoning")
-_CALL_PARTS = ("tool_use", "tool_call")
+_TEXT_PART_TYPES = ("text", "input_text", "output_text")
+_REASONING_PART_TYPES = ("thinking", "reasoning")
+_CALL_PART_TYPES = ("tool_use", "tool_call")
 _ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
 _CALL_KEYS = ("id", "call_id", "index", "type", "name", "function", "description", *_ARGUMENT_KEYS)
 _LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
@@ -82,7 +82,7 @@ def get_role(entry: Any) -> str | None:
 
 
 def is_assistant_message(entry: Any) -> bool:
-    return get_role(entry) in ("assistant", *_CALL_ROLES)
+    return get_role(entry) in ("assistant", *_TOOL_CALL_ROLES)
 
 
 def convert_entry(entry: Any, place: str) -> list[Message]:
@@ -128,7 +128,7 @@ def _convert_message(entry: dict[str, Any], location: str) -> Message:
     if role == "assistant" and isinstance(content, list) and not calls:
         calls = [_extract_tool_call(part) for part in content if _is_tool_call(part)]
         content = [part for part in content if not _is_tool_call(part)]
-    if role in _CALL_ROLES:
+    if role in _TOOL_CALL_ROLES:
         role, calls, content = "assistant", content, None
     if calls := parse_nested(calls, location):
         message["tool_calls"] = [
@@ -140,7 +140,7 @@ def _convert_message(entry: dict[str, Any], location: str) -> Message:
         content = ""
     elif content is None:
         raise UserError(f"{location}: got {_describe_keys(entry)} and no text, expected text in `content`")
-    elif ROLE_FALLBACKS.get(role, role) == "tool" and not isinstance(content, str) and not _has_parts(content):
+    elif ROLE_FALLBACKS.get(role, role) == "tool" and not isinstance(content, str) and not _has_text_parts(content):
         content = json.dumps(content, ensure_ascii=False, default=str)
     return message | {"role": role, "content": _content_to_text(content, location)}
 
@@ -153,7 +153,7 @@ def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
 
 
 def _is_reasoning(part: Any) -> bool:
-    return isinstance(part, dict) and (part.get("type") in _REASONING_PARTS or part.get("thought") is True)
+    return isinstance(part, dict) and (part.get("type") in _REASONING_PART_TYPES or part.get("thought") is True)
 
 
 def _extract_reasoning(part: dict[str, Any], location: str) -> str:
@@ -166,7 +166,7 @@ def _extract_reasoning(part: dict[str, Any], location: str) -> str:
 
 
 def _is_tool_call(part: Any) -> bool:
-    return isinstance(part, dict) and (part.get("type") in _CALL_PARTS or bool(part.get("functionCall")))
+    return isinstance(part, dict) and (part.get("type") in _CALL_PART_TYPES or bool(part.get("functionCall")))
 
 
 def _extract_tool_call(part: dict[str, Any]) -> Any:
@@ -197,9 +197,9 @@ def _describe_keys(value: Any) -> str:
     return f"the keys {describe(', '.join(map(str, value)))}" if isinstance(value, dict) and value else describe(value)
 
 
-def _has_parts(content: Any) -> bool:
+def _has_text_parts(content: Any) -> bool:
     first_item = content[0] if isinstance(content, list) and content else None
-    return isinstance(first_item, dict) and first_item.get("type") in _TEXT_PARTS
+    return isinstance(first_item, dict) and first_item.get("type") in _TEXT_PART_TYPES
 
 
 def _content_to_text(content: Any, location: str) -> str:
@@ -214,7 +214,7 @@ def _text_of_part(part: Any, location: str) -> str:
     if isinstance(part, str):
         return part
     part_type = part.get("type", "text") if isinstance(part, dict) else "text"
-    if part_type not in _TEXT_PARTS:
+    if part_type not in _TEXT_PART_TYPES:
         raise UserError(
             f"{location}: got a content part of type {describe(part_type)}, expected only text; remove the part or"
             " convert it to text"

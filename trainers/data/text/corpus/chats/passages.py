@@ -20,7 +20,7 @@ PassageKind = Literal["content", "reasoning", "tool call", "argument"]
 # Tags consist of digits, which survive Jinja filters such as `tojson` and `upper`. The prefix's first digit occurs
 # only once in it, so adjacent digits in a message cannot shift a match.
 _TAG_PREFIX = "80319742650713"
-_TAG = re.compile(_TAG_PREFIX + r"(\d{8})([01])")
+_TAG_PATTERN = re.compile(_TAG_PREFIX + r"(\d{8})([01])")
 _TEMPLATE_DELIMITERS = re.compile(r"(</?think>|</?tool_response>)")
 """Delimiters that templates split on or test for, so they must stay outside the tagged passages."""
 
@@ -83,7 +83,7 @@ class TaggedMessages:
 
     def locate(self, text: str, tagged_text: str) -> None:
         """Record each passage's spans in `text`, using `tagged_text`, the rendering of the tagged messages."""
-        untagged_text = _TAG.sub("", tagged_text)
+        untagged_text = _TAG_PATTERN.sub("", tagged_text)
         # The two renderings can differ if the template prints the time or branches on message content.
         prefix_length = len(text) if untagged_text == text else _common_prefix_length(text, untagged_text)
         suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged_text[prefix_length:][::-1])
@@ -103,7 +103,7 @@ class TaggedMessages:
         removed_chars = 0
         open_index = None
         start = 0
-        for tag in _TAG.finditer(tagged_text):
+        for tag in _TAG_PATTERN.finditer(tagged_text):
             passage_index, position = int(tag[1]), tag.start() - removed_chars
             removed_chars += len(tag[0])
             if tag[2] == "0":
@@ -116,7 +116,7 @@ class TaggedMessages:
 
         Return (0, tagged_text) if there is no such passage.
         """
-        tag = _TAG.match(tagged_text, max(0, tagged_text.rfind(_TAG_PREFIX)))
+        tag = _TAG_PATTERN.match(tagged_text, max(0, tagged_text.rfind(_TAG_PREFIX)))
         if tag is None or int(tag[1]) >= len(self.passages):
             return 0, tagged_text
         # Some templates render a tool name several times, so select the matching occurrence.
