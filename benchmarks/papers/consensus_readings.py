@@ -33,7 +33,7 @@ class Reading(Config):
     random_clock: bool = False
     mixing: Literal["after_halving", "before_halving", "half", "symmetric"] = "after_halving"
     before_exchange: bool = False
-    rate_factor: int = 1
+    rate_factor: float = 1
     squared: bool = True
 
 

@@ -33,22 +33,13 @@ _ABOUT_THE_PLAN = """## Run the experiments
 python -m benchmarks.papers continue --data-root DIR
 ```
 
-Run this in a checkout, with CIFAR-10 in `DIR`. It trains the missing runs of the recipes below, and updates the JSON
-files, tables and plots in `docs/results` after each run. You can interrupt it and continue on another machine, because
-it never repeats a run that is in those files. To repeat an experiment from scratch, use the command above its table,
-which writes to `runs/thesis`. `python -m benchmarks.papers list` shows all recipes."""
+Run this in a checkout, with CIFAR-10 in `DIR`. It trains the missing CPU runs, updates these pages after each one, and
+can be interrupted. To repeat an experiment from scratch, use the command above its table."""
 
 _NOT_RUN = """## Not run
 
-The runs that are missing from the table above need only CPU time. The following experiments need a GPU. Train one with
-this command:
-
-```
-python -m benchmarks.papers RECIPE --scale paper --data-root DIR
-```
-
-It also trains the larger networks of the experiments above, with the recipes `table_3_1`, `table_4_1`, `table_4_2`,
-`table_5_1`, `figure_5_1`, `figure_5_3` and `vcl_table_2`."""
+Recipes that are not marked as CPU runs need a GPU: `python -m benchmarks.papers RECIPE --scale paper --data-root DIR`.
+That command also runs the reduced experiments at full scale."""
 
 _HEADER = ["source", "comparison", "paper", "ours", "scale", "agreement"]
 
@@ -90,21 +81,17 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
         paper = _paper(figure)
         if ours := _ours(figure, results, links):
             compared.append([figure.name, figure.compares, paper, *ours])
-        elif figure.recipe:
+        else:
             reported = f"{figure.compares}: {paper}" if figure.compares else paper
-            not_run.append([figure.name, reported, f"`{figure.recipe}`"])
-    without_recipe = "\n".join(f"- {figure.name}: {figure.paper}." for figure in figures() if not figure.recipe)
+            not_run.append([figure.name, reported, f"`{figure.recipe}`" if figure.recipe else "none"])
     parts = [
         _INTRODUCTION,
         "\n".join(pages),
         _ABOUT_THE_TABLE,
         grid(_HEADER, compared),
         _ABOUT_THE_PLAN,
-        _progress(results),
         _NOT_RUN,
-        grid(["source", "paper", "recipe"], not_run),
-        "The following have no recipe. The papers' remaining figures are diagrams or sample images.",
-        without_recipe,
+        grid(["source", "experiment or claim", "recipe"], _missing_cpu_runs(results) + not_run),
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
 
@@ -113,13 +100,19 @@ def _title(page: Path) -> str:
     return page.read_text().partition("\n")[0].removeprefix("# ")
 
 
-def _progress(results: Mapping[str, Found]) -> str:
+def _missing_cpu_runs(results: Mapping[str, Found]) -> list[list[str]]:
     lines = []
     for name in dict.fromkeys(stage.recipe for stage in plan.stages()):
-        found = results.get(name, {"scale": "cpu", "rows": []})
-        complete, planned = result_pages.progress(recipe.read(name), found)
-        lines.append([f"`{name}`", f"{complete} of {planned}", result_pages.cpu_time(found["rows"])])
-    return grid(["recipe", "complete runs", "CPU time so far, including tuning"], lines)
+        wanted, found = recipe.read(name), results.get(name, {"scale": "cpu", "rows": []})
+        stored = {(run["row"], run["arm"], run["seed"]) for run in found["rows"] if "candidate" not in run}
+        missing = dict.fromkeys(
+            f"more seeds of {task.arm}" if (task.row, task.arm, 0) in stored else task.arm
+            for task in recipe.tasks(wanted, found["scale"])
+            if (task.row, task.arm, task.seed) not in stored
+        )
+        if missing:
+            lines.append([wanted.source, ", ".join(missing) if stored else wanted.title, f"`{name}` (CPU)"])
+    return lines
 
 
 def _paper(figure: Figure) -> str:

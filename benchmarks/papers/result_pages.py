@@ -69,7 +69,9 @@ def filled(page: str, results: Mapping[str, Found]) -> str:
     def fill(match: re.Match[str]) -> str:
         key = match[1]
         name = key.split()[0]
-        found = results.get(name, {"scale": "cpu", "rows": []})
+        if name not in results:  # the index lists it as not run
+            return f"<!-- {key} -->\n<!-- end -->"
+        found = results[name]
         view = views(name, recipes.read(name), found)[key]
         return f"<!-- {key} -->\n\n{_block(key, view, found, view.needs_plot)}\n\n<!-- end -->"
 
@@ -95,11 +97,6 @@ def command(name: str, scale: str) -> str:
     return f"python -m benchmarks.papers {name} --scale {scale}{places}"
 
 
-def progress(recipe: Recipe, found: Found) -> tuple[int, int]:
-    """Numbers of complete and of planned runs, without those of the search."""
-    return sum("candidate" not in run for run in found["rows"]), len(list(recipes.tasks(recipe, found["scale"])))
-
-
 def _block(key: str, view: View, found: Found, with_plot: bool) -> str:
     recipe, scale = view.recipe, found["scale"]
     parts = [f"![{recipe.title}]({view.picture})"] if view.runs and with_plot else []
@@ -111,17 +108,16 @@ def _block(key: str, view: View, found: Found, with_plot: bool) -> str:
         return "\n\n".join([*parts, f"Seeds: {_seeds(view.runs)}."] if view.runs else parts)
     parts.insert(0, f"```\n{command(key, scale)}\n```")
     if found["rows"]:
-        complete, planned = progress(recipe, found)
         less = recipe.scales[scale].less
         notes = [
-            f"**{complete} of {planned} runs are complete.**" if complete < planned and not recipe.tuned else "",
             f"This reduced experiment uses {less}" if less else "",
             f"Seeds: {_seeds(view.runs)}."
             if recipe.shows in ("curves", "table", "lines") and not recipe.search
             else "",
         ]
         parts.append(recipe.text.strip() if scale == "cpu" else "")
-        footer = f"{_measured(found)} CPU time: {cpu_time(found['rows'])}. [Raw results]({key}.json)."
+        cost = f" CPU time: {cpu_time(found['rows'])}." if all("cpu_seconds" in run for run in found["rows"]) else ""
+        footer = f"{_measured(found)}{cost} [Raw results]({key}.json)."
         parts.append(f"{' '.join(filter(None, notes))}\n{footer}".strip())
     return "\n\n".join(filter(None, parts))
 

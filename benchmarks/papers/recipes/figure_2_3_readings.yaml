@@ -12,7 +12,7 @@ rows:
   mixing weight of equation 2.11: {reading: {mixing: before_halving}}
   constant mixing weight 1/2: {reading: {mixing: half}}
   error measured before the exchange: {reading: {before_exchange: true}}
-  equal number of messages: {reading: {rate_factor: 2}}
+  equal traffic: {reading: {rate_factor: 1.75}}  # a ring all-reduce sends 2 (M - 1) / M copies per worker
   distances not squared: {reading: {squared: false}}
   both workers average: {reading: {mixing: symmetric}}
   both average, measured before the exchange: {reading: {mixing: symmetric, before_exchange: true}}

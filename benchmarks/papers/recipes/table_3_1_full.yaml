@@ -1,5 +1,6 @@
 # As in section 3.4.2: no augmentation, and only the numbers of filters differ. The thesis divides the learning rate
-# by 10 when the validation error stops falling; fixed milestones replace that.
+# by 10 when the validation error stops falling; fixed milestones replace that. It trains for 30 to 120 epochs.
+# We estimate 60 to 90 CPU minutes.
 title: Test accuracy of ReLU and MaxMin networks with 30K parameters on all of CIFAR-10
 source: Thesis, table 3.1, section 3.4.2
 claim: MaxMin gains 3.8 points.
