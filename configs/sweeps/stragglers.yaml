@@ -1,4 +1,4 @@
-# Five methods with stragglers on a limited network, in simulated time (for gosgd sweep; no download).
+# Five methods and two controls with stragglers, in simulated time (for gosgd sweep; no download).
 name: stragglers
 data: {name: digits, batch_size: 4}
 model: {name: mlp, hidden: [128]}
@@ -13,7 +13,9 @@ variants:
   GoSGD: {exchange: {method: gosgd, rho: 0.2}}
   PerSyn: {exchange: {method: persyn, tau: 15}}
   fully synchronous: {exchange: {method: fully_sync}, optimizer.lr: 0.6}
-  EASGD: {exchange: {method: easgd, tau: 15}}
+  EASGD: {exchange: {method: easgd, tau: 15}}  # synchronous
   Downpour: {exchange: {method: downpour, n_push: 6, n_fetch: 6}, optimizer.lr: 0.04}
+  one worker: {exchange: {method: none}, optimizer.lr: 0.2, run.workers: 1, train.steps: 400}
+  no communication: {exchange: {method: none}, optimizer.lr: 0.2}
 sweep:
   seed: [0, 1, 2]

@@ -21,7 +21,7 @@ def write_simulated_run(path, deviations=(), **options):
     write_lines(path / "workers/0/timeline.json", [{"compute": [[0, 10], [14, 24]], "send": [[11, 14]]}])
 
 
-def test_each_kind_of_time_has_its_own_axis_and_its_own_column(tmp_path):
+def test_simulated_and_wall_clock_time_have_separate_axes_and_columns(tmp_path):
     write_run(tmp_path / "real")
     write_simulated_run(tmp_path / "simulated")
     (figure,) = figures("consensus-error", tmp_path)
@@ -72,7 +72,7 @@ def test_the_timeline_shows_computing_waiting_and_sending(tmp_path):
     ("text", "meaning"),
     [("accuracy=90%", "accuracy>=0.9"), ("test_loss=0.3", "loss<=0.3"), ("recall@5 >= 1e-1", "recall@5>=0.1")],
 )
-def test_a_target_knows_the_better_direction(text, meaning):
+def test_target_infers_whether_its_metric_is_maximized(text, meaning):
     assert str(Target.parse(text)) == meaning
 
 
@@ -92,9 +92,10 @@ def test_an_unclear_target_is_rejected(text, fix, tmp_path, capsys):
     assert fix in capsys.readouterr().err
 
 
-def test_the_bundled_sweep_runs_five_methods_on_the_same_cluster():
+def test_the_bundled_sweep_runs_five_methods_and_both_controls_on_the_same_cluster():
     runs = combinations("stragglers", [])
     methods = {run.loaded.config.exchange.method for run in runs}
-    assert methods == {"gosgd", "persyn", "fully_sync", "easgd", "downpour"}
+    assert methods == {"gosgd", "persyn", "fully_sync", "easgd", "downpour", "none"}
+    assert {run.loaded.config.run.workers for run in runs if run.loaded.config.exchange.method == "none"} == {1, 8}
     ((cluster, target),) = {(run.loaded.config.simulate, run.target) for run in runs}
     assert cluster.jitter and cluster.bandwidth and target.metric == "accuracy"
