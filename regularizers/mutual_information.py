@@ -91,8 +91,8 @@ class MutualInformation(Regularizer):
         self._trainers: dict[str, CriticTrainer] = {}
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
-            with torch.random.fork_rng(devices=[]):
-                torch.manual_seed(0)  # the initial critic is the same in all workers
+            with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+                torch.default_generator.manual_seed(0)  # the initial critic is the same in all workers
                 feature_dim = flatten_for_critic(
                     torch.zeros(1, *self._places_of(name)[0].shape[1:], device="cpu"), self.options.side
                 ).shape[1]

@@ -158,8 +158,8 @@ def estimate(
         unseen: like `sample`, but draws from held-out data.
     """
     x, t = sample(batch_size)
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(0)
         critic = Critic(x.shape[1], t.shape[1]).to(x)
     trainer = CriticTrainer(critic, lr=lr)
     best_bound = 0.0

@@ -8,7 +8,7 @@ from support.gpus import blocked
 from torch import nn
 
 from benchmarks.gpu import operations
-from gosgd.regularizers import MeanSquare, Reve, Shade, VarianceConstancy, layer_batching
+from gosgd.regularizers import MeanSquare, MutualInformation, Reve, Shade, VarianceConstancy, layer_batching
 from gosgd.regularizers.row_space import row_space
 
 pytestmark = pytest.mark.gpu
@@ -97,3 +97,11 @@ def test_cifar10_step_stays_within_operator_count_budget(name):
 def test_resnet50_step_stays_within_operator_count_budget(tmp_path):
     operations.main(["--quick", "--json", str(tmp_path / "counts.json")])
     assert json.loads((tmp_path / "counts.json").read_text())["results"]["ResNet-50, shade"]["operations"] <= 800
+
+
+def test_mutual_information_does_not_reseed_the_gpu():
+    """Otherwise all workers of a script would draw the same dropout masks."""
+    model = nn.Sequential(nn.Linear(2, 4), nn.ReLU(), nn.Linear(4, 2)).cuda()
+    torch.manual_seed(7)
+    MutualInformation(model, example_inputs=torch.ones(4, 2).cuda())
+    assert torch.cuda.initial_seed() == 7
