@@ -168,7 +168,7 @@ class RunOptions(Config):
 
     @property
     def capacity(self) -> int:
-        """Maximum number of workers: `max_workers`, which is raised to `workers` if it has its default value."""
+        """Maximum number of workers: a user-defined `max_workers`, or else the larger of its default and `workers`."""
         if self.max_workers != _DEFAULT_MAX_WORKERS:
             return self.max_workers
         return max(self.workers, _DEFAULT_MAX_WORKERS)
@@ -220,7 +220,7 @@ class RunConfig(Config):
     @field_validator("task", mode="before")
     @classmethod
     def _infer_task_name(cls, task: Any, info: ValidationInfo) -> Any:
-        """Let `task.label_smoothing=0.1` work without `task.name`."""
+        """Infer a missing `task.name` from the data, so that users can set just `task.label_smoothing=0.1`."""
         if not isinstance(task, dict) or "name" in task:
             return task
         name = "language_model" if isinstance(info.data.get("data"), NextTokenConfig) else "classification"
@@ -243,7 +243,7 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _use_normalization_of_model(self) -> Self:
         if self.has_pretrained_image_model and "normalize" not in self.data.model_fields_set:
-            data_config = self.data.model_copy()  # `update=` would record `normalize` as set by the user
+            data_config = self.data.model_copy()  # pydantic's `model_copy(update=)` would mark the field user-set
             object.__setattr__(data_config, "normalize", GivenStatistics(model=self.model.path))
             object.__setattr__(self, "data", data_config)
         return self
@@ -265,21 +265,24 @@ class RunConfig(Config):
 
 
 def evaluates_local_models(run: RunConfig) -> bool:
-    """Return whether to evaluate each local model. Load the data first, or its module is imported unseeded."""
+    """Return whether each worker also evaluates its own, unaveraged model.
+
+    Call this after loading the data. Otherwise it may import the user's dataset module before the RNG is seeded.
+    """
     return split_options(run.data).partition is not None if run.run.eval_local is None else run.run.eval_local
 
 
 def get_method_options(run: RunConfig) -> Any:
-    """Return the exchange method's `Options` with defaults filled in, for both built-in and custom methods."""
+    """Return the options of the run's weight synchronization algorithm (`exchange.method`), with defaults filled in."""
     return METHODS.get(run.exchange.method).Options.of(**options(run.exchange, "method"))
 
 
 def get_method_traits(run: RunConfig) -> MethodTraits:
-    """Return the exchange method's traits, which determine how its processes are started and connected."""
+    """Return how the workers of the run's `exchange.method` are started, connected and restarted."""
     method_options = get_method_options(run)
     return METHODS.get(run.exchange.method).variant(method_options).supervision(run.exchange.method, method_options)
 
 
 def options(config: Any, key: str = "name") -> dict[str, Any]:
-    """Options of a component as keyword arguments, without the key that selects the component."""
+    """Return a config section as keyword arguments, without the field `key`, which names the class to build."""
     return {name: value for name, value in dict(config).items() if name != key}

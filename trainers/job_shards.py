@@ -36,9 +36,9 @@ class JobShards:
         self._logs_warnings = job.rank == 0 and is_first_process
 
     def sync_epoch_length(self, batches: Batches) -> None:
-        """Set `batches.job_epoch` to the workers' mean epoch length, if they may have loaded different data.
+        """Set the epoch length to the mean over all workers, if their datasets may differ in size.
 
-        Otherwise the workers would take different numbers of steps, and synchronous methods would deadlock.
+        Otherwise the workers would take different numbers of steps, and synchronous training would deadlock.
 
         Raises:
             UserError: the workers have different data, but the method splits one global batch among them.
@@ -69,7 +69,7 @@ class JobShards:
     def _epoch_lengths_may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):
             return False
-        if self._job.elastic:  # hosts may join later, so each host's launcher checks the epoch length instead
+        if self._job.elastic:  # not all hosts are present yet, so each host checks its epoch length at launch
             return False
         return isinstance(self._run.data, CustomData) or (
             self._job.hosts is not None and not self._method_traits.rejoins
@@ -103,7 +103,7 @@ class JobShards:
             write_shards(self._directory, shards, self._data.class_names)
 
     def held_out_sets(self) -> HeldOutSets:
-        """Return the workers' held-out sets. Call `record` first, which gathers their fingerprints."""
+        """Return access to all workers' test sets. Call `record` first, which gathers their sizes and checksums."""
         return HeldOutSets(self._run, self._data, self._job.rank, self._fingerprints, self._directory.add_notice)
 
     def _gather_shard_contents(self) -> list[ShardContents]:

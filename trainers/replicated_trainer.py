@@ -36,7 +36,7 @@ _LOAD_STATE, _STEP, _REDUCE_METRICS, _GATHER_STATES, _END = range(5)
 
 
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
-    """Create the worker's DDP process group, and build the exchange for `modules` in the leader process."""
+    """Create the worker's DDP process group. Its first process also sets up weight averaging with other workers."""
     get_method_traits(run).join_group_of_shards(job, device)
     group = create_replica_group(run.train.replicate, INTRA_WORKER_TIMEOUT)
     exchange_class = METHODS.get(run.exchange.method)
@@ -48,7 +48,7 @@ def _is_dense_array(value: Any) -> bool:
 
 
 class ReplicatedTrainer(LocalTrainer):
-    """Trainer for one DDP process of a worker. The first process broadcasts each call, and the others repeat it."""
+    """Trainer for a DDP group. Its first process broadcasts commands such as "step", which all processes execute."""
 
     def __init__(
         self,
@@ -72,14 +72,14 @@ class ReplicatedTrainer(LocalTrainer):
         return super().gather_process_states()
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore this process's state, and keep the followers' states for `begin` to broadcast."""
+        """Restore a checkpoint, and keep the other DDP processes' saved states so that `begin` can send them."""
         super().load_state_dict(state, optimizer, own)
         self._restored_follower_states = state.get("processes", []) if own else []
 
     def begin(self) -> None:
-        """Broadcast the leader's state to the followers, once any checkpoint is loaded and the exchange has started."""
+        """Before the first step, send the optimizer and data state from the first DDP process to the others."""
         trainer_state = self.state_dict() | {"processes": self._restored_follower_states}
-        # Broadcast large optimizer tensors without pickling. Pop them from copies, to keep the live optimizer intact.
+        # Send optimizer tensors separately, to avoid pickling them. Copy the dicts, so `pop` spares the real state.
         states = {index: dict(state) for index, state in trainer_state["optimizer"].get("state", {}).items()}
         large_tensor_keys = [
             (index, name) for index, state in states.items() for name in state if _is_dense_array(state[name])
@@ -123,7 +123,7 @@ class ReplicatedTrainer(LocalTrainer):
         self._replication.share((_END, None))
 
     def run_follower_loop(self) -> None:
-        """Execute the leader process's commands until it calls `end`."""
+        """Execute the commands that the DDP group's first process broadcasts, until it signals the end of training."""
         while True:
             message: tuple[int, Any] = self._replication.share()
             command, argument = message

@@ -28,7 +28,7 @@ from gosgd.utils.usable_processors import usable_processors
 
 _ENCODING_FILE = "encoding.json"
 _SUSPICIOUS_CLASS_COUNT = 20
-"""A numeric target with at least this many distinct values, other than 0, 1, 2, ..., is probably continuous."""
+"""Warn that numeric labels may be regression targets if there are at least this many and they are not 0, 1, 2, ..."""
 
 
 def load_run_data(
@@ -108,7 +108,7 @@ def store_pooled_target_scale(data: Data, directory: RunDirectory, scale: Target
 
 
 def load_pooled_target_scale(data: Data, directory: RunDirectory) -> None:
-    """Load the pooled regression target statistics that this worker's leader process saved."""
+    """Load the regression targets' mean and std over all workers, which this DDP group's first process saved."""
     if data.preprocessing.target_scale is not None and (encoding := stored_encoding(directory)) is not None:
         _set_target_scale(data, encoding.preprocessing.target_scale)
 

@@ -1,4 +1,4 @@
-"""Simulated time for `gosgd train`: validates the config, creates the workers' clocks and logs simulated times."""
+"""Runs `gosgd train` on a virtual clock that models the step times and network of a cluster."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def check_simulation(run: RunConfig) -> None:
 
 
 def _has_custom_code(method: type[Exchange]) -> bool:
-    """Return whether a custom exchange class defines any functions, rather than only overriding options."""
+    """Return whether a user's `Exchange` subclass defines methods, whose timing the simulator could not model."""
     custom_bases = [base for base in method.__mro__ if base not in Exchange.__mro__ and not _is_built_in(base)]
     return any(inspect.isfunction(attribute) for base in custom_bases for attribute in vars(base).values())
 
@@ -91,7 +91,7 @@ class SimulatedTimeRecorder:
         exchange = self._exchange
         times = list(stored_times) or [0.0]
         if exchange.kind.servers and (step := self._resumed_step()):
-            # Also use the logged times: the parameter server may resume from a later step than any worker checkpoint.
+            # The parameter server may resume from a later step than any worker, so also use the times logged up to it.
             records = [record for records in self._directory.read_worker_metrics().values() for record in records]
             times += [record["simulated_seconds"] for record in records if record["job_step"] <= step]
         self._clock.set_model(
@@ -110,11 +110,11 @@ class SimulatedTimeRecorder:
         return {} if self._clock is None else {"simulated_seconds": self._clock.now()}
 
     def consensus_time_metrics(self) -> dict[str, float]:
-        """Return the latest simulated time across workers, as a metrics entry for the consensus model."""
+        """Return the maximum of the workers' simulated clocks, to log with an evaluation of the averaged model."""
         return {} if self._clock is None else {"simulated_seconds": max(self._clock.times())}
 
     def write_timeline(self) -> None:
-        """Write the timeline of this worker's first steps, unless the worker was restarted or the run was resumed."""
+        """Save when this worker computed and sent data in its first simulated steps, except on a restart or resume."""
         if self._clock is None or self._exchange.me.generation or self._resumed_step():
             return
         text = to_json(self._clock.timeline) + "\n"

@@ -1,4 +1,4 @@
-"""Training loop of one worker: steps, exchange, metrics, evaluation, checkpoints, and leaving the job."""
+"""One worker's training loop: optimizer steps, weight averaging, logging, evaluation, checkpoints and shutdown."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ _LEAVE_TIMEOUT_STEPS = 4
 
 
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
-    """Build the initial model. For a sharded worker, also return the job with its process group."""
+    """Build the initial model, and return it with `job`. With FSDP2, the returned job includes the process group."""
     if run.train.shard == 1:
         return build_initial_model(run, data, device), job
     from gosgd.trainers.local_step.model_sharding import (
@@ -62,7 +62,7 @@ def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> 
 def _build_exchange(
     run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device
 ) -> tuple[gossip.Exchange, Replication | None]:
-    """Build the exchange and, with `train.replicate`, the `Replication` that links the worker's DDP processes."""
+    """Build the object that averages weights with other workers, and this worker's DDP group if it has one."""
     if run.train.replicate == 1:
         method_options = options(run.exchange, "method")
         return gossip.build(run.exchange.method, modules, job=job, seed=run.seed, **method_options), None
@@ -72,7 +72,7 @@ def _build_exchange(
 
 
 def _unique_restart_id(job_number: int, generation: int) -> int:
-    """Return a sampler seed component that is unique to each restart of a rank, across all jobs of a run."""
+    """Return a number to mix into the sampler's seed, so that each restart of a worker draws a new sample order."""
     if generation == 0:
         return 0
     return generation + (max(0, job_number) << 16)
@@ -117,7 +117,8 @@ class Worker:
         self._prepare_exchange()
         rank = self.exchange.me.rank
         load_initial_personal_layers(run, model, self.exchange.flat, rank)
-        # Use shard 0's restart count. The shards' counts can differ if the worker was killed during start-up.
+        # The restart count seeds the sampler, so all FSDP2 processes use process 0's value. Their own counts can differ
+        # if the worker was killed during start-up.
         (generation,) = shard.agree(self.exchange.me.generation)
         sampler_id = WorkerId(rank, _unique_restart_id(directory.job_number(), generation))
         data_shards = JobShards(run, directory, self.exchange, self.data)
@@ -162,7 +163,7 @@ class Worker:
         exchange = self.exchange
         if not exchange.store_center_in(directory.snapshots) and self.job.rank == 0:
             backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"
-            with contextlib.suppress(OSError):  # move stale server snapshots aside, so no later job resumes them
+            with contextlib.suppress(OSError):  # set aside old parameter server checkpoints, so none is resumed
                 directory.snapshots.rename(backup_folder)
                 _log.warning(
                     "the run resumes with an exchange.method that has no parameter server, so the server state of the"
@@ -170,7 +171,7 @@ class Worker:
                     backup_folder,
                 )
         exchange.report_to(directory.add_notice)
-        exchange.publish_regularly(False)  # share weights only before evaluations, not periodically
+        exchange.publish_regularly(False)  # snapshot the weights for the evaluating worker only when it needs them
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
 
@@ -182,7 +183,7 @@ class Worker:
                 os.kill(pid, number)
 
     def work(self) -> bool:
-        """Train until the last step or a stop signal, then leave the job; the last worker writes the consensus model.
+        """Train until the last step or a stop signal. The last worker to finish saves the averaged model.
 
         Returns:
             Whether the training is complete.
@@ -209,7 +210,7 @@ class Worker:
             step_failed = True
             _log.warning("step %d was interrupted because another worker has stopped: %s", self.exchange.steps, error)
         if not is_complete:
-            self.job.clock.close()  # stop simulating time, so that workers checkpoint in parallel, not in turns
+            self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
         self._evaluation.end_training()
         self._save_final_state(step_failed)
         if not step_failed:
@@ -229,7 +230,7 @@ class Worker:
         self._evaluation.close(timeout_s)
 
     def _can_save_weights(self) -> bool:
-        """Return whether the weights are safe to checkpoint, after trying to recover them if they have diverged."""
+        """Return whether the weights are safe to checkpoint. If they have diverged, first try to fetch healthy ones."""
         return not self._shard.any(not self.exchange.check_weights())
 
     def _start(self) -> None:
@@ -250,11 +251,12 @@ class Worker:
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
         self._global_step = self._read_global_step()
-        # Rejoining a running job does not count as resuming: the other workers have handled earlier evaluations.
+        # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
         is_resumed = self._first_step > 0 and (self._should_resume or not self._worker_hooks.rejoins)
         if is_resumed:
             self._evaluation.resume(self._global_step)
-        # Look for a skipped evaluation now: once `_monitor.start` synchronizes the workers, a peer may log it.
+        # Check whether the run stopped before evaluating this step. Check before `_monitor.start`, which is a barrier:
+        # after it, a faster peer could log that evaluation, and the workers would disagree on whether to run it.
         lacks_evaluation = is_resumed and self._evaluation.was_skipped_at(self._global_step)
         if self._monitor is not None:
             self._monitor.start(self._global_step)
@@ -267,7 +269,7 @@ class Worker:
             self._evaluate_and_log(should_evaluate=True)
 
     def _stop_if_evaluation_aborted(self) -> None:
-        """Stop if a shutdown aborted any worker's evaluation, so that all checkpoint here and redo it on resume."""
+        """Stop at this step if a shutdown aborted any worker's evaluation, so that resuming repeats the evaluation."""
         if self._evaluation.is_aborted_on_any_worker():
             self._interrupted = True
 
@@ -282,7 +284,7 @@ class Worker:
                 self._step()
             except StoppedError:  # stopped while waiting for peers; the state of the last completed step is intact
                 return self.exchange.steps >= self.local.steps
-        # After early stopping, or a resume at the last step, the final local model still needs to be evaluated.
+        # The last step normally evaluates this worker's model. Do it here if training stopped early or took no steps.
         if local_metrics := self._evaluate_final_local_model():
             self._write_metrics(self.exchange.steps, **local_metrics)
         return True
@@ -305,10 +307,10 @@ class Worker:
             self.final_checkpoint_failed = checkpoint_files.saved != steps
 
     def _read_global_step(self) -> int:
-        """Return the global step, which schedules evaluations and checkpoints.
+        """Return the global step (the workers' mean step count), which schedules evaluations and checkpoints.
 
-        Also update the step that drives the learning rate and ends training: the local step if `train.stop` is `each`,
-        and the global step otherwise.
+        Also update `_position`, which drives the learning rate and ends training. It is this worker's own step count
+        with `train.stop=each`, and the global step otherwise.
         """
         (global_step,) = self._shard.agree(self.exchange.job_step)
         self._position = self.exchange.steps if self.run.train.stop == "each" else global_step
@@ -333,7 +335,7 @@ class Worker:
             return interval > 0 and self._global_step // interval > self._previous_global_step // interval
 
         should_evaluate = is_due(run_options.eval_every) and self._global_step < self.local.steps
-        if should_evaluate and self._worker_hooks.steps_together:  # a rejoining worker may jump past an eval step
+        if should_evaluate and self._worker_hooks.steps_together:  # ignore eval steps skipped by a rejoin
             should_evaluate = self._global_step % run_options.eval_every == 0
         self._evaluate_and_log(should_evaluate)
         if is_due(run_options.checkpoint_every) and self._can_save_weights():
@@ -376,8 +378,8 @@ class Worker:
             sent_bytes = stats["sent_bytes"] = round(self._shard.sum(sent_bytes)[0])
             metrics["new_sent_bytes"] = sent_bytes - self._last_logged_sent_bytes
             self._last_logged_sent_bytes = sent_bytes
-        stats.pop("consensus_estimate", None)  # not logged: it can overstate the workers' disagreement 1000-fold
-        if "message_distance" in stats:  # sum over shards, because each process measures only its own shard
+        stats.pop("consensus_estimate", None)  # this estimate of the workers' weight spread can be 1000x too high
+        if "message_distance" in stats:  # squared distance between received and own weights; sum over FSDP2 shards
             distance = stats["message_distance"]
             num_missing, total_distance = self._shard.sum(distance is None, distance or 0.0)
             stats["message_distance"] = None if num_missing else total_distance
@@ -395,7 +397,7 @@ class Worker:
         self._last_log_time = now
 
     def _leave(self, job_start_time: float) -> None:
-        """Leave the job; the last worker writes the consensus model."""
+        """Take part in the final weight averaging and leave the job. The last worker to leave saves the final model."""
         exchange = self.exchange
         timeout_s = 60.0
         (interrupted,) = self._shard.agree(self._interrupted)

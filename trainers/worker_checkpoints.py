@@ -27,11 +27,11 @@ Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
 _MAX_WEIGHT_LAG_STEPS = 10
 """A worker resumes from its own weights if they lag the newest checkpoint by at most this many global steps."""
 _SERVER_STATE_KEYS = ("center", "version")
-"""Exchange state keys for the parameter server's central weights, which are not specific to any worker."""
+"""Checkpoint keys for the parameter server's weights and their update counter, which any worker may restore."""
 
 
 def _server_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Extract the central weights and their version from a checkpoint, or {} if there is no parameter server."""
+    """Return the parameter server's weights and update counter from a checkpoint, or {} if the run has no server."""
     exchange_state = state["exchange"]
     return {name: exchange_state[name] for name in _SERVER_STATE_KEYS} if "version" in exchange_state else {}
 
@@ -63,8 +63,8 @@ class WorkerCheckpoints:
         """Copy the state and write it in the background; with `wait`, return when it is written.
 
         Args:
-            start_global_step: global step at which this worker began its last local step. The weights may lack other
-                workers' later updates.
+            start_global_step: the workers' mean step count when this worker began its last step. It dates the weights,
+                so that a resume can tell a straggler's stale checkpoint from a fresh one.
         """
         exchange = self._exchange
         global_step = exchange.job_step
@@ -97,7 +97,7 @@ class WorkerCheckpoints:
         self.files.save(metadata, state, wait)
 
     def restore(self, resume: bool) -> int:
-        """Resume from a checkpoint if one exists. All workers must call this, because selection may be collective.
+        """Resume from a checkpoint if one exists. All workers must call this, as they may have to agree on a step.
 
         Args:
             resume: whether to search for a checkpoint.
@@ -115,9 +115,8 @@ class WorkerCheckpoints:
             if resume:
                 self._check_no_checkpoints_exist()
             if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
-                self.personal.restore(
-                    self.files.load_newest_own()
-                )  # the other layers are fetched from a peer or the server
+                # A rejoining worker fetches shared weights from the job, but its personalized layers only from disk.
+                self.personal.restore(self.files.load_newest_own())
             return 0
         metadata, state = checkpoint
         if metadata.fingerprint != exchange.flat.fingerprint:
@@ -136,13 +135,12 @@ class WorkerCheckpoints:
         steps = round(step_scale * metadata.step)
         self._load_checkpoint(checkpoint)
         if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
-            self.personal.restore(
-                self.files.load_newest_own()
-            )  # the checkpoint may hold another worker's personal layers
+            # The loaded weights may be a peer's, so take the personalized layers from this worker's own checkpoint.
+            self.personal.restore(self.files.load_newest_own())
         self.simulated_times = state.get("simulated_times", [])
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
-        # Pass the global step too, because local steps do not reflect the job's progress when worker speeds differ.
+        # Without a checkpoint of its own, a worker resumes at the mean step count of all workers (`job_step`).
         return worker_hooks.first_step(
             steps if saved_by_this_worker else None, state["exchange"].get("job_step", steps)
         )
@@ -159,7 +157,7 @@ class WorkerCheckpoints:
         _log.info("worker %d: no checkpoint found, starts at step 0", rank)
 
     def _step_rescale_factor(self, trainer_state: dict[str, Any]) -> float:
-        """Return the factor for saved step counts that preserves epoch progress when the epoch length has changed."""
+        """Return new / old steps per epoch. Saved step counts are scaled by this to resume at the same epoch."""
         saved_epoch_steps = trainer_state.get("epoch_steps")
         epoch_steps = self._trainer.epoch_steps
         return epoch_steps / saved_epoch_steps if saved_epoch_steps and epoch_steps else 1.0
@@ -169,12 +167,12 @@ class WorkerCheckpoints:
         exchange = self._exchange
         trainer = self._trainer
         exchange.flat.load_part(state["vector"])
-        # Copy the memory-mapped tensors, except for the large optimizer state, which is copied to the device later.
+        # Copy tensors out of the memory-mapped file, which may be deleted. The optimizer state is copied when loaded.
         trainer_state = {
             name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()
         }
         if not exchange.coordination.takes_state_of(metadata.worker):
-            trainer.batches.load_state_dict(trainer_state["batches"])  # new workers start at the job's data position
+            trainer.batches.load_state_dict(trainer_state["batches"])  # a new worker continues at a peer's batch index
             if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
                 exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
             return
@@ -189,10 +187,10 @@ class WorkerCheckpoints:
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
 
-    # ---- `CheckpointStore` protocol, which the exchange method uses to select a checkpoint
+    # ---- checkpoint lookups, from which each exchange method chooses where to resume
 
     def newest(self) -> Checkpoint | None:
-        """Load this worker's preferred checkpoint, substituting another worker's weights if they are newer.
+        """Load this worker's latest checkpoint, substituting another worker's weights if they are newer.
 
         A worker may have left, failed or stalled before its peers wrote their last checkpoints. Its stale weights would
         undo their progress, but its optimizer state and data position are still useful.
@@ -210,7 +208,8 @@ class WorkerCheckpoints:
         _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, newer_metadata.worker)
         method_state = state["exchange"]
         if "job_step" in method_state:
-            # Keep only the newer server state. Updates not yet sent to the server do not apply to the new weights.
+            # Keep the newer copy of the parameter server's weights. Drop this worker's unsent updates, because they
+            # were computed for the weights being replaced.
             if _server_state(state) or _server_state(newer_state):
                 method_state = max(
                     _server_state(state), _server_state(newer_state), key=lambda center: center.get("version", -1)
@@ -236,12 +235,12 @@ class WorkerCheckpoints:
         return self.files.read(step, worker)
 
     def has_same_method(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the checkpoint was written with this job's exchange method."""
+        """Return whether the checkpoint was written with the same weight synchronization algorithm as this job's."""
         metadata, _ = checkpoint
         return bool(metadata.method == self._run.exchange.method)
 
     def _map_vectors(self, transform: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
-        """Apply `transform` to the entries shaped like the flat weight vector, such as the central weights."""
+        """Return `state` with `transform` applied to each flat weight vector, a 1-D tensor of length `dimension`."""
         return {
             name: transform(value) if isinstance(value, Tensor) and value.shape == (dimension,) else value
             for name, value in state.items()

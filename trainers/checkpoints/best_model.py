@@ -1,4 +1,4 @@
-"""Reads and replaces a run's best model. Its metrics are in the weights file, so that both are updated atomically."""
+"""Reads and replaces a run's best-scoring model. Weights and metrics share a file, so that they update atomically."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class SelectionCriterion(BaseModel):
 
 
 class BestModelRecord(BaseModel):
-    """Evaluation result of the model in best/. Metric names match final/summary.json."""
+    """The step and evaluation metrics of a run's best-scoring model, and the criterion that selected it."""
 
     step: int
     metrics: dict[str, float]
@@ -64,7 +64,7 @@ def read_best_model(folder: Path) -> BestModelRecord | None:
 
 
 def replace_best_model(temp_folder: Path, folder: Path) -> None:
-    """Move a fully written model into best/. The weights file moves last, because it marks the folder as valid."""
+    """Move the model files in `temp_folder` to `folder`, weights last, as their presence marks a complete model."""
     weights_path = weights_file(temp_folder)
     for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights_path), weights_path]:
         destination = folder / file.relative_to(temp_folder)

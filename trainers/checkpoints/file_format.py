@@ -1,4 +1,4 @@
-"""Checkpoint format: a safetensors file whose header holds `CheckpointMetadata` and the state dict's nesting.
+"""Checkpoint format: a safetensors file, with the metadata and the state dict's structure as JSON in its header.
 
 Reading a checkpoint never executes code.
 """
@@ -41,13 +41,13 @@ class CheckpointMetadata:
     workers: int  # world size
     incarnation: int  # number of times that the worker was restarted
     job: int  # number of times that the run was resumed
-    method: str  # name of the weight exchange method
+    method: str  # algorithm that synchronizes the workers' weights, such as "gosgd"
     optimizer: str
     fingerprint: int  # hash of the parameter layout in the flat weight vector
     dimension: int  # number of elements in the flat weight vector
     packages: dict[str, str]  # library versions by package name
     job_step: int = 0  # global step: the mean step count of all workers
-    weights_step: int = 0  # global step up to which the weights include peers' updates; lags for stragglers
+    weights_step: int = 0  # `job_step` when the weights last included peers' updates; used to find the freshest file
 
 
 def to_tensor_file(
@@ -56,8 +56,8 @@ def to_tensor_file(
     """Convert a worker's state to a `TensorFile` that is ready to be written.
 
     Args:
-        state: nested dictionaries, lists and tuples of tensors and plain values; `vector` contains the weights [D].
-        writers: the worker's processes, each of which holds a shard of the state.
+        state: nested dicts, lists and tuples of tensors and plain values; `state["vector"]` is the flattened weights.
+        writers: coordinates the FSDP2 processes that each write their shard to the file; None for a single process.
         copy: copy the tensors to the CPU, so that training can continue while the file is written.
 
     Raises:
@@ -88,7 +88,7 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
     becomes invalid if another host deletes the file.
 
     Args:
-        shard: this process's shard. Only shard 0 verifies the checksum.
+        shard: this process's position in its FSDP2 group. Only the group's first process verifies the checksum.
         verifies: pass False if the tensors are not needed, because the checksum requires reading the whole file.
 
     Raises:
@@ -116,7 +116,7 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
         if not isinstance(flat_weights, Tensor) or flat_weights.shape != (checkpoint_info.dimension,):
             raise UserError(f"the file does not contain a vector of {checkpoint_info.dimension} weights")
         exchange_state = state.get("exchange", {})
-        if "versions" in exchange_state:  # older files version each block of the parameter server's weights separately
+        if "versions" in exchange_state:  # legacy format: a list of parameter server update counters instead of one
             exchange_state["version"] = min(exchange_state.pop("versions"))
         return checkpoint_info, state
 

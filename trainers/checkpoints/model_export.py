@@ -1,4 +1,4 @@
-"""Exports a trained model to final/ or best/, along with its config, tokenizer and preprocessing."""
+"""Saves a trained model to a folder, along with its config, tokenizer and preprocessing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 
 @dataclass(frozen=True)
 class ModelExporter:
-    """Exports a worker's model. All processes of a sharded worker must call `write`."""
+    """Saves a model with its config and tokenizer. With FSDP2, every process that holds a shard must call `write`."""
 
     run: RunConfig
     model: nn.Module

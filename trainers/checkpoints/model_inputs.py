@@ -20,11 +20,11 @@ _METADATA_KEY = "gosgd_inputs"
 
 
 class ModelInputs(Encoding):
-    """Input format stored in the safetensors metadata. It holds no import paths, so that the file is safe to load.
+    """A model's input format, stored in its safetensors header. It names no Python code, so it is safe to load.
 
     Attributes:
         model: config of a `gpt` or `pretrained` model. None for other models, which are rebuilt from the run config.
-        task: the dataset's task. Files from gosgd 0.5 or earlier have this metadata only for language models.
+        task: the kind of problem that the dataset poses, such as "classification" or "language_model".
         shape: sample shape that the model was built for.
         context: context length in training; 0 if it is unknown or the inputs are not tokens.
         has_tokenizer: whether the tokenizer saved with the weights encoded the training data.
@@ -46,7 +46,7 @@ class ModelInputs(Encoding):
 
 
 def describe_model_inputs(run: RunConfig, data: Data) -> ModelInputs:
-    """Describe the model's input format without loading a batch, because a custom DataLoader could raise."""
+    """Describe the model's input format from dataset metadata. No batch is loaded, as a user's DataLoader may fail."""
     return ModelInputs(
         model=run.model if isinstance(run.model, GptConfig | PretrainedConfig) else None,
         shape=tuple(data.shape),

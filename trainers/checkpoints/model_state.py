@@ -1,4 +1,4 @@
-"""Saves and restores the model state that workers do not exchange.
+"""Saves and restores the state dict entries that are not averaged across workers, such as batch norm counters.
 
 `state_dict()` may contain values that safetensors cannot store: extra state of any type, sparse tensors. They are
 written by `torch.save` and read by `torch.load(weights_only=True)`, which does not execute code from the file.
@@ -60,7 +60,7 @@ def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[st
     """Split the state dict into the tensors that safetensors can store and all remaining entries.
 
     Args:
-        any_dtype: also treat dtypes such as float8 as storable, because checkpoints store them as raw bytes.
+        any_dtype: put dense tensors of every dtype, even float8, in the first dict. Checkpoints save them as raw bytes.
     """
     tensors: dict[str, Tensor] = {}
     extra_state: dict[str, Any] = {}

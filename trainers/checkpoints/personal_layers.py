@@ -1,4 +1,4 @@
-"""Restores each worker's personalized layers (`exchange.local`) from checkpoints, and saves them to final/."""
+"""Saves and restores personalized layers (`exchange.local`), which each worker trains without averaging them."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from gosgd.utils.errors import UserError
 
 
 def personal_tensors(model: nn.Module, flat: FlatParameters) -> dict[str, Tensor]:
-    """Return the state dict entries of the personalized layers (`exchange.local`)."""
+    """Return the state dict entries of the layers that are excluded from weight averaging by `exchange.local`."""
     local_ids = flat.local_ids()
     state = model.state_dict(keep_vars=True)
     return {name: tensor.detach() for name, tensor in state.items() if id(tensor) in local_ids}
 
 
 class PersonalLayers:
-    """Saves and restores one worker's personalized layers, which are never exchanged."""
+    """Saves and restores one worker's personalized layers, which are never averaged with other workers."""
 
     def __init__(self, model: nn.Module, exchange: Exchange, directory: RunDirectory) -> None:
         self._model = model
@@ -46,7 +46,10 @@ class PersonalLayers:
             tensor.copy_(state["model"]["tensors"][name])
 
     def save_final(self) -> None:
-        """Write the personalized layers to final/. Call this before leaving, because the last worker reads them."""
+        """Save this worker's personalized layers.
+
+        Call this before leaving the job: the last worker to finish reads worker 0's file to build the final model.
+        """
         metadata = {"format": "pt", "job": str(self._directory.job_number())}
         TensorFile(personal_tensors(self._model, self._flat), metadata).write(
             _personal_layers_path(self._directory, self._rank)
@@ -63,7 +66,7 @@ class PersonalLayers:
 
 
 def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int) -> None:
-    """Load a worker's personalized layers into the final consensus model.
+    """Load a worker's personalized (never averaged) layers into `model`, which holds the run's final averaged weights.
 
     Raises:
         UserError: the latest job saved no personalized layers for this worker, or they do not match the model.

@@ -1,4 +1,4 @@
-"""Warm start from a run with personalized layers (`exchange.local`): each worker loads the layers of its rank."""
+"""Warm-starts personalized layers, which are never averaged: each worker loads those that its rank trained before."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError, one_line
 
 
 def load_initial_personal_layers(run: RunConfig, model: nn.Module, flat: FlatParameters, rank: int) -> None:
-    """Load this rank's personalized layers, overwriting worker 0's layers that `WarmStart` loaded."""
+    """Load the personalized (never averaged) layers that the same rank trained in the run `train.init_from`."""
     if run.train.init_from is None or not flat.local_ids():
         return
     file = _files_by_rank(find_weights(run.train.init_from).parent).get(rank)
@@ -71,7 +71,7 @@ def _partition_settings(config: dict[str, Any]) -> Any:
 
 
 def _files_by_rank(folder: Path) -> dict[int, Path]:
-    """Return the latest job's personalized layer files, ignoring leftovers from earlier jobs with more workers."""
+    """Return each rank's personalized layer file, ignoring stale files from before the run was last resumed."""
     job_by_path = {}
     for path in folder.glob("local/worker-*.safetensors"):
         try:

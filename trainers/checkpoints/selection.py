@@ -1,7 +1,7 @@
 """Selection of the checkpoints to keep and of the checkpoint from which each worker resumes.
 
-Each worker writes separate checkpoints, because the workers' weights differ. In-flight messages and push-sum mass are
-not saved: a resumed job redistributes the mass before its first step.
+Each worker writes separate checkpoints, because the workers' weights differ. In-flight gossip messages and push-sum
+weights (each worker's coefficient in the model average) are not saved; the coefficients are reassigned on resume.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Checkpoints:
     Args:
         folder: `checkpoints/` of the run directory.
         together: number of workers that must resume from the same step; 0 if each worker resumes independently.
-        writers: coordinates the processes of a sharded worker, which write each file together.
-        interval: checkpoint interval in global steps.
-        independent: whether the workers train independent models.
+        writers: coordinates the FSDP2 processes that each write their shard to the same file.
+        interval: number of steps between checkpoints.
+        independent: True if weights are never averaged, so an existing worker must not resume from a peer's file.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Checkpoints:
         _log.warning("checkpoint of step %d not written, training continues: %s", metadata.step, error)
 
     def _steps_to_keep(self, newest_step: int) -> set[int]:
-        """Return the steps whose checkpoints to keep. Steps after `newest_step` are left over from a previous job."""
+        """Return the steps whose checkpoints to keep. Files beyond `newest_step` predate a resume and are dropped."""
         saved_steps = [step for step, _ in _list_checkpoints(self._folder, self._rank) if step <= newest_step]
         if not self._lockstep_workers:
             return set(saved_steps[-CHECKPOINTS_TO_KEEP:])
@@ -136,15 +136,15 @@ class Checkpoints:
         return {*complete_steps, *incomplete_steps[-_MAX_INCOMPLETE_STEPS:]}
 
     def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Load the checkpoint from which this worker resumes independently, skipping damaged files with a warning.
+        """Load the checkpoint from which an asynchronous worker resumes, skipping damaged files with a warning.
 
-        Prefer this worker's newest checkpoint from the latest job. Fall back to the newest checkpoint of any worker if
-        this rank is new, or if it exited long before the other workers.
+        Prefer the newest file that this rank wrote during the run's most recent launch. Fall back to the newest file of
+        any rank if this rank is new, or if it exited long before the other workers.
         """
         return self._read_first_intact(self._resume_candidates())
 
     def load_newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Load the newest intact checkpoint that this worker wrote in any job of the run."""
+        """Load the newest undamaged checkpoint that this rank wrote, even if the run has been resumed since."""
         candidates = sorted(
             (metadata for metadata in _read_all_metadata(self._folder) if metadata.worker == self._rank),
             key=_recency_key,
@@ -164,7 +164,7 @@ class Checkpoints:
     def load_newer_checkpoint(
         self, chosen: CheckpointMetadata, tolerance: int
     ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Load the checkpoint with the newest weights from the same job as `chosen`, or None if none is newer.
+        """Load the checkpoint with the newest weights from the same launch as `chosen`; None if none is newer.
 
         Args:
             tolerance: ignore checkpoints that are at most this many global steps ahead of `chosen`.
@@ -182,7 +182,7 @@ class Checkpoints:
     def _read_first_intact(
         self, candidates: Iterator[tuple[int, int]]
     ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Load the first intact (step, rank) checkpoint. Shard 0 chooses, so that all shards load the same file."""
+        """Load the first undamaged (step, rank) candidate. With FSDP2, process 0 chooses the file for all shards."""
         shard = self._writers.shard
         if shard.index > 0:
             candidates = iter([])
@@ -194,9 +194,8 @@ class Checkpoints:
     def _resume_candidates(self) -> Iterator[tuple[int, int]]:
         """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
         candidates = _read_all_metadata(self._folder)
-        if (
-            self._models_are_independent
-        ):  # models are never averaged, so only a newly added rank may copy another worker's
+        # Without weight averaging, a peer's checkpoint holds a different model. Only a newly added rank may load it.
+        if self._models_are_independent:
             candidates = [
                 metadata for metadata in candidates if metadata.worker == self._rank or metadata.workers <= self._rank
             ]
@@ -207,7 +206,7 @@ class Checkpoints:
         min_global_step = newest_step - max(10, newest_step // 100, 2 * self._interval_steps)
 
         def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
-            # Old checkpoints have no global step (job_step is 0), so their worker is assumed not to have exited early.
+            # A worker left early if its checkpoint is far behind the newest. `job_step` is 0 (unknown) in old files.
             left_early = 0 < metadata.job_step < min_global_step
             is_preferred = metadata.worker == self._rank and metadata.job == latest_job and not left_early
             return not is_preferred, _recency_key(metadata)
@@ -228,11 +227,11 @@ class Checkpoints:
 
 
 def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, int]] = ()) -> CommonStep | None:
-    """Find the step from which the workers of a collective method resume.
+    """Find the checkpoint step from which all workers resume synchronous training.
 
-    Prefer the newest step that all workers saved in the same job, unless that job or a later job was asynchronous or
-    had a different world size. If no step qualifies, for example because workers failed at different times, use the
-    checkpoint with the newest weights.
+    Prefer the newest step that all workers saved during the same launch, unless that launch or a later one was
+    asynchronous or had a different world size. If no step qualifies, for example because workers failed at different
+    times, use the checkpoint with the newest weights.
 
     Args:
         folder: `checkpoints/` of the run directory.
@@ -283,7 +282,7 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
 
 
 def _weights_step(metadata: CheckpointMetadata) -> int:
-    """Return how recent a checkpoint's weights are, as a global step. Older files fall back to other step counters."""
+    """Return the step used to rank checkpoints by how recent their weights are. Old files lack the first two fields."""
     return metadata.weights_step or metadata.job_step or metadata.step
 
 
@@ -337,7 +336,7 @@ def _try_read_metadata(path: Path) -> CheckpointMetadata | None:
     except NewerFormatError:
         raise
     except ValueError as error:
-        if os.path.lexists(path):  # do not warn if the file's owner has just deleted it as outdated
+        if os.path.lexists(path):  # do not warn if another worker has just pruned this checkpoint
             _log.warning("checkpoint is damaged and skipped: %s", error)
         return None
 

@@ -1,4 +1,4 @@
-"""Writes safetensors files with a checksum; the processes of a sharded replica write their parts of one file.
+"""Writes safetensors files with a checksum. With FSDP2, all processes write their shards into the same file.
 
 The header's `__metadata__` starts with the SHA-256 of the whole file, computed with the checksum field set to zeros.
 """
@@ -44,7 +44,7 @@ _POLL_INTERVAL_S = 0.005
 
 @dataclass
 class ShardWriters:
-    """Coordinates the processes of a sharded replica that write one file. The default is a single process.
+    """Coordinates the FSDP2 processes that write their shards into the same file. The default is a single process.
 
     Args:
         store: key-value store shared by the processes, which must write the same files in the same order.
@@ -55,7 +55,7 @@ class ShardWriters:
     _file_count: int = 0
 
     def next_key_prefix(self) -> str:
-        """Return a unique store key prefix for the next file."""
+        """Return a new prefix for the store keys through which the processes coordinate writing the next file."""
         self._file_count += 1
         return str(self._file_count)
 
@@ -138,7 +138,7 @@ class TensorFile:
             write_atomically(path, self._write_as_leader)
         except BaseException as failure:
             error_message = _describe_error(failure)
-            self._writers.publish(f"{self._key}/draft", "")  # an empty path tells the waiting shards to skip writing
+            self._writers.publish(f"{self._key}/draft", "")  # unblock processes waiting for the temp file's path
             raise
         finally:
             self._writers.publish(f"{self._key}/end", error_message)

@@ -46,7 +46,7 @@ class WarmStart:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
         self._model = model
-        # Load only the LoRA adapter. The base weights are not saved later, so they must stay the pretrained weights.
+        # With LoRA, load only the adapter. The run never saves the base weights, so changes to them would be lost.
         is_adapter = self.file.name == ADAPTER_FILE or isinstance(run.model, PretrainedConfig)
         self._only_adapter = has_adapter(model) and is_adapter
         self._model_state: dict[str, Any] = (
@@ -78,7 +78,7 @@ class WarmStart:
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
-        """Return messages on the loaded and skipped tensors, and on classes or preprocessing that have changed."""
+        """Return messages that list skipped tensors, and any class or preprocessing changes since the source run."""
         differences = list(self._describe_skipped_tensors())
         if len(differences) > _MAX_LISTED_TENSORS:
             differences[_MAX_LISTED_TENSORS:] = [
@@ -123,10 +123,10 @@ def read_source_run_config(file: Path) -> dict[str, Any]:
 
 
 def load_source_encoding(run: RunConfig) -> Encoding:
-    """Return the source run's classes and preprocessing, which `train.keep_encoding` reuses.
+    """Return the classes and preprocessing saved with the weights in `train.init_from`, for reuse on new data.
 
     Raises:
-        UserError: no encoding is stored with the weights, or a data option conflicts with it.
+        UserError: the weights file lacks this information, or a data option conflicts with it.
     """
     source = run.train.init_from
     file = None if source is None else find_weights(source)

@@ -32,7 +32,7 @@ from gosgd.utils.format_versions import NewerFormatError
 
 @dataclass
 class CompletedRun:
-    """A completed run and its consensus model after `steps` global steps."""
+    """A completed run with its final model, which is the average of the workers' weights after `steps` steps."""
 
     run: RunConfig
     data: Data
@@ -60,7 +60,7 @@ def final_weights_path(directory: RunDirectory) -> Path:
 
 
 def best_weights_path(directory: RunDirectory) -> Path:
-    """Return the path of the weights selected by `train.monitor`, or raise `UserError` if there are none."""
+    """Return the path of the run's best-scoring weights, or raise `UserError` if none were saved."""
     if not (file := weights_file(directory.best)).is_file():
         raise UserError(
             f"got {directory.path}, which contains no best/{WEIGHTS_FILE}; expected a run with train.monitor, which"
@@ -88,7 +88,7 @@ def rebuild_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
 
 
 def load_completed_run(directory: RunDirectory, device: torch.device | None = None) -> CompletedRun:
-    """Load a run's data and consensus model. The model is placed on `device`, by default the CPU.
+    """Load a run's data and final model. The model is placed on `device`, by default the CPU.
 
     Raises:
         UserError: the folder is not a run directory, the run is incomplete, or its data or model cannot be built.
@@ -97,7 +97,7 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     steps = directory.stored_summary().get("steps", 0)
     final_weights_path(directory)
     data = load_run_data(run, stored_encoding(directory))
-    train_config = run.train.model_copy(update={"init_from": None})  # clear init_from, whose file may be gone
+    train_config = run.train.model_copy(update={"init_from": None})  # skip the warm start: its file may be gone
     model = build_initial_model(run.model_copy(update={"train": train_config}), data, device or torch.device("cpu"))
     load_model(model, directory.final)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
@@ -113,7 +113,7 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
     """
     run = completed.run
     model = build_initial_model(run, completed.data, torch.device("cpu"))
-    state_by_step = {0: copy.deepcopy(model.state_dict())}  # not `clone`, because extra state may not be tensors
+    state_by_step = {0: copy.deepcopy(model.state_dict())}  # a state dict may hold non-tensor values, hence deepcopy
     flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizer_setup.build(run, model, completed.data))
     worker_folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
     for path in sorted(worker_folders[0].glob("step-*.safetensors")) if worker_folders else []:

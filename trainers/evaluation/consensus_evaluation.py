@@ -39,19 +39,19 @@ from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_stat
 
 _log = logging.getLogger("gosgd")
 _MASS_AUDIT_TIMEOUT_S = 0.1
-"""Time limit for reading all workers' push-sum weights consistently. Very large jobs time out and omit the metric."""
+"""Time limit for the diagnostic check that the push-sum weights sum to 1. On a timeout, the result is not logged."""
 _EVAL_GRACE_FRACTION = 1 / 6
-"""Fraction of `run.grace_s` that an evaluation may use after a stop signal. The rest is left for checkpointing."""
+"""Fraction of the shutdown grace period in which a running evaluation may finish. The rest is for checkpointing."""
 
 
 class ConsensusEvaluation:
-    """Evaluates the consensus model on held-out data by temporarily loading its weights into this worker's model.
+    """Evaluates the consensus model (the average of all workers' weights) by temporarily loading it into this worker.
 
     The workers of a synchronous method each evaluate a shard of the samples. Otherwise one worker evaluates them all.
 
     Args:
-        stopping: polled before every batch for a shutdown request.
-        writers: coordinates the processes of a sharded worker, which evaluate together.
+        stop_policy: polled before every batch for a shutdown request.
+        writers: coordinates this worker's FSDP2 processes, which evaluate and save the model together.
 
     Attributes:
         monitor: tracks the best model and early stopping; None without `train.monitor`.
@@ -118,7 +118,7 @@ class ConsensusEvaluation:
             self._initial_weights = self._exchange.flat.vector.clone()
 
     def evaluate_initial_weights(self) -> None:
-        """Evaluate at step 0 if enabled. The exchange method decides whether the other workers wait."""
+        """Evaluate the model before the first training step, if enabled (the default for pretrained weights)."""
         if not self._evaluates_at_start:
             return
         is_evaluator = self._initial_weights is not None
@@ -161,13 +161,13 @@ class ConsensusEvaluation:
         return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
 
     def evaluate_local_model(self, step: int, is_final: bool) -> dict[str, Any]:
-        """Evaluate this worker's local model if `run.eval_local` is on, and return the metrics to log.
+        """Evaluate this worker's own, unaveraged model if `run.eval_local` is on, and return the metrics to log.
 
-        Incoming messages are not merged during the evaluation, because they would change the weights.
+        Weights received from peers are not merged meanwhile, because that would change the model being evaluated.
 
         Args:
-            step: global step of the corresponding consensus model evaluation.
-            is_final: whether training is complete. The final model is evaluated only once.
+            step: global step under which the result is logged.
+            is_final: whether training is complete. If so, the whole test set is used, and later calls return {}.
         """
         if self._local_results is None or self._has_final_local_record:
             return {}
@@ -189,9 +189,9 @@ class ConsensusEvaluation:
         return record
 
     def begin(self, step: int) -> None:
-        """Publish this worker's weights and start evaluating the consensus model at global step `step`.
+        """Start evaluating the average of all workers' weights, making this worker's weights available for it.
 
-        If the evaluation cannot be sharded, the lowest rank runs it alone. Only synchronous workers wait for it.
+        If the workers cannot split the test set, the lowest rank evaluates alone, and asynchronous peers keep training.
         """
         exchange = self._exchange
         self._evaluate_pending()  # the previous evaluation may still be waiting for a slow worker's weights
@@ -207,7 +207,10 @@ class ConsensusEvaluation:
         return self._exchange.collective and any(self._exchange.gather_at_step(self._is_aborted) or ())
 
     def resume(self, step: int) -> None:
-        """Reload the consensus error at `step` from the log. It cannot be recomputed from already averaged weights."""
+        """Read from the metrics log how far apart the workers' weights were before they were averaged at `step`.
+
+        This distance cannot be recomputed on resume, because checkpoints hold the weights after averaging.
+        """
         if self._exchange.collective and not self._exchange.options.averages_gradients:
             records = read_lines(self._directory.metrics)
             error = next((line.get("consensus_error") for line in reversed(records) if line["step"] == step), None)
@@ -219,17 +222,17 @@ class ConsensusEvaluation:
         eval_every = self._run.run.eval_every
         if not (eval_every and 0 < step < self._trainer.steps and step % eval_every == 0):
             return False
-        if not exchange.kind.steps_together and exchange.job.workers > 1:  # async workers share no resume step
+        if not exchange.kind.steps_together and exchange.job.workers > 1:  # async workers resume at different steps
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
         # Ask every worker, because the hosts may not share a file system.
         return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
 
     def check_early_stopping_locally(self, step: int) -> None:
-        """After a resume, evaluate this worker's model to decide whether early stopping is already due.
+        """On resume, evaluate this worker's model to decide whether to stop early without taking another step.
 
-        Only `balanced_sync` needs this: its workers have identical weights, but cannot receive the evaluating worker's
-        decision before they take a step.
+        Normally one worker evaluates and shares its decision. With `balanced_sync`, that decision cannot arrive before
+        the first step, so each worker evaluates its identical copy of the weights.
         """
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
@@ -238,7 +241,7 @@ class ConsensusEvaluation:
             self.monitor.check_patience(step, metrics)
 
     def poll(self) -> None:
-        """Run a pending evaluation once all workers have published their weights. Call this after every step."""
+        """Run a scheduled evaluation once every worker's weights are available to average. Call after each step."""
         if self._pending_eval_step is None:
             return
         if not self._shard.any(not self._exchange.all_published(self._pending_eval_step)):
@@ -263,7 +266,7 @@ class ConsensusEvaluation:
         """Evaluate together with all other workers, and return False if a single worker has to evaluate instead.
 
         Args:
-            find_consensus: returns the consensus model on the worker that logs the result, and None elsewhere.
+            find_consensus: returns the averaged weights on the worker that logs the result, and None on all others.
         """
         shard = self._sharded_evaluation.assign()
         if shard is None:
@@ -276,20 +279,23 @@ class ConsensusEvaluation:
             sums = self._sharded_evaluation.sums(shard, self._run.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
                 self._record_evaluation(step, mean_metrics(self._trainer.task, sums), consensus)
-        # With collectives, `sums` is None only during a shutdown, so skip the single-worker fallback.
+        # Synchronous training yields no `sums` only when shutting down. Return True then, so that no worker retries.
         return sums is not None or self._exchange.collective
 
     def _record_evaluation(self, step: int, test_metrics: dict[str, float], consensus: Consensus) -> None:
-        """Record an evaluation during training, while the model still has the evaluated weights."""
+        """Log the metrics, save the model if it is the best so far, and check for early stopping.
+
+        The evaluated weights must still be loaded in the model.
+        """
         if self.monitor is not None:
-            # Save before logging, so that a crash cannot leave best/ behind the logged metrics.
+            # Save before logging, so that a crash cannot leave a best score in the log whose model was never saved.
             self.monitor.save_if_best(step, test_metrics)
         self._log_evaluation(step, test_metrics, consensus, self._audit_mass())
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
     def _consensus(self) -> Consensus | None:
-        """Return the consensus weights with the consensus error summed over shards, or None if any shard lacks them."""
+        """Return the workers' average weights and their squared distance from that average, or None if unavailable."""
         consensus = self._exchange.consensus()
         num_missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
         return None if consensus is None or num_missing else consensus._replace(error=error)
@@ -343,17 +349,17 @@ class ConsensusEvaluation:
                 yield batch_chunk(batch, chunk_index, num_chunks) if num_chunks > 1 else batch
 
     def _batches_during_training(self, local_weights: Tensor) -> Iterator[Batch]:
-        """Yield test batches, and handle peers' messages between batches so that evaluation does not stall them."""
+        """Yield test batches, and serve peers between batches so that a long evaluation does not block them."""
         for batch in self._held_out_sets.batches(self._run.run.eval_samples):
             yield batch
             self._exchange.coordination.between_test_batches(local_weights)
 
     def _audit_mass(self) -> dict[str, Any]:
-        """Return the fractions of push-sum mass that are held, in flight and lost, or {} if they are unavailable."""
-        has_final_model = self._exchange.holds_consensus  # the worker with the final model audits even without mass
+        """Return the fractions of the total push-sum weight at workers, in transit and lost, or {} if unknown."""
+        has_final_model = self._exchange.holds_consensus  # True on the last worker to finish
         if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
             return {}
-        if not self._exchange.transport.auditable():  # workers on other hosts cannot be read, so report only our mass
+        if not self._exchange.transport.auditable():  # remote workers' push-sum weights are unreadable; log only ours
             return {"held_here": self._exchange.mass / TOTAL_MASS}
         try:
             mass_audit = audit(
@@ -370,7 +376,7 @@ class ConsensusEvaluation:
         }
 
     def end_training(self) -> None:
-        """Make stop signals abort evaluations immediately, because a resumed job re-evaluates the final model."""
+        """Let a stop signal abort evaluation without a grace period. Resuming the run repeats the final evaluation."""
         self._deadline = -math.inf
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
@@ -394,7 +400,7 @@ class ConsensusEvaluation:
             return None
 
     def finish(self, start_time: float, interrupted: bool) -> None:
-        """Write the final model and the run summary. Called by the last worker, which holds the consensus model.
+        """Write the final model and the run summary. The last worker to finish calls this, with the averaged weights.
 
         Args:
             start_time: start time of the job as a Unix timestamp.
@@ -441,7 +447,7 @@ class ConsensusEvaluation:
             class_names = self._data.encoding().class_names_or_indices()
             write_confusion_matrix(self._directory.final, confusion_matrix(sums, class_names, test_metrics or {}))
             metrics = test_metrics or dict.fromkeys(("loss", *self._trainer.last_metrics))
-            # On a name collision, such as a custom metric called local_loss, the task's metric wins.
+            # If a custom task also defines a metric such as `local_loss`, keep it and drop the per-worker average.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
 

@@ -22,7 +22,7 @@ _MODALITY_NAMES = {ImageConfig: "images", TableConfig: "a table", TextConfig: "t
 
 
 def evaluation_data(config: Any, trained: TrainedModel) -> Data:
-    """Load a dataset for evaluation. Only its test batches are valid.
+    """Load a dataset for evaluation only. The result must not be used for training batches.
 
     If the configuration names a test file or folder, the training data is not read.
 

@@ -134,7 +134,7 @@ def _with_overrides(trained_model: TrainedModel, overrides: Sequence[str]) -> Ru
             f"data.{option} cannot change, because the model needs the same input format as in training; remove the"
             " override that changes it"
         )
-    # With a new test path, evaluate on the test split and drop the old label file, unless the user sets these keys.
+    # A new test path implies evaluating the test split, without the run's label file. Explicit overrides still win.
     implied_overrides = (
         ["data.held_out=test"] if any(f"data.{name}" in override_keys for name in _TEST_PATH_OPTIONS) else []
     )

@@ -1,4 +1,4 @@
-"""Hashes the held-out data, so that `train.monitor` can detect when earlier scores are no longer comparable."""
+"""Hashes the evaluation data, so that best-model selection never compares scores measured on different data."""
 
 from __future__ import annotations
 

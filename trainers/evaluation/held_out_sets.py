@@ -33,7 +33,7 @@ def fingerprint(data: Data) -> DatasetFingerprint:
 
 
 def load_held_out_set(run: RunConfig, own: Data, rank: int, workers: int) -> Data:
-    """Load another rank's held-out set, using the same encoding and device as the local data."""
+    """Load another rank's test set, with the same preprocessing and device as this worker's dataset `own`."""
     with temporary_seed(0, own.device):  # preserve the training RNG state, because loading reseeds it
         data = reload_worker_shard(run.data, rank, workers, own.encoding())
     return data.without_training_set().to(own.device)

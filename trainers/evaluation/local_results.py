@@ -1,4 +1,4 @@
-"""Collects the final metrics of the workers' local models (`run.eval_local`), and averages them for the summary."""
+"""Collects the final test metrics of each worker's own, unaveraged model, and reports their mean in the run summary."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _POLL_INTERVAL_S = 0.05
 
 
 def average_local_metrics(records: Sequence[dict[str, Any]]) -> dict[str, float]:
-    """Average each `test_NAME` of the workers' records into `local_NAME`, weighted by the evaluated samples."""
+    """Average the workers' metrics, weighted by sample count. For example, `test_loss` is returned as `local_loss`."""
     total_count = sum(record["eval_count"] for record in records)
     means = {}
     for key in dict.fromkeys(key for record in records for key in record if key.startswith("test_")):
@@ -49,7 +49,7 @@ class LocalModelResults:
 
     def publish(self, record: dict[str, Any]) -> None:
         """Publish this worker's evaluation record in the rendezvous store."""
-        self._expected_ranks |= {worker.rank for worker in self._exchange.view.members()}  # note peers before they exit
+        self._expected_ranks |= {worker.rank for worker in self._exchange.view.members()}  # wait for late joiners too
         self._call_store(lambda hosts: hosts.put(f"local-model-{self._exchange.me.rank}", json.loads(to_json(record))))
         self._has_published = True
 
@@ -71,7 +71,7 @@ class LocalModelResults:
         }
 
     def close(self) -> None:
-        """Delay this worker's exit, so that other hosts can read its published metrics before they are removed."""
+        """Sleep before exiting, so that other hosts have time to read this worker's metrics from the store."""
         if self._has_published and self._hosts is not None and self._exchange.job.supervised:
             time.sleep(_RELAY_TIMEOUT_S)
 

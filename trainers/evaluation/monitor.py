@@ -1,7 +1,7 @@
-"""`train.monitor`: keeps the best consensus model, and stops the job when the metric no longer improves.
+"""Best-model saving and early stopping (`train.monitor`).
 
-All state is in the run directory: the best value in best/, and the evaluations since then in metrics.jsonl. So any
-worker can take over evaluation at any time, and the patience count survives a resume.
+All state is on disk: the best score is saved with the best model, and later scores are in metrics.jsonl. Any worker
+can therefore take over evaluation, and the count of evaluations without improvement survives a resume.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> Selec
 
 
 def recorded_held_out_digest(directory: RunDirectory) -> str | None:
-    """Return the launcher's hash of the held-out data. Workers reuse it, because random transforms change the hash."""
+    """Return the test set hash recorded at launch. Rehashing in a worker could differ, due to random transforms."""
     return directory.read_environment().get("held_out_digest")
 
 
@@ -65,7 +65,7 @@ class BestModelMonitor:
         self._exporter = exporter
         self._shard = exporter.writers.shard
         self._criterion = selection_criterion(exporter.run, exporter.data, recorded_held_out_digest(directory))
-        if held_out_sets.differ_by_worker:  # the launcher's hash covers only worker 0's held-out set
+        if held_out_sets.differ_by_worker:  # the hash recorded at launch covers only worker 0's test set
             digest = f"{self._criterion.held_out_digest or ''}+{held_out_sets.digest()}"
             self._criterion = self._criterion.model_copy(update={"held_out_digest": digest})
         self._temp_folder = directory.path / f".best-of-worker-{exchange.me.rank}"
@@ -74,7 +74,7 @@ class BestModelMonitor:
         self.stops_together = False  # whether all workers agreed to stop early at the same step
 
     def start(self, step: int) -> None:
-        """Recheck early stopping at start-up, because the previous job may have been killed while stopping."""
+        """Check at start-up whether early stopping is already due, in case the run was killed while stopping early."""
         self._remove_temp_folder()
         self.check_patience(step)
         self.update(all_workers=True)
@@ -82,7 +82,7 @@ class BestModelMonitor:
     # ---- best-model selection
 
     def save_if_best(self, step: int, metrics: dict[str, float]) -> None:
-        """Save the model if it is the best so far. It must still have the weights that were evaluated."""
+        """Save the model if `metrics` has the best score so far. The evaluated weights must still be loaded."""
         self._options.check_metric(metrics)
         metric_value = metrics[self._options.metric]
         (is_new_best,) = self._shard.agree(self._is_new_best(metric_value))
@@ -93,7 +93,7 @@ class BestModelMonitor:
             self._exporter.write(
                 self._temp_folder, BestModelRecord(step=step, metrics=metrics, criterion=self._criterion).metadata()
             )
-            # Compare with best/ again, because another worker may have saved a better model during the write.
+            # Check the score again, because another worker may have saved a better model during the write.
             if self._shard.index == 0 and self._is_new_best(metric_value):
                 self._archive_best_if_criterion_changed()
                 replace_best_model(self._temp_folder, self._directory.best)
@@ -151,7 +151,7 @@ class BestModelMonitor:
             last_values = [values[eval_step] for eval_step in sorted(values) if best.step < eval_step <= step][
                 -patience:
             ]
-            # Do not stop if a recent value beats best/, which happens if a full disk prevented saving that model.
+            # Keep training if a recent score beats the saved best model, as when a full disk prevented saving.
             should_stop = len(last_values) == patience and not any(map(best.is_beaten_by, last_values))
         self._is_out_of_patience |= bool(self._shard.agree(should_stop)[0])
 
@@ -184,14 +184,14 @@ def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Select
     if options is None or options.patience is None or not summary.get("stopped_early"):
         return False
     best = summary["best"] or {}
-    if digest := best.get("held_out_digest"):  # drop the "+<hash>" that workers append for their own test sets
+    if digest := best.get("held_out_digest"):  # has the form "<worker 0's test set hash>[+<hash of all sets>]"
         best["held_out_digest"] = digest.partition("+")[0] or None
     has_same_criterion = criterion is not None and all(best.get(name) == value for name, value in criterion)
     return has_same_criterion and options.patience <= summary["patience"]
 
 
 def monitor_conflict(run: RunConfig) -> str | None:
-    """Return an error message if `train.monitor` is combined with personalized layers, or None otherwise."""
+    """Return an error message if best-model selection is combined with per-worker (unaveraged) layers, else None."""
     if run.train.monitor is None or not get_method_options(run).local_patterns():
         return None
     return (

@@ -40,10 +40,11 @@ class BatchPredictor:
         all_probabilities: whether to output a probability column for every class.
 
     Attributes:
-        samples, warnings: sample count and warnings, which are final once `rows` is exhausted.
+        samples: number of samples predicted so far.
+        warnings: messages for the user; more may be added while `rows` is iterated.
 
     Raises:
-        UserError: the model does not read tables or images, or an override would change its encoding.
+        UserError: the model takes neither tables nor images, or an option cannot be overridden for prediction.
     """
 
     def __init__(self, trained: TrainedModel, overrides: Sequence[str], all_probabilities: bool) -> None:
@@ -188,7 +189,7 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
 
 
 def _make_forward_fn(trained: TrainedModel, model: torch.nn.Module) -> Callable[[Tensor], Any]:
-    """Return the model, or a wrapper that calls it through a custom task that overrides `forward`."""
+    """Return the function that computes outputs: the user's `Task.forward` override if there is one, else the model."""
     config = trained.run.task
     if not isinstance(config, Custom) or getattr(TASKS.get(config.path), "forward", None) is Task.forward:
         return model

@@ -1,4 +1,4 @@
-"""Divides an evaluation among the workers of a synchronous method. All of them must make the same calls."""
+"""Splits the test set among synchronous workers. The methods are collectives, which every worker must call."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ShardedEvaluation:
         processes: this worker's FSDP2 processes, which all evaluate the same samples.
 
     Attributes:
-        data_differs: whether `assign` has found different held-out data in workers that should share one set.
+        data_differs: True if the workers were expected to load the same test set, but its size or checksums differ.
     """
 
     def __init__(
@@ -89,16 +89,16 @@ class ShardedEvaluation:
         return [tensor_crc32(local_part(tensor)) for tensor in [*tensors, state["others"]]]
 
     def find_consensus_owner(self, has_consensus: bool) -> int | None:
-        """Return the index of the first worker that has the consensus weights, if any."""
+        """All-gather which workers hold the averaged weights, and return the first such worker's index, or None."""
         has_consensus_by_worker = self._exchange.gather_at_step(has_consensus) or []
         return has_consensus_by_worker.index(True) if any(has_consensus_by_worker) else None
 
     @contextlib.contextmanager
     def consensus_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
-        """Temporarily load the consensus weights into every worker's model.
+        """Temporarily load the averaged weights from worker `source` into every worker's model.
 
         Args:
-            weights: consensus weights [D] on the source worker, or None if its model holds them. None on other workers.
+            weights: the flattened weights to broadcast, or None to use the source's model. Other workers pass None.
         """
         try:
             with self._exchange.broadcast_weights(source, weights):
@@ -109,7 +109,7 @@ class ShardedEvaluation:
     def sums(
         self, shard: EvaluationShard, most: int | None, measure: Callable[[Iterator[Batch]], MetricSums | None]
     ) -> list[MetricSums] | None:
-        """Evaluate this worker's shard. Return the sums of all workers, or None if any of them is missing.
+        """Evaluate this worker's part of the test set, and gather all workers' metric sums; None if any worker aborts.
 
         Args:
             most: total sample limit across all shards; None for the whole held-out set.

@@ -7,15 +7,15 @@ from gosgd.gossip.methods import Exchange
 
 
 def steps_per_rank(exchange: Exchange) -> list[int]:
-    """Return each initial rank's step count. With methods that let failed workers rejoin, it restarts at a resume."""
+    """Return how many steps each rank took. Methods whose workers can rejoin count only steps since the last resume."""
     job, view = exchange.job, exchange.view
     ranks = range(job.workers)
     if exchange.kind.steps_together:
         return [exchange.steps] * job.workers
-    if not exchange.kind.rejoins:  # a restarted process continues its checkpoint's count, so read only the newest
+    if not exchange.kind.rejoins:  # a restarted process resumes its rank's step count, so read the latest process
         return [view.status(worker_id).step if worker_id else 0 for worker_id in map(view.newest, ranks)]
     step_counts = [0] * job.workers
     for worker_id in view.all_members():
         step_counts[worker_id.rank] += view.status(worker_id).process_steps
-    history = JobHistory.read(job.directory)  # also covers exited processes on other hosts, which `view` lacks
+    history = JobHistory.read(job.directory)  # includes the steps of exited processes on other hosts
     return [max(step_counts[rank], history.steps_of_rank(rank)) for rank in ranks]

@@ -57,7 +57,7 @@ class Run:
 
     @property
     def metrics(self) -> list[dict[str, Any]]:
-        """The evaluations of the consensus model, oldest first, with entries such as `step` and `test_loss`."""
+        """Evaluation results of the averaged model, oldest first, with entries such as `step` and `test_loss`."""
         return read_lines(self._directory.metrics)
 
     @property
@@ -89,8 +89,8 @@ class Run:
         For the task `regression`, the module returns float64 in the target's units.
 
         Args:
-            best: load the weights that `train.monitor` has selected instead.
-            worker: the rank whose personalized layers (`exchange.local`) are loaded into the final model.
+            best: load the weights with the best evaluation score, saved by `train.monitor`, instead of the final ones.
+            worker: for runs in which each worker keeps its own layers (`exchange.local`), whose layers to load.
 
         Raises:
             ValueError: the run has no such model, or the model cannot be built.
@@ -120,8 +120,8 @@ class Run:
 
         Args:
             overrides: `KEY=VALUE` strings that select other data, as for `gosgd evaluate`.
-            best: evaluate the model that `train.monitor` has selected instead.
-            worker: the rank whose personalized layers (`exchange.local`) are loaded into the final model.
+            best: evaluate the best-scoring model, saved by `train.monitor`, instead of the final model.
+            worker: for runs in which each worker keeps its own layers (`exchange.local`), whose layers to load.
 
         Raises:
             ValueError: the data cannot be read, or does not fit the model.
@@ -137,7 +137,7 @@ class Run:
 
     @property
     def _final_or_best_model(self) -> TrainedModel:
-        """The model that supplies the classes and preprocessing: final/, or best/ if the run has no final model."""
+        """The saved model to read classes and preprocessing from: the final one, or else the best-scoring one."""
         if not weights_file(self._directory.final).is_file() and weights_file(self._directory.best).is_file():
             return TrainedModel(self._directory, best=True)
         return self._final_model

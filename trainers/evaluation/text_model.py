@@ -28,8 +28,8 @@ class TextModel:
 
     Attributes:
         tokenizer: None for byte-level models and for pretokenized data without a known tokenizer.
-        has_inferred_inputs: whether `inputs` was inferred from the tokenizer, because the weights file has no input
-            metadata.
+        has_inferred_inputs: True if the weights file does not record the context length and chat format, so they were
+            inferred from the tokenizer and the model config.
     """
 
     model: nn.Module
@@ -42,11 +42,11 @@ class ModelFolder:
     """The folder with a model's files, and the run to which it belongs.
 
     Args:
-        path: a run directory, its final/, or any other folder with a model.
+        path: a run directory, its `final/` subfolder, or any other folder with a model.
         trust_remote_code: allow the model's remote code to run, even if the run config does not enable it.
 
     Attributes:
-        run: None if the folder is not in a run directory.
+        run: the training configuration, or None if the folder is not in a run directory.
 
     Raises:
         UserError: the path has no model, or a later release wrote the run.
@@ -110,7 +110,7 @@ class ModelFolder:
         return TextModel(model, inputs, self._load_tokenizer() if inputs.has_tokenizer else None)
 
     def _load_with_training_data(self) -> TextModel:
-        """Load a model without input metadata, as saved by gosgd 0.2, by reading the training data."""
+        """Load a model whose file does not record its input format (gosgd 0.2), deriving it from the training data."""
         completed_run = load_completed_run(self._directory)
         inputs = describe_model_inputs(completed_run.run, completed_run.data)
         self._check_task(inputs)

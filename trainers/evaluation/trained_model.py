@@ -27,10 +27,10 @@ from gosgd.utils.errors import UserError
 
 
 class TrainedModel:
-    """The model in a run's final/ or best/ folder, and the config it was trained with.
+    """A run's final or best-scoring model, and the config it was trained with.
 
     Args:
-        worker: the rank whose personalized layers (`exchange.local`) are loaded into the final model.
+        worker: for runs in which each worker keeps its own layers (`exchange.local`), whose layers to load.
 
     Raises:
         UserError: the folder is not a `gosgd train` run, or has no final model.
@@ -98,7 +98,7 @@ class TrainedModel:
 
     def load(self) -> nn.Module:
         """Return the model on the CPU, in evaluation mode."""
-        stored_objects.load.cache_clear()  # unpickle the user's objects again, so that each call gets a new module
+        stored_objects.load.cache_clear()  # otherwise two calls could return the same cached, unpickled nn.Module
         with preserve_rng_state():
             if isinstance(self.run.model, PretrainedConfig) and self.inputs.task == "language_model":
                 trust_code = self.run.model.trust_remote_code or getattr(self.run.data, "trust_remote_code", False)

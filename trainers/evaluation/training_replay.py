@@ -1,7 +1,7 @@
-"""Replay of a recorded run in one process.
+"""Reproduces a multi-worker run in one process, from the traces in which its workers recorded their communication.
 
-If the traces contain the weight updates, the replay only applies the recorded mixing matrices. Otherwise it repeats
-every local step in the recorded order, with each worker's data, optimizer state and RNG state.
+If the traces include each step's weight update, the replay just applies the recorded updates and averaging operations.
+Otherwise it reruns every training step in order, with each worker's data, optimizer state and RNG state.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from gosgd.utils.errors import UserError
 
 
 def replay(directory: RunDirectory) -> Replay:
-    """Replay a run that was recorded with `exchange.trace`.
+    """Reproduce a run's weights in one process, from the communication traces recorded with `exchange.trace`.
 
     Raises:
         UserError: traces are missing or incomplete, or the local steps cannot be repeated.
@@ -46,13 +46,13 @@ def replay(directory: RunDirectory) -> Replay:
         replayer = Replay(traces)
         replayer.run()
         return replayer
-    # Check `run.device` too, because version 1 run directories list GPUs even for CPU runs.
+    # Check `run.device` too, because old releases recorded the host's GPUs even for runs that trained on the CPU.
     if run.run.device != "cpu" and directory.read_environment().get("devices"):
         raise UserError(
             f"{directory.path}: an event trace of a run on GPUs cannot be replayed, because the CPU has different"
             " rounding and random numbers; train with exchange.trace: updates"
         )
-    if steps := directory.read_environment().get("steps"):  # reuse the step count, which depended on all workers' data
+    if steps := directory.read_environment().get("steps"):  # deriving steps from epochs would need all workers' data
         run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
     return _replay_by_retraining(run, traces, directory.path)
 
@@ -105,7 +105,7 @@ class _ReplayedWorker:
 
 
 class _BitwiseReplay(Replay):
-    """Replay that merges weights with the same kernel as live workers, so that the result is bitwise identical."""
+    """Replay that averages weights with `Tensor.lerp_`, as training does, so that the result is bitwise identical."""
 
     def merge(self, weights: Array, received: Array, weight: float) -> None:
         torch.from_numpy(weights).lerp_(torch.from_numpy(received), weight)

@@ -28,7 +28,7 @@ def require(package: str, purpose: str) -> Any:
 
 
 def require_timm_if_needed(key: str, name: str) -> None:
-    """Check that timm is installed if the model needs it, because transformers' error would suggest damaged files.
+    """Check that timm is installed if the model needs it. Otherwise loading fails with a misleading error.
 
     Raises:
         UserError: the model's configuration cannot be loaded, or timm is missing.
@@ -74,7 +74,7 @@ def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: 
 
     Args:
         key: the config key that specified `name`, for error messages.
-        loader: takes the arguments of `from_pretrained`.
+        loader: a `from_pretrained` method, or a function with the same signature.
 
     Raises:
         UserError: the name is unknown, the Hub cannot be reached, or the files cannot be loaded.
@@ -96,7 +96,7 @@ def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: 
 
 
 def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None:
-    """Check a Hub repository with one request, because the loaders keep retrying for a long time when offline.
+    """Fail fast if a Hub repository is inaccessible. Hugging Face's loaders would retry for a long time when offline.
 
     Raises:
         UserError: the repository is unknown or gated, or the Hub cannot be reached.

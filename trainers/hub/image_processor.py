@@ -25,7 +25,9 @@ class ImageInputSpec(NamedTuple):
 
 
 def infer_image_spec(name: str) -> ImageInputSpec:
-    """Infer the normalization and size by processing solid-color images, because processors name options differently.
+    """Measure a model's input normalization and size by passing solid-color images through its image processor.
+
+    Reading the processor's config is unreliable, because each processor class names these options differently.
 
     Raises:
         UserError: there is no processor, or it does more than scale and shift each channel.

@@ -147,7 +147,7 @@ def added_tokens(tokenizer: Tokenizer) -> tuple[str, ...]:
 
 
 def eos_token_strings(tokenizer: Tokenizer) -> tuple[str, ...]:
-    """Return the token strings that already terminate a document, so that no EOS token needs to be appended."""
+    """Return the end-of-text tokens as strings. A document that ends with one needs no EOS token appended."""
     return tuple(
         token for token in added_tokens(tokenizer) if token == tokenizer.eos_token or token in _BASE_EOS_TOKENS
     )

@@ -1,1 +1,1 @@
-"""The local training of one worker: its device, model, regularizers and step."""
+"""One worker's training step, and the setup of its device, model and regularizers."""

@@ -21,7 +21,7 @@ from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 
 _MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
-"""Micro-batch sizes for batch norm: one sample has no variance, and two or three give poor statistics."""
+"""Minimum micro-batch sizes with batch norm: one sample has no variance, and two or three give poor statistics."""
 
 
 def _min_micro_batch_size(model: nn.Module, regularizers: Sequence[Regularizer], even_split_size: int) -> int:
@@ -56,7 +56,8 @@ class BalancedTrainer(LocalTrainer):
         self._exchange = exchange
         self._max_micro_batch_size = largest_pass
         self._min_micro_batch_size = _min_micro_batch_size(model, regularizers, round(self.samples_per_step))
-        # A worker can skip loading the rest of the global batch only if the loss needs no token or weight counts.
+        # Load only this worker's slice of the batch, unless normalizing the loss requires counting the tokens or class
+        # weights of the whole batch.
         has_padding = any(regularizer.has_seen_mask for regularizer in regularizers)
         self._slice_loader = batches.open_slice_loader() if task.weighs_samples_equally() and not has_padding else None
         self._regularizer_statistics = [
@@ -76,14 +77,14 @@ class BalancedTrainer(LocalTrainer):
         return self.batches.batch_size / self._exchange.job.workers
 
     def begin(self) -> None:
-        """Reapply the checkpoint's local regularizer state, which joining the job overwrote with a peer's state."""
+        """Restore this worker's regularizer statistics from its checkpoint, as the initial sync copied a peer's."""
         if self._restored_step == self._exchange.steps:
             with preserve_exchanged_tensors(self.run, self.bare_model, self.regularizers):
                 self._restore_regularizers(self._saved_regularizer_states)
         self._saved_regularizer_states = []
 
     def step(self, step: int) -> None:
-        """Take one optimizer step. `step` is ignored: the exchange's counter also stays correct after a rejoin."""
+        """Take one optimizer step. Ignores `step`, which is outdated if this worker rejoins its peers mid-call."""
         self.profile.begin()
         self._exchange.compute_gradient(
             self._forward_backward,
@@ -133,7 +134,7 @@ class BalancedTrainer(LocalTrainer):
         else:
             with self._data_wait.measure():
                 batch = self._slice_loader.part(part.samples.start, part.samples.stop)
-            if self._slice_loader.prefetch_missed:  # not prefetched, so keep this slow step out of the speed estimate
+            if self._slice_loader.prefetch_missed:  # a one-off loading delay must not mark this worker as slow
                 self._exchange.skip_measurement()
         penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
         self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
@@ -144,7 +145,7 @@ class BalancedTrainer(LocalTrainer):
         return super().state_dict() | {"batches": dict(self.batches.position_of(step)), "balanced_step": step}
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore a checkpoint, and keep a copy of the regularizer state for `begin` to reapply after joining."""
+        """Restore a checkpoint. Back up the regularizer state, because the initial sync with peers overwrites it."""
         super().load_state_dict(state, optimizer, own)
         self._restored_step = state.get("balanced_step") if own else None
         self._saved_regularizer_states = copy.deepcopy([regularizer.state_dict() for regularizer in self.regularizers])

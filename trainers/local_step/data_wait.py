@@ -75,7 +75,7 @@ class DataWaitTimer:
         """Count a step, and warn once if data loading was the bottleneck in recent steps."""
         self._read_events()
         now = time.perf_counter()
-        # The first step is left out, because it starts the DataLoader workers.
+        # Start a new measurement window. This skips the first step, which is slow as it starts the DataLoader workers.
         if self._window is None or self._window.steps == _WINDOW_STEPS:
             self._window = DataWaitStats(now)
             return

@@ -44,10 +44,10 @@ def choose_device(run: RunConfig, job: Job) -> torch.device:
 
 
 def describe_devices(run: RunConfig, job: Job, memory: str) -> dict[str, str | list[str]]:
-    """Entries of `env.json` about the devices of this host; `setup` summarizes them in one line.
+    """Describe this host's devices for the run's `env.json`. The entry `setup` is a one-line summary for the user.
 
     Args:
-        memory: where weight messages are buffered, such as `GPU memory (verified)`; empty if the method sends none.
+        memory: text that says where weights sent to peers are buffered, such as "GPU memory"; may be empty.
     """
     accelerators = find_accelerators() if run.run.device != "cpu" else Accelerators()
     count = len(job.local_ranks)

@@ -34,7 +34,7 @@ def build_sharded_model(
     # Let FSDP2 cast the weights, because autocast would keep a full 16-bit copy on every GPU until the backward pass.
     dtype = AUTOCAST_DTYPES.get(run.train.precision)
     policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32) if dtype else MixedPrecisionPolicy()
-    # The root module holds the embeddings and must not cast its inputs. Inner layers do cast inputs such as masks.
+    # Pass the model's own inputs through uncast. Inner layers still cast theirs, such as attention masks, to `dtype`.
     root_policy = dataclasses.replace(policy, cast_forward_inputs=False)
     for index in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
         if index == shard.index:

@@ -1,4 +1,4 @@
-"""Builds a run's regularizers, and selects which of their tensors the workers exchange."""
+"""Builds a run's regularizers, and selects which of their tensors are averaged across workers."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def with_legacy_defaults(stored: RunConfig) -> RunConfig:
 
 
 class ExchangedTensors(nn.Module):
-    """A module with the regularizer tensors that workers average: learned tensors and, optionally, running averages."""
+    """Holds a regularizer's tensors to average across workers: its parameters and, optionally, running statistics."""
 
     def __init__(self, regularizer: Regularizer, averages: bool) -> None:
         super().__init__()
@@ -87,7 +87,10 @@ class ExchangedTensors(nn.Module):
 
 @contextlib.contextmanager
 def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
-    """Undo changes to the regularizer tensors that workers average, so a checkpoint cannot overwrite newer values."""
+    """On exit, restore the regularizer tensors that are averaged across workers.
+
+    Load a checkpoint inside this context to keep it from overwriting newer values received from peers.
+    """
     shared_modules = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
     state_backup = copy.deepcopy(shared_modules.state_dict())
     yield
@@ -95,11 +98,11 @@ def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: S
 
 
 def flatten_exchanged_weights(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
-    """Flatten the model and regularizer weights into the same layout that the exchange uses."""
+    """Flatten the model and regularizer weights into one vector, with the layout used in training and checkpoints."""
     return FlatParameters(exchanged_modules(run, model, regularizers), get_method_options(run).local_patterns())
 
 
 def exchanged_modules(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> list[nn.Module]:
-    """Return the model, followed by a wrapper module for each regularizer that has tensors to exchange."""
+    """Return the modules whose tensors are averaged across workers: the model, then wrappers for its regularizers."""
     modules = [ExchangedTensors(regularizer, run.train.exchange_regularizer_state) for regularizer in regularizers]
     return [model, *(module for module in modules if module.state_dict())]

@@ -51,15 +51,15 @@ _MAX_SKIPPED_BATCHES = 1000
 
 
 class LocalTrainer:
-    """Local training of one worker: model, optimizer, batches and random generators.
+    """Runs one worker's forward pass, backward pass and optimizer step.
 
     Args:
-        model: the model as the exchange wraps it, for example in DistributedDataParallel.
+        model: the module to call in the forward pass, possibly wrapped in DistributedDataParallel.
         bare_model: the model without the wrapper.
         batches: infinite iterator of training batches.
         regularizers: regularizers attached to the model, whose parameters are trained too.
         task: loss and metrics; classification by default.
-        shard: this process's index within the worker. Each process computes the gradient of its slice of every batch.
+        shard: this process's position in the worker's DDP or FSDP2 group, which splits every batch among its processes.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class LocalTrainer:
         self._data_wait.end_step()
 
     def _update_mean_seq_len(self, batches: Sequence[Batch]) -> None:
-        """Store the step's mean sequence length, so that regularizer penalties do not depend on micro-batching."""
+        """Store the mean sequence length over all micro-batches, so that each normalizes its penalties the same way."""
         masks = map(self.task.token_mask, batches if self.regularizers else ())
         lengths = [mask.sum(1) for mask in masks if mask is not None]
         self._mean_seq_len = torch.cat(lengths).float().mean().clamp_min(1) if lengths else None
@@ -192,8 +192,8 @@ class LocalTrainer:
         """Run the forward and backward pass on a micro-batch, accumulating gradients and metrics.
 
         Args:
-            total_weight: total sample weight of the step, or None if `batch` is the whole step. It rescales the mean
-                loss, so that the gradient does not depend on the split into micro-batches.
+            total_weight: loss denominator (such as the sample or token count) over all micro-batches of the step, so
+                that the gradient equals that of one large batch. None if `batch` is the only micro-batch.
             penalty_weights: scale factor for each regularizer's penalty. By default, all micro-batches count equally.
         """
         if self._shard.count > 1 and not self._loads_local_slice:
@@ -268,7 +268,7 @@ class LocalTrainer:
         } | self._process_state()
 
     def _process_state(self) -> dict[str, Any]:
-        """Return the state that differs between the processes of a worker."""
+        """Return the regularizer and RNG states, which differ between a worker's DDP or FSDP2 processes."""
         regularizers = [regularizer.state_dict() for regularizer in self.regularizers]
         return {"regularizers": regularizers} | get_rng_states(self._device)
 
@@ -339,7 +339,7 @@ def build_initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.
         _log.warning(
             "the trained weights are %s, so small updates are lost to rounding; load them as float32", dtype_names
         )
-    # Run a trial forward pass, unless an FSDP2 model is still on the CPU, where it could take minutes.
+    # Run a trial forward pass. Skip it if the model is on the CPU awaiting FSDP2 sharding, where it could take minutes.
     if needs_forward_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
         example = map_tensors(lambda tensor: tensor.to(device), data.example())
         with Precision(run.train.precision, device).forward():  # autocast, as some kernels reject float32
@@ -376,7 +376,7 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
             " factors cannot be orthogonalized; set model.classifier=linear, or use train.replicate"
         )
     freeze(model, run.train.freeze)
-    # transformers returns models in eval mode. If the root is in training mode, keep its submodules' modes as they are.
+    # transformers returns models in eval mode. Call `train()` only then, to keep layers that the user set to eval mode.
     if not model.training:
         model.train()
     if run.train.freeze_batch_norm:
@@ -393,7 +393,7 @@ def needs_forward_check(run: RunConfig) -> bool:
 
 
 def check_forward_pass(run: RunConfig, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
-    """Raise `UserError` unless the task can train the model on `example` and reports the `train.monitor` metric."""
+    """Run one batch, and raise `UserError` if the model or loss rejects it, or the early-stopping metric is missing."""
     check_model(task, model, example, data)
     if run.train.monitor is None:
         return
@@ -429,7 +429,7 @@ def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int
     """Seed this process's RNGs and return the worker's training batches.
 
     Args:
-        shard: this process's index within the worker. All of a worker's processes get the same batches.
+        shard: this process's index in the worker's DDP or FSDP2 group. It changes the RNG seed but not the batches.
     """
     rank, generation = worker_id
     seed_all(hash((run.seed, rank, generation, *[shard] * (shard > 0))) & 0x7FFFFFFF)
@@ -464,7 +464,7 @@ def batches_per_step(run: RunConfig) -> int:
 
 
 def step_count(run: RunConfig, batches: Batches) -> int:
-    """Number of local steps of one worker, from `train.steps` or `train.epochs`."""
+    """Return the training duration in optimizer steps per worker, from `train.steps` or `train.epochs`."""
     if run.train.steps is not None:
         return run.train.steps
     assert run.train.epochs is not None

@@ -82,10 +82,10 @@ def parameter_count(model: nn.Module) -> int:
 
 
 def _match_relu_parameter_count(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
-    """Bisect the width of a model with MaxMin activations to match its ReLU version's size (Blot's thesis, 3.3.4).
+    """Narrow a MaxMin model until it has as many parameters as its ReLU version (Blot's thesis, 3.3.4).
 
-    At the published widths the two counts differ by less than 2 %. Models with few channels can differ by more, because
-    channels are whole numbers.
+    The MaxMin activation doubles the channels, which enlarges the next layer. At the published widths the resulting
+    counts differ by less than 2 %. Narrow models can differ by more, because channel counts are integers.
     """
 
     def count_params(candidate: ModelConfig) -> int:

@@ -1,4 +1,4 @@
-"""AlexNet-like model of the regularization experiments (Blot's thesis, sections 4.4.1 and 5.4)."""
+"""A small AlexNet-style image classifier (Blot's thesis, sections 4.4.1 and 5.4)."""
 
 from __future__ import annotations
 

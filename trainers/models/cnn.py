@@ -1,4 +1,4 @@
-"""CNN with 200K parameters from the distributed experiments of Blot's thesis (2.5, 3.4.2), after Wan et al. 2013."""
+"""A small image classifier with about 200K parameters (Wan et al. 2013; Blot's thesis, sections 2.5 and 3.4.2)."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class CnnConfig(ModelConfig):
 def cnn(config: CnnConfig, shape: Shape, classes: int) -> nn.Module:
     """5×5 convolutions with 3×3 max pooling (stride 2), then fully connected layers; 197,898 parameters by default.
 
-    The thesis specifies the filters and a total of 200K parameters for 28×28×3 images and ten classes. The units of the
-    two fully connected layers are chosen to match this total.
+    The architecture is from Blot's thesis, which gives only the filters and a total of 200K parameters for 28×28×3
+    images and ten classes. The sizes of the two fully connected layers are chosen to match this total.
     """
     image = image_shape(shape, config.name, min_side=5)
     return build_conv_net(config, image, [[(filters, 5)] for filters in config.filters], 3, config.hidden, classes)

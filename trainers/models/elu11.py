@@ -17,7 +17,7 @@ CONV_STACKS = (
     ((280, 1), (300, 2)),
     ((300, 1),),
 )
-"""(channels, kernel size) of each convolution. Max pooling separates the rows."""
+"""(channels, kernel size) of each convolution, grouped into stages with max pooling between them."""
 
 
 class Elu11Config(ModelConfig):

@@ -1,10 +1,10 @@
 """Building blocks of the models: hidden layers with normalization and activation, convolution stacks, classifier.
 
-Initial weights are uniform with variance gain² / fan_in, and biases are 0. Shallow models without normalization use the
-gain 1/√3 of Torch 7, the library of the thesis, because the larger gain of He et al. (2015) diverges at the thesis'
-learning rate of 0.1. (Section 3.4 of the thesis has normal weights with a standard deviation of 0.01 instead.) Deep and
-normalized models use He's gain, which preserves the second moment of a standard normal signal through the activation.
-MaxMin has the gain of relu, because half of its outputs are 0.
+Initial weights are uniform with variance gain² / fan_in, and biases are 0. Deep or normalized models use the gain of
+He et al. (2015). The MaxMin activation has the same gain as ReLU, because half of its outputs are 0.
+
+Other models use the smaller gain 1/√3, because He's gain diverges at the learning rate of 0.1 in Blot's thesis, which
+they reproduce. It is the default of Torch 7, the thesis' framework, although section 3.4 states N(0, 0.01²) weights.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ def build_conv_net(
 
     Args:
         image: (C, H, W) of the data.
-        stacks: (filters, kernel size) of each convolution.
+        stacks: for each stack, the (filters, kernel size) of its convolutions.
         window: size of the pooling window.
         hidden: units of the fully connected layers before the classifier.
         pool_after_last: whether pooling also follows the last stack.

@@ -1,4 +1,4 @@
-"""LeNet-like CNN (not LeNet-5) that section 3.4.1 of Blot's thesis uses to evaluate the MaxMin activation."""
+"""A LeNet-style CNN with three convolutions (Blot's thesis, section 3.4.1). It is not the classic LeNet-5."""
 
 from __future__ import annotations
 

@@ -199,7 +199,7 @@ def _with_lora(model: nn.Module, lora: Lora, path: str, is_image_model: bool) ->
         lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,
         target_modules=lora.targets or "all-linear",
-        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # transposed in GPT-2
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # GPT-2 stores Wᵀ
         revision=None if Path(path).expanduser().exists() else hub.split_revision(path)[1],
     )
     try:

@@ -1,4 +1,4 @@
-"""Loads transformers and timm image classifiers, with a head for the dataset's classes and optional max+min pooling."""
+"""Loads transformers and timm image classifiers, and adapts their classification head to the dataset."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str
 
 
 def classifier_names(model: Any) -> list[str]:
-    """Return the head's module names: all children with parameters except the backbone, which has the most tensors."""
+    """Return the classification head's module names, assuming that the child with the most tensors is the backbone."""
     if hasattr(model, "timm_model"):  # timm heads are nested, and distilled models have two heads
         names = model.timm_model.pretrained_cfg["classifier"]
         return [f"timm_model.{name}" for name in ([names] if isinstance(names, str) else names)]
@@ -69,7 +69,7 @@ def classifier_names(model: Any) -> list[str]:
 
 
 def install_weldon_head(model: Any) -> None:
-    """Apply the linear classifier at each position, and replace average pooling by max+min pooling.
+    """Replace average pooling by WELDON pooling: classify each position, then add each class's max and min score.
 
     The weights are halved, so that the sum of the maximum and minimum scores keeps the original logit scale.
 
@@ -87,5 +87,6 @@ def install_weldon_head(model: Any) -> None:
     convolution = nn.Conv2d(linear.in_features, linear.out_features, 1, dtype=linear.weight.dtype)
     convolution.load_state_dict({"weight": linear.weight[..., None, None] / 2, "bias": linear.bias / 2})
     model.base_model.pooler = nn.Identity()
-    # Keep the layer at index 1, so that a plain `from_pretrained` fails on its shape instead of using a random head.
+    # Reuse the Linear's state dict key, `classifier.1`. Loading this model with plain transformers then raises a shape
+    # error, instead of silently initializing a random head.
     model.classifier = nn.Sequential(nn.Identity(), convolution, MaxPlusMin())

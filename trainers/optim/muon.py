@@ -43,8 +43,8 @@ class MuonAdamW(Optimizer):
     AdamW updates the embeddings, the output layer, convolutions, LoRA factors, biases and normalization layers.
 
     Args:
-        model: the model, after `fully_shard` if it is sharded. Or parameter groups: those with `"muon": True` contain
-            the matrices for Muon.
+        model: the model (call `fully_shard` first if you use FSDP2), or a list of parameter groups in which
+            `"muon": True` marks the groups that Muon updates.
         lr: learning rate.
         betas: decays of AdamW's moving averages of the gradient and of its square.
         eps: added to AdamW's denominator.

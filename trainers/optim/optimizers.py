@@ -32,7 +32,7 @@ _GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "exclude")
 
 
 class CustomOptimizer(Custom):
-    """Options of a custom optimizer that the trainer applies, instead of passing them to its constructor."""
+    """Config of a user-defined optimizer. The trainer handles the fields below; all others go to the constructor."""
 
     schedule: AnySchedule = Field(
         default=ConstantConfig(), description="learning rate schedule, which scales the optimizer's initial `lr`"
@@ -43,7 +43,7 @@ class CustomOptimizer(Custom):
     )
 
     def parse_pattern_groups(self) -> list[GroupOptions]:
-        """Parse `groups` as pattern-based parameter groups. Return [] if it is meant for the custom constructor."""
+        """Parse `groups` entries such as `{match: "head.*", lr: 0.01}`. Return [] if `groups` is a constructor arg."""
         entries = self.groups if isinstance(self.groups, list) else []
         has_patterns = all(isinstance(entry, dict) and isinstance(entry.get("match"), str) for entry in entries)
         return [GroupOptions(**entry) for entry in entries] if has_patterns and not self._has_groups_argument() else []
@@ -207,8 +207,8 @@ def parameter_groups(
         parameters: tensors, or groups as for torch's optimizers, such as
             `[{"params": model.parameters()}, {"params": regularizer.parameters(), "weight_decay": 0.0}]`.
         weight_decay: default for groups that do not set it.
-        decay: `weights` puts tensors of fewer than two dimensions into a group without weight decay. A group may
-            have its own `decay`, which is `all` by default if it sets `weight_decay`.
+        decay: "all" decays every parameter; "weights" exempts biases and other tensors with fewer than two dimensions.
+            A group can override this with a `decay` key. Groups that set `weight_decay` default to "all".
 
     Raises:
         UserError: there is no trainable parameter.
@@ -290,7 +290,7 @@ def _split_by_patterns(
 
 
 def _init_momentum_buffers(optimizer: Optimizer) -> Optimizer:
-    """Initialize the momentum buffers of a fused SGD with zeros, which gives the same first step.
+    """Create fused SGD's momentum buffers as zeros before training. This does not change the updates.
 
     torch creates the buffers of all parameters in the first step. That fails if some parameters receive their first
     gradient later, and leaves the buffers uninitialized if fp16 skips the step.
@@ -306,7 +306,8 @@ def _init_momentum_buffers(optimizer: Optimizer) -> Optimizer:
                 if state.get("momentum_buffer") is None:
                     state["momentum_buffer"] = torch.zeros_like(parameter)
         elif optimizer.defaults["fused"]:
-            # With dampening, buffers cannot be pre-filled, so make GradScaler skip the `step` call on an fp16 overflow.
+            # With dampening, a zero buffer would change the first update. Instead, have GradScaler skip `step` on an
+            # fp16 overflow, because the fused kernel would skip the update but leave new buffers uninitialized.
             patch("torch", optimizer, _step_supports_amp_scaling=False)
     return optimizer
 
@@ -336,9 +337,9 @@ def param_group_options(optimizer: Optimizer) -> list[dict[str, Any]]:
 
 
 def _param_group_layout(state: dict[str, Any]) -> list[Any]:
-    """Return each group's parameter indices and names, or [] if a custom optimizer's state has no `param_groups`.
+    """Return each parameter group's indices and names, to check that a saved state matches the current optimizer.
 
-    Indices reveal only a group's size, so groups selected by name are also compared by their parameter names.
+    Names are included because two different groupings with the same group sizes have the same indices.
     """
     return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
 
@@ -348,7 +349,8 @@ def _copy_state(optimizer: Optimizer, saved_state: dict[str, Any]) -> dict[str, 
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     deepcopy_memo = {}
     for index, parameter in enumerate(parameters):
-        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # a scalar's state may be `step`
+        # Skip scalar parameters: the `step` counter has the same shape, and would be moved to their device by mistake.
+        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):
             continue
         for value in saved_state.get("state", {}).get(index, {}).values():
             if isinstance(value, torch.Tensor) and value.shape == parameter.shape:

@@ -84,7 +84,7 @@ def freeze_batch_norm(model: nn.Module, patterns: Sequence[str]) -> None:
                 " num_features"
             )
         layer.eval()
-        # Workers average buffers, which adds rounding error. Store the statistics as frozen parameters to avoid that.
+        # Turn the statistics into frozen parameters. Buffers are averaged across workers, which adds rounding error.
         for key in ("running_mean", "running_var"):
             if (statistic := getattr(layer, key)) is not None:
                 setattr(layer, key, nn.Parameter(statistic, requires_grad=False))

@@ -25,10 +25,9 @@ class QHM(Optimizer):
         m ← momentum · m + (1 − momentum) · g
         w ← w − lr · ((1 − nu) · g + nu · m)
 
-    The defaults suit gossip with small batches: 1/16 of each update acts at once and the rest is averaged over 80
-    steps, which removes much of the noise of a worker's gradients. The momentum stays with its worker: exchange methods
-    neither send nor merge it. `nu=0` is SGD; `nu=momentum` is SGD with Nesterov momentum at the rate
-    `lr` · (1 − `momentum`).
+    The defaults suit decentralized training with small batches: 1/16 of each update is applied immediately and the rest
+    is averaged over 80 steps, which removes much of the gradient noise. Momentum buffers are never sent to other
+    workers. `nu=0` is SGD; `nu=momentum` is Nesterov SGD with the learning rate `lr` · (1 − `momentum`).
 
     torch's kernels for SGD compute the update in one pass, because it equals Nesterov momentum with dampening.
 
@@ -90,7 +89,7 @@ class QHM(Optimizer):
         return loss
 
     def _rescale_momentum_buffers(self, group: ParamGroup, scale: float) -> None:
-        """Rescale the momentum buffers after `nu` or `momentum` changes. They hold `scale` times the moving average."""
+        """Keep each buffer equal to `scale` times the gradient's moving average when `nu` or `momentum` changes."""
         old_scale = group.get("scale", scale)
         if old_scale not in (0, scale):
             for parameter in group["params"]:

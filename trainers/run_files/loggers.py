@@ -32,7 +32,7 @@ _MAX_QUEUED_RECORDS = 10_000
 
 
 class MetricsRecord(NamedTuple):
-    """The metrics of one step, with flattened names such as `exchange/mass`."""
+    """The metrics of one step. Nested metric names are joined with a slash, as in `exchange/sent_bytes`."""
 
     step: int
     time: float
@@ -44,7 +44,7 @@ Logger = Callable[[Iterator[MetricsRecord]], None]
 
 
 class Metrics:
-    """Logs the metrics of a worker or of the consensus model. Write errors do not interrupt training.
+    """Writes metrics to a JSON-lines file and to loggers such as TensorBoard. Write errors do not interrupt training.
 
     Args:
         path: JSON-lines file; a resumed run appends to it.
@@ -140,12 +140,12 @@ def check_logger_names(names: list[str]) -> None:
             check_call("logger", name, import_callable("logger", name, "a function"), "worker-0", 1, {})
         elif name not in _LOGGERS:
             raise UserError(f"got unknown logger {name!r}, expected {', '.join(_LOGGERS)} or 'package.module:function'")
-        elif (spec := find_spec(name)) is None or spec.origin is None:  # no origin: a plain folder such as ./wandb
+        elif (spec := find_spec(name)) is None or spec.origin is None:  # a ./wandb log folder has a spec but no origin
             raise UserError(f"logger {name!r} needs a package: pip install {name}")
 
 
 def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Logger]:
-    """Build the run's loggers, keyed by name, for the metric series `worker-K` or `consensus`."""
+    """Build the run's loggers by name. `series` is "worker-<rank>", or "consensus" for the averaged model's metrics."""
     names = ["tensorboard"] * run.run.tensorboard + run.run.loggers
     built_in = _LOGGERS
     if series == "consensus":  # log hyperparameters only once, so that TensorBoard shows one row per run
@@ -175,7 +175,7 @@ def tensorboard(
 
 
 def _hparams_summary(config: dict[str, Any], trial_id: str) -> Any:
-    """Build the hparams protobuf directly, because with `add_hparams` TensorBoard shows only one run's keys."""
+    """Build the hparams protobuf directly. With `add_hparams`, TensorBoard shows only one run's hparam columns."""
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
 
     values = {
@@ -187,7 +187,7 @@ def _hparams_summary(config: dict[str, Any], trial_id: str) -> Any:
 
 
 def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
-    """Log each series as a Weights & Biases run, grouped by run directory. A resumed job continues the same W&B run.
+    """Log one worker's or the averaged model's metrics as a Weights & Biases run, which is continued on resume.
 
     Settings come from environment variables such as WANDB_PROJECT and WANDB_MODE.
     """
@@ -203,7 +203,7 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
         id=f"{directory.identity}-{series}",
         resume="allow",
         config=yaml.safe_load(directory.resolved.read_text()),
-        reinit="create_new",  # one process may have two W&B runs open: its worker's and the averaged model's
+        reinit="create_new",  # a process may log two W&B runs at once: training and evaluation metrics
         settings=Settings(console="off", quiet=True),
     ) as run:
         run.define_metric("*", step_metric="step")  # use a custom x-axis, since steps repeat after a restart
@@ -212,7 +212,7 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
 
 
 def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
-    """Log each series as an MLflow run whose `group` tag is the run directory. A resumed job continues the same run.
+    """Log one worker's or the averaged model's metrics as an MLflow run, which is continued on resume.
 
     The server comes from MLFLOW_TRACKING_URI, the experiment from MLFLOW_EXPERIMENT_NAME.
     """

@@ -4,7 +4,7 @@ config.yaml  config.resolved.yaml  env.json      configuration as given and with
 objects/                                         functions, classes and arrays that were given to `gosgd.train`
 lock  job.json                                   lock and shared-memory directory of the running job
 secret                                           shared secret of a `gosgd launch slurm` job
-metrics.jsonl                                    evaluations of the consensus model, one JSON object per line
+metrics.jsonl                                    evaluations of the averaged model, one JSON object per line
 workers/K/metrics.jsonl                          training metrics of worker K, one JSON object per line
 workers/K/timeline.json                          compute and send intervals of worker K's first simulated steps
 server/metrics.jsonl                             metrics of the parameter server, if the method has one
@@ -14,9 +14,9 @@ checkpoints/worker-K/                            checkpoints of each worker, bec
 checkpoints/server/                              snapshots of the parameter server's central weights
 journal/                                         data that a `gosgd run` script needs to replay its steps
 logs/                                            output of the workers, one folder per attempt
-trace/                                           trace of the exchange, with exchange.trace
-final/model.safetensors  final/summary.json      the consensus model and its evaluation
-best/model.safetensors                           the best consensus model, with train.monitor
+trace/                                           record of the messages between workers, with exchange.trace
+final/model.safetensors  final/summary.json      the final average of the workers' models, and its evaluation
+best/model.safetensors                           the averaged model with the best score, with train.monitor
 
 `env.json` has the format version of the directory.
 """
@@ -78,7 +78,7 @@ class RunDirectory:
     """Paths of one run, and the lock that keeps other jobs out of its directory.
 
     Attributes:
-        unwritten_summary: the launcher's in-memory copy of the summary, if the disk was too full to write it.
+        unwritten_summary: the contents of final/summary.json, kept in memory if the disk was too full to write them.
     """
 
     def __init__(self, path: Path | str) -> None:
@@ -108,7 +108,7 @@ class RunDirectory:
 
         Raises:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
-            NewerFormatError: a later release wrote the directory, its summary, a snapshot or a trace.
+            NewerFormatError: a newer gosgd version wrote files in the directory.
         """
         ancestor = self._nearest_existing_ancestor()
         if not ancestor.is_dir():
@@ -169,7 +169,7 @@ class RunDirectory:
         Raises:
             UserError: another job uses the directory, or the disk is full. A new directory is removed again.
         """
-        self._created_directory = False  # a directory from an earlier call may hold checkpoints and must survive
+        self._created_directory = False  # reset, so that a failed restart never deletes existing checkpoints
         try:
             with self._wrap_disk_errors():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -183,7 +183,7 @@ class RunDirectory:
 
     def discard(self) -> None:
         """Undo `prepare`: delete the directory if it was newly created, so that a retry can use it, and unlock it."""
-        # Require the lock, because otherwise the directory may belong to another job.
+        # Delete only while holding the lock, because another job may have started using the directory.
         if self._created_directory and self._lock is not None:
             shutil.rmtree(self.path, ignore_errors=True)
         self.release()
@@ -219,7 +219,7 @@ class RunDirectory:
         self._must_be_new_run = False  # restarts of this job may reuse the directory
         for stale_pid_file in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
             stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
-        shutil.rmtree(self.traces, ignore_errors=True)  # communication traces cannot continue across a resume
+        shutil.rmtree(self.traces, ignore_errors=True)  # a resumed run cannot append to the old message traces
         job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
         environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | describe_environment() | job_info
         for name, text in (
@@ -307,7 +307,7 @@ class RunDirectory:
         return resume_count if isinstance(resume_count, int) else -1
 
     def lock_for_this_job(self) -> None:
-        """Lock the directory until `release` or process exit. A restarted worker 0 must acquire the lock again."""
+        """Lock the directory against other jobs, until `release` is called or this process exits."""
         if self._lock is not None:
             return
         self._lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, 0o600)
@@ -341,7 +341,10 @@ class RunDirectory:
             time.sleep(0.05)
 
     def locked(self) -> bool:
-        """Return whether another process holds the lock. The holder must not call this, as it would drop the lock."""
+        """Return whether another process holds the directory lock.
+
+        Do not call this while holding the lock: it opens and closes the file, which releases a POSIX lock.
+        """
         with contextlib.suppress(OSError):  # some network file systems have no locks
             return is_held(self.path / "lock")
         return False
@@ -379,7 +382,7 @@ class RunDirectory:
             return None
 
     def stored_summary(self) -> dict[str, Any]:
-        """Return `final/summary.json` in the current format, even if an earlier job wrote it, or {} if it is missing.
+        """Return `final/summary.json` in the current format, or {} if missing. It may predate the latest resume.
 
         Raises:
             NewerFormatError: a later release wrote it.
@@ -387,19 +390,19 @@ class RunDirectory:
         summary = read_json_object(self.summary)
         version = SUMMARY.check_object(self.summary, summary)
         if version is None and "job" not in summary and {"steps_total", "workers"} <= summary.keys():
-            # Version 1 summaries store the last worker's step count instead of the global step. If the directory has a
-            # newer version, the run was resumed since, and the summary belongs to an earlier job.
+            # Convert a format 1 summary, whose `steps` counts one worker's steps instead of the mean over all workers.
+            # If the directory has a newer format, the run was resumed since, so mark the summary as stale with -1.
             job_number = self.job_number() if self.check_version() == 1 else -1
             return summary | {"steps": summary["steps_total"] // summary["workers"], "epochs": None, "job": job_number}
         return summary
 
     def summary_of_last_job(self) -> dict[str, Any]:
-        """Contents of `final/summary.json`; empty if the last job of the run has not written it."""
+        """Return `final/summary.json`, or {} if it is missing or was written before the run was last resumed."""
         summary, job_number = self.stored_summary(), self.job_number()
         return summary if summary.get("job", job_number) == job_number else {}
 
     def read_summary(self) -> dict[str, Any] | None:
-        """Return the current job's summary from the file or `unwritten_summary`, or None if there is none yet."""
+        """Return the current job's summary from disk, or from memory if the disk was full; None if there is none."""
         summary = self.stored_summary()
         return summary if summary.get("job") == self.job_number() else self.unwritten_summary
 
@@ -408,11 +411,11 @@ class RunDirectory:
         return (self.server_folder() if rank is None else self.worker_folder(rank)) / "pid"
 
     def timeline(self, rank: int) -> Path:
-        """Return the path of the timeline that records a worker's first steps in simulated time."""
+        """Return the path of the file that records when a worker computed and sent data in a cluster simulation."""
         return self.path / "workers" / str(rank) / "timeline.json"
 
     def server_folder(self) -> Path:
-        """Folder of the server's metrics, created if missing."""
+        """Return the folder for the parameter server's metrics, creating it if needed."""
         return make_private_dir(self.path / "server")
 
     def worker_folder(self, rank: int) -> Path:

@@ -53,7 +53,7 @@ class RunSummary(TypedDict):
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]
     held_out: NotRequired[str]  # name of the evaluation split: "test" or "validation"
-    eval_local: NotRequired[WorkerCoverage]  # workers whose local models were evaluated
+    eval_local: NotRequired[WorkerCoverage]  # workers whose own, unaveraged models were evaluated
     pooled_sets: NotRequired[WorkerCoverage]  # workers whose test sets the final metrics include
 
 
@@ -65,7 +65,7 @@ def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
 def build_run_summary(
     name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, start_time: float
 ) -> RunSummary:
-    """Build a summary with the job's step counts and throughput. Call this before its shared memory is released.
+    """Build a summary with step counts and throughput. The counts are in shared memory, so call before freeing it.
 
     Args:
         start_time: start time of the job as a Unix timestamp.

@@ -1,4 +1,4 @@
-"""Writes shards.json for runs with `data.partition`, and reads the final metrics of each data shard."""
+"""Records the size and class counts of each worker's data shard, and reads back each worker's final metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ShardResult(NamedTuple):
     """Results for one worker's data shard at the end of a job.
 
     Attributes:
-        metrics: metrics of the worker's final local model; empty if it did not finish or logged them on another host.
+        metrics: test metrics of the worker's own final model; empty if the worker did not finish or its log is remote.
     """
 
     samples: int | None
@@ -44,7 +44,7 @@ def read_shard_results(directory: RunDirectory) -> list[ShardResult]:
     step_fractions = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
     final_step = directory.read_environment().get("steps", 0)
     if directory.stored_summary().get("stopped_early"):
-        # Asynchronous workers stop at different steps, so any step since the last periodic evaluation counts as final.
+        # Asynchronous workers stop early at different steps. All that reached the last periodic evaluation finished.
         final_step = min((record["step"] for record in read_lines(directory.metrics)[-2:]), default=final_step)
     results = []
     for rank, shard in enumerate(read_json_object(directory.path / _SHARDS_FILE).get("shards", [])):

@@ -66,11 +66,11 @@ class Task(ABC):
         return mask != 0 if mask is not None and mask.dim() == 2 else None
 
     def weighs_samples_equally(self) -> bool:
-        """Return whether `weight` always equals the batch size, and is therefore known without loading the batch."""
+        """Return whether the loss is a plain mean over samples, so its denominator is known without loading a batch."""
         return type(self).weight is Task.weight and type(self).count is Task.count
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Derive the reported metrics from the means of `loss` and `metrics`. By default they are unchanged."""
+        """Return the metrics to log, given their mean values. Override this to add derived ones, such as perplexity."""
         return dict(means)
 
 
@@ -91,7 +91,7 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
                 f" {type(error).__name__}: {format_user_error(error, whole=False)}"
             ) from error
         if data is not None and data.renumbering and not task.has_classes:
-            # Reject one output for more than two classes: the model would regress on class indices, not target values.
+            # Numeric targets were replaced by class indices, so a single-output model would regress the wrong values.
             predictions = getattr(outputs, "logits", outputs)
             if data.classes > 2 and isinstance(predictions, Tensor) and predictions.numel() == len(get_targets(batch)):
                 raise UserError(f"the model predicts one number, but {data.renumbering}")
