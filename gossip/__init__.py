@@ -100,7 +100,7 @@ def attach(
     process_group: ProcessGroup | None = None,
     **options: Any,
 ) -> Exchange | ReplicatedExchange:
-    """Exchange weights after every `optimizer.step()`, and leave the job at the end of the block.
+    """Exchange weights with the other workers after every `optimizer.step()`, until the `with` block ends.
 
         with gosgd.attach(model, optimizer, rho="auto") as exchange:
             for inputs, targets in batches: ...  # an ordinary training loop
@@ -111,14 +111,14 @@ def attach(
 
     Args:
         model: the model, on its device, or a list of the model and the modules that are exchanged with it.
-        optimizer: the optimizer, or a list of all optimizers that change the weights. The exchange follows the steps of
-            the last one, which must be the last to step in each iteration.
+        optimizer: the optimizer, or a list of all optimizers that change the weights. Weights are exchanged after each
+            step of the last listed optimizer, so it must step last in each iteration.
         method: name of the exchange method; `build` lists the names.
         job: the job and this worker's rank. By default they come from the environment that torchrun sets.
         seed: seed of the method's random choices.
         process_group: a DDP process group whose ranks act as one worker. The ranks must be consecutive and must all
             make this call, which then returns a `ReplicatedExchange`.
-        options: options of the method, such as `rho`, `local` or `rule`.
+        options: method-specific options, such as GoSGD's exchange rate `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range, or `optimizer` is not an optimizer of this model.
@@ -208,7 +208,7 @@ def build(
     process_group: ProcessGroup | None = None,
     **options: Any,
 ) -> Exchange | ReplicatedExchange:
-    """Build an exchange whose `step()` the loop calls after `optimizer.step()`, and `close()` at the end.
+    """Set up weight exchange for a model. Call its `step()` after each `optimizer.step()`, and `close()` at the end.
 
     Args:
         method: a name (`none`, `fully_sync`, `balanced_sync`, `persyn`, `easgd`, `downpour`, `gosgd`, `async_diloco`,
@@ -219,7 +219,7 @@ def build(
         seed: seed of the method's random choices.
         process_group: a DDP process group whose ranks act as one worker. The ranks must be consecutive and must all
             make this call, which then returns a `ReplicatedExchange`.
-        options: options of the method, such as `rho`.
+        options: method-specific options, such as GoSGD's exchange rate `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range.

@@ -25,7 +25,7 @@ from gosgd.gossip import periods
 
 Matrix = NDArray[np.float64]
 Row = Hashable
-"""Identifies one weight vector: a row index of the stacked weights or, in a trace replay, a worker or message name."""
+"""Key of one weight vector in a `StackedState`: an array index or, for a mapping, the name of a worker or message."""
 CENTER = 0
 """Index of the row of the stacked weights that holds the central (parameter server's) weights."""
 _UNIT_SUM_TOLERANCE = 1e-6
@@ -52,7 +52,7 @@ class MixingOp(ABC):
 
     @property
     def entries(self) -> int:
-        """Number of mixing coefficients that this operation stores. Period detection uses it to bound its memory."""
+        """Number of stored mixing coefficients, used to limit memory when a long schedule is scanned for its period."""
         return 1
 
     @property
@@ -91,7 +91,7 @@ class Merge(MixingOp):
 
 @dataclass(frozen=True)
 class Average(MixingOp):
-    """Sets all `rows`, and `center` if given, to the mean of `rows` (thesis alg. 1 and 2).
+    """Averages the weight vectors in `rows`, and copies the mean to row `center` if given (thesis alg. 1 and 2).
 
     Attributes:
         weights: relative weights of the rows in the mean; equal by default.
@@ -158,7 +158,7 @@ class PushAccumulator(MixingOp):
 
 @dataclass(frozen=True)
 class DiLoCoUpdate(MixingOp):
-    """An async DiLoCo update: takes the sender's local progress, and adds `share` of it to `center` and `rows`."""
+    """Async DiLoCo: resets `sender` to the shared weights `center`, and adds `share` * its progress to all copies."""
 
     sender: Row
     rows: Sequence[Row]
@@ -248,7 +248,7 @@ class Mix(MixingOp):
     def apply(self, state: StackedState) -> None:
         if isinstance(state, np.ndarray) and list(self.rows) == list(range(len(self.rows))):
             matrix = np.asarray(self.matrix, state.dtype)
-            # The simulator's state is [rows, repeats, D]. One matmul per repeat keeps the data in the CPU cache.
+            # A 3D state holds independent simulation runs on axis 1. Mix them one by one to stay within the CPU cache.
             for repeat_state in state.swapaxes(0, 1) if state.ndim == 3 else [state]:
                 repeat_state[: len(matrix)] = matrix @ repeat_state[: len(matrix)]
             return
@@ -273,7 +273,7 @@ class MixingRule(ABC):
     every n-th step.
 
     Attributes:
-        event: description of the first such exchange, shown by `gosgd explain`.
+        event: label that `gosgd explain` prints for this rule's first mixing matrix.
         move: the mixing operation, or a function that returns it.
         rate: exchanges per worker and local step.
         before: whether to mix the weights from before the optimizer step instead of the updated weights.
@@ -300,7 +300,7 @@ class MixingRule(ABC):
 
     @abstractmethod
     def moves(self) -> list[tuple[float, MixingOp]]:
-        """Return (frequency per step, mixing operation) pairs. An asynchronous rule returns only those of worker 1."""
+        """Return (frequency per step, mixing operation) pairs. For asynchronous rules, one worker represents all."""
 
 
 @dataclass(frozen=True)
@@ -384,7 +384,10 @@ def worker_rows(workers: int) -> range:
 
 
 def matrix(moves: Iterable[MixingOp], workers: int) -> Matrix:
-    """Return the combined mixing matrix [M + 1, M + 1] of operations applied in order, assuming empty accumulators."""
+    """Return the single mixing matrix [workers + 1, workers + 1] that equals applying the operations in order.
+
+    Downpour workers are assumed to have no unsent updates.
+    """
     state = np.eye(2 * workers + 1, workers + 1)
     for op in moves:
         op.apply(state)
@@ -406,7 +409,7 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
 
 
 def combine_rules(schedule: Schedule, workers: int) -> SyncMixing:
-    """Combine a synchronous schedule into one rule that applies a single full-size mixing matrix per step."""
+    """Combine synchronous mixing rules into one, whose matrix at each step is the product of their matrices."""
     rows = range(workers + 1)
     only_rule = schedule[0] if len(schedule) == 1 else None
     if not isinstance(only_rule, SyncMixing) or only_rule.before:

@@ -12,7 +12,7 @@ from gosgd.utils.errors import UserError
 
 MAX_MIXING_OPS = 10_000
 _MAX_STEPS_PER_OP = 10
-"""Steps inspected per allowed mixing operation. More steps are affordable because those without mixing are cheap."""
+"""Period detection scans this many steps per operation in its budget, because steps without mixing are cheap."""
 _MAX_MATRIX_CHANGES = 2000
 """Period detection gives up after the matrix has changed this often, because random matrices are slow to generate."""
 _MAX_MATRIX_ENTRIES = 30_000_000
@@ -46,9 +46,9 @@ class ExchangeSequence(Generic[MixingOpT]):
     """The exchanges in one period of a schedule, or all inspected exchanges if the schedule is not periodic.
 
     Attributes:
-        intervals: number of steps from each exchange to the next, or to the end of the search.
-        steps: length of the period, or of the search if there is no period.
-        searched: number of steps inspected, or None if the period was given.
+        intervals: number of steps from each exchange to the next, or to the last inspected step.
+        steps: length of the period in steps, or the number of inspected steps if there is no period.
+        searched: number of steps inspected to find the period, or None if the period was known in advance.
     """
 
     moves: Sequence[MixingOpT]
@@ -61,7 +61,7 @@ class ExchangeSequence(Generic[MixingOpT]):
 def exchanges_in_period(
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], period: int
 ) -> ExchangeSequence[MixingOpT]:
-    """Return the exchanges in the first period. `steps` lists the candidate steps in ascending order."""
+    """Return the exchanges within the first `period` steps. `steps` lists, in order, the steps that may have one."""
     op_by_step = {step: op_at(step) for step in itertools.takewhile(lambda step: step < period, steps)}
     ops = {step: op for step, op in op_by_step.items() if op is not None and not op.is_identity}
     return ExchangeSequence(list(ops.values()), _step_gaps(ops, period + min(ops, default=0)), period, True, None)
@@ -70,7 +70,7 @@ def exchanges_in_period(
 def detect_period(
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], most_moves: int
 ) -> ExchangeSequence[MixingOpT]:
-    """Evaluate the schedule at the first `steps` (ascending), and return the exchanges of its shortest period."""
+    """Scan up to `most_moves` mixing operations at the ascending `steps`, and return the shortest repeating cycle."""
     op_by_step: dict[int, MixingOpT] = {}
     unique_ops: dict[Hashable, MixingOpT] = {}
     num_steps = num_ops = num_changes = num_entries = 0

@@ -47,7 +47,7 @@ _CONVERGENCE_RTOL = 1e-9
 _SIMULATED_NUMEL = 16
 _SIMULATED_REPEATS = 32
 _TOTAL_SIMULATED_WORKERS = 256
-"""Target for workers * repeats. Larger jobs get fewer repeats, because averaging over workers also reduces noise."""
+"""Target for workers * independent runs. Larger jobs need fewer runs, as averaging over workers also reduces noise."""
 _MAX_SIMULATED_EVENTS = 12_000_000
 
 
@@ -72,8 +72,8 @@ def expected_error_curve(
 ) -> NDArray[np.float64] | None:
     """Return the expected consensus error after each step, or None if it cannot be computed exactly.
 
-    The workers start from equal weights. `variance` is the per-coordinate variance of the updates, and `clock` defines
-    what a step is (see gosgd.gossip.analysis.simulator).
+    The workers start from equal weights. `variance` is the per-coordinate variance of the updates. A step updates all
+    workers if `clock` is "round", and one random worker if it is "tick".
     """
     schedule = method.exchanges(workers)
     if (averaging_rules := _averaging_rules(schedule)) is not None:
@@ -135,7 +135,7 @@ def _simulate_steady_state(
 
 
 def _burn_in_rounds(method: Method, workers: int, rate: float) -> float:
-    """Estimate the number of rounds until the consensus error is stationary. Returns 0 for random peer selection."""
+    """Estimate the steps per worker until the consensus error levels off, or return 0 if no estimate is available."""
     if getattr(method, "peers", None) == "ring":  # gossip on a ring needs O(workers^2) exchanges to converge
         return workers**2 / rate
     schedule = method.exchanges(workers)
@@ -155,7 +155,7 @@ def _averaging_rules(schedule: Schedule) -> list[SyncMixing] | None:
 
 
 def _steps_since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
-    """Return, for each step, the mean number of local steps since the last completed global average started."""
+    """Return, for each simulation step, how many local updates per worker have not been globally averaged yet."""
     steps_since_average, last_average_step = np.empty(steps), 0
     steps_per_round = workers if clock == "tick" else 1
     for steps_done in range(1, steps + 1):
@@ -171,7 +171,7 @@ def _has_exact_recursion(schedule: Schedule, workers: int, clock: Clock) -> bool
     """Return whether `CovarianceRecursion` applies: mixing must be stateless and treat all workers alike."""
 
     def is_exact(rule: MixingRule) -> bool:
-        if isinstance(rule, ServerMixing):  # on the `tick` clock step counts are random, so only rate 1 is exact
+        if isinstance(rule, ServerMixing):  # on the `tick` clock workers step at random, so only rate 1 is predictable
             return clock == "round" or rule.rate == 1
         if isinstance(rule, PeerMixing):
             return rule.exact and (clock == "tick" or workers <= _MAX_PAIRWISE_WORKERS)
@@ -223,7 +223,7 @@ class CovarianceRecursion:
         return float((self._workers - 1) * (state[1] - state[2]))
 
     def _step_map(self, step: int) -> NDArray[np.float64]:
-        """Return the matrix that advances the vector (distinct covariance entries, 1) by one step."""
+        """Return one step's affine map of the distinct covariance entries, as a matrix in homogeneous coordinates."""
         due_flags = tuple(self._is_rule_due(rule, step) for rule in self._schedule)
         if due_flags not in self._step_map_cache:
             rules = [rule for rule, is_due in zip(self._schedule, due_flags, strict=True) if is_due]
@@ -264,7 +264,7 @@ class CovarianceRecursion:
             return [[(1.0, rule.move)]]
         if isinstance(rule, ServerMixing):
             return [[(1.0, rule.move(worker))] for worker in active_rows]
-        if self._uses_tick_clock:  # by symmetry, worker 1 can represent any active worker
+        if self._uses_tick_clock:  # one random worker steps; all are interchangeable, so assume it is the first
             return [rule.moves()]
         probability = float(rule.rate) / (self._workers - 1)
         return [

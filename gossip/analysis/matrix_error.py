@@ -21,7 +21,7 @@ from gosgd.gossip.schedules.push_sum import PushSumWeights
 MAX_WORKERS = 1024
 """Limit on the number of workers, because each exchange takes O(workers^3) time to update the covariance matrix."""
 _STEADY_STATE_RTOL = 1e-3
-"""Measurement starts once the error is within this relative distance of its steady-state value."""
+"""The steady-state error is only estimated if the burn-in has shrunk the initial transient below this fraction."""
 _NUM_BATCH_MEANS = 10
 _MAX_MATRIX_SQUARINGS = 50
 
@@ -43,7 +43,7 @@ class _Covariance:
         return float((1 - 1 / len(self.masses.values)) * (self.masses.values**-2).sum())
 
     def exchange(self, steps: int, move: Mix) -> Matrix:
-        """Simulate `steps` local steps and one exchange. Return the mixing matrix minus the mean of its worker rows."""
+        """Advance the covariance by `steps` local steps and one exchange. Return the mean-centered mixing matrix."""
         pre_mix_covariance = self.matrix + np.diag(np.append(0.0, steps * self.masses.values**-2))
         centered_mix = center_matrix(self.masses.advance(move).matrix, self._with_center)
         self.matrix = centered_mix @ pre_mix_covariance @ centered_mix.T
@@ -108,7 +108,7 @@ def steady_state_error(
 
 
 def _periodic_steady_state(covariance: _Covariance, exchanges: ExchangeSequence[Mix]) -> float:
-    """Return the steady-state error. One period maps C to A C A^T + B; repeated squaring finds the fixed point."""
+    """Return the steady-state error: one period maps the covariance C to A C A^T + B, so find that fixed point."""
     if any(isinstance(op, PushSumMix) for op in exchanges.moves):
         covariance.masses.set_to_steady_state(exchanges.moves)
     period_matrix = np.eye(len(covariance.matrix))

@@ -37,7 +37,7 @@ class Trace:
     """Recorded events of one worker process.
 
     Attributes:
-        name: rank.generation of the worker process.
+        name: the worker's rank and restart count, such as "3.0".
         next: index of the next event to replay.
         shards_updated: number of parameter-server shards to which the next event has already been applied.
     """
@@ -125,11 +125,11 @@ class Replay:
 
     Args:
         state: flat weights by worker name, updated in place. By default, new float64 arrays are allocated.
-        local: recomputes the local steps. Required for `trace: events`, which does not store the updates.
+        local: callback that reruns an optimizer step. Required if the traces do not store the weight updates.
 
     Attributes:
         moves: number of replayed events of each type.
-        deviations: replay error of each worker that finished.
+        deviations: difference between the replayed and the recorded final weights of each worker that finished.
     """
 
     def __init__(
@@ -146,7 +146,7 @@ class Replay:
         self._has_accumulators = any(event["do"] == "flush" for trace in traces for event in trace.events)
         self._mixes_before_update = any("order" in event for trace in traces for event in trace.events)
         self._pre_step_weights: dict[str, Array] = {}
-        # Count the merges of each message: if its receiver dies before acknowledging it, the sender merges it again.
+        # Keep each message until its last merge. If the receiver died without acknowledging, the sender merged it too.
         merges = (event for trace in traces for event in trace.events if event["do"] == "merge")
         self._pending_merges = Counter(event["message"] for event in merges)
 
@@ -245,7 +245,7 @@ class Replay:
         elif self._run_local_step is not None:
             self._run_local_step(
                 row, event["job_step"], event.get("lr_factor", 1.0)
-            )  # recorded since trace format version 3
+            )  # traces older than format version 3 have no `lr_factor`
             update = self.state[row] - old_weights
         else:
             raise UserError(
@@ -255,7 +255,7 @@ class Replay:
             self.state[_accumulator_key(row)] += update
 
     def _replay_server_event(self, trace: Trace, event: TraceEvent) -> bool:
-        """Apply a parameter-server update to each shard that expects it next. Return whether all shards have it."""
+        """Apply a parameter-server update to the shards that have all earlier updates. Return whether it is done."""
         shards = _server_shards(event)
         for index, (sequence_number, shard_slice) in enumerate(shards):
             if sequence_number == self._server_update_counts[index] + 1:
@@ -315,7 +315,10 @@ def _server_shards(event: TraceEvent) -> list[tuple[int, slice]]:
 
 
 def _server_ops(row: str, event: TraceEvent, weight_slice: slice) -> list[tuple[slice, MixingOp]]:
-    """Return (slice, operation) pairs for a server event. A Downpour push adds updates, but averages module buffers."""
+    """Return the mixing operations that replay a parameter-server event, each with the weight slice it affects.
+
+    A Downpour push needs two: it adds updates to the parameters, but averages the module buffers.
+    """
     if event["do"] == "elastic":
         return [(weight_slice, Elastic([row], CENTER, event["alpha"]))]
     if event["do"] == "fetch":

@@ -36,7 +36,7 @@ from gosgd.utils.usable_processors import usable_processors
 Clock = Literal["round", "tick"]
 DeliveryMode = Literal["instant", "queued"]
 RepeatAndWorker = tuple[int, int]
-"""A (repeat index, worker index) pair, both zero-based."""
+"""Zero-based indices of an independent simulation run (a repeat) and of a worker in that run."""
 _CHUNK_NUMEL = 1 << 18
 """Number of elements processed at a time when measuring errors or drawing noise, chosen to fit the CPU cache."""
 _FLOAT64_WORKER_THRESHOLD = 1000
@@ -70,15 +70,15 @@ class ConsensusSimConfig:
 
 
 class ActiveWorkers:
-    """The workers that are active in one simulation step: all, all except the straggler, or one per repeat.
+    """Selects the workers that update their weights in one simulation step, in each of R independent runs (repeats).
 
     Args:
-        counts: number of local steps that each worker has taken, shape [R, M].
-        active: the active worker of each repeat, shape [R]. If None, all workers from index `first` on are active.
+        counts: number of local steps that each worker has taken, shape [R, workers].
+        active: the single updating worker of each run, shape [R]. If None, all workers from index `first` on update.
 
     Attributes:
-        rows: index that selects the active workers from an array of shape [R, M, ...].
-        round: zero-based index of the round that this step completes, or None.
+        rows: index that selects the updating workers from an array of shape [R, workers, ...].
+        round: zero-based index of the round (as many local steps as there are workers) that ends here, or None.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class ActiveWorkers:
         return self.pairs(np.less(draws, probability))
 
     def pairs(self, chosen: NDArray[Any]) -> list[RepeatAndWorker]:
-        """Convert a boolean mask over the active workers to (repeat, worker) pairs in random order."""
+        """Convert a mask over the workers that update in this step to shuffled (simulation run, worker) indices."""
         if self._worker_by_repeat is not None:
             return [
                 pair
@@ -122,7 +122,7 @@ class ActiveWorkers:
         return self._generator.permutation(indices).tolist() if len(indices) else []
 
     def filter_active(self, repeat: int, workers: Collection[int]) -> list[int]:
-        """Return the subset of `workers` that is active in the given repeat."""
+        """Return the subset of `workers` that update in this step, in the simulation run with index `repeat`."""
         if self._worker_by_repeat is None:
             return [worker for worker in workers if worker >= self._first_active]
         return [self._worker_by_repeat[repeat]] if self._worker_by_repeat[repeat] in workers else []
@@ -132,10 +132,11 @@ class Simulation:
     """Simulates workers that follow a communication schedule. Stateful methods, such as GoSGD, subclass this.
 
     Attributes:
-        state: central and worker weights, shape [R, 1 + M, D], or [R, 1 + 2 M, D] with update accumulators.
-        weights: view of the workers' rows of `state`, shape [R, M, D].
-        sent: number of weight vectors sent, summed over repeats.
-        events: number of local steps, summed over repeats.
+        state: shape [independent runs, rows, parameters]. The rows hold the central weights, each worker's weights
+            and, for Downpour, each worker's accumulated updates.
+        weights: view of the workers' weights in `state`, shape [runs, workers, parameters].
+        sent: number of weight vectors sent in all runs.
+        events: number of local steps in all runs.
         seconds: CPU time spent in these steps.
     """
 
@@ -163,8 +164,8 @@ class Simulation:
         """Apply one local update to the active workers, and run the exchanges before and after it.
 
         Args:
-            updates: shape [R, M, D], or [R, D] if `active` is given.
-            active: the single active worker of each repeat, shape [R]. By default all workers are active.
+            updates: weight changes, shape [runs, workers, parameters], or [runs, parameters] if `active` is given.
+            active: the only worker that updates in each independent run, shape [runs]. By default all workers update.
         """
         start_time = time.thread_time()
         first_active = int(active is None and step % self.settings.slow > 0)
@@ -204,7 +205,7 @@ class Simulation:
                     self._delayed_mix = (active_workers.round or 0) + rule.delay, op, self.state.copy()
                 else:
                     self._push_sum.advance(op).apply(self.state.swapaxes(0, 1))
-                # The `tick` clock averages gradients after each worker's step, so divide the traffic among the workers.
+                # On the `tick` clock, each worker's step triggers the gradient all-reduce, so count a fraction of it.
                 traffic_divisor = workers if rule.always and self.settings.clock == "tick" else 1
                 self.sent += len(self.state) * op.vectors / traffic_divisor
         elif isinstance(rule, ServerMixing):
@@ -233,14 +234,14 @@ class Simulation:
         return float(self.settings.workers**2 / (self._push_sum.values**2).sum())
 
     def error(self) -> NDArray[np.float64]:
-        """Return the consensus error sum_m ||w_m - mean||^2 of each repeat (thesis section 2.5.1)."""
+        """Return the consensus error sum_m ||w_m - mean||^2 of each independent run (thesis section 2.5.1)."""
         repeats_per_chunk = max(1, _CHUNK_NUMEL // self.weights[0].size)
         starts = range(0, len(self.weights), repeats_per_chunk)
         return np.concatenate([_consensus_errors(self.weights[start : start + repeats_per_chunk]) for start in starts])
 
 
 def _consensus_errors(weights: NDArray[Any]) -> NDArray[np.float64]:
-    """Return the consensus error of each repeat, for weights of shape [repeats, workers, D]."""
+    """Return each run's summed squared distance of the workers from their mean. `weights` is [runs, workers, D]."""
     # Subtract worker 0's weights first, because the sum-of-squares formula below loses precision for a large mean.
     deltas = weights - weights[:, :1]
     delta_sum = deltas.sum(1, dtype=deltas.dtype if deltas.shape[1] <= _FLOAT64_WORKER_THRESHOLD else np.float64)
@@ -267,15 +268,15 @@ class Result:
 
     steps: NDArray[np.int64]  # step counts at which the consensus error was measured
     errors: NDArray[np.float64]  # consensus errors, shape [repeats, measurements]
-    events: int  # number of local steps, summed over repeats
+    events: int  # total number of local steps in all independent runs
     messages: float  # weight vectors sent per local step
-    effective: float  # effective sample size of the push-sum weights, averaged over the last half of the measurements
+    effective: float  # effective number of workers given unequal push-sum weights; mean over the run's second half
     seconds: float  # CPU time of the steps, excluding the measurements
     nbytes: int  # size of the simulated state
 
     @property
     def mean(self) -> NDArray[np.float64]:
-        """Consensus error at each measured step, averaged over the repeats."""
+        """Consensus error at each measured step, averaged over the independent runs."""
         return np.asarray(self.errors.mean(0))
 
     @property
@@ -346,7 +347,7 @@ def _reserve_one_cpu() -> Iterator[None]:
 
 
 def _random_updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
-    """Yield each step's random updates and, with the `tick` clock, the active worker of each repeat."""
+    """Yield each step's Gaussian weight updates and the worker that updates in each run (None if all workers do)."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
     is_tick_clock = settings.clock == "tick"
     block_steps = (
@@ -354,7 +355,7 @@ def _random_updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any]
     )
     shape = (block_steps, settings.repeats, *([] if is_tick_clock else [settings.workers]), settings.dimension)
     buffers = itertools.cycle(np.empty((2, *shape), settings.dtype))
-    # The active worker is drawn from weighted choices: 1 for the straggler (worker 0), and `slow` for each other.
+    # Each other worker is `slow` times as likely to take the next step as the straggler, worker 0.
     num_choices = (settings.workers - 1) * settings.slow + 1
 
     def draw_block(noise: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:

@@ -1,4 +1,4 @@
-"""The interface of update rules."""
+"""`UpdateRule`, the base class for algorithms that customize a worker's gradients and weight averaging."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ State = dict[str, Any]
 
 
 class MixFunction(Protocol):
-    """Type of the `mix` argument of rule hooks. All workers must make the same calls, with equal shapes and dtypes."""
+    """Averages a tensor with neighbouring workers. All workers must make the same calls, with equal shape and dtype."""
 
     def __call__(self, *tensors: Tensor, decode: Callable[..., Tensor] | None = None) -> Tensor:
         """Return a new tensor: the sum of all workers' tensors, weighted by this worker's row of the mixing matrix.
@@ -55,14 +55,14 @@ class UpdateRule:
         workers: number of workers.
         step: zero-based index of the current optimizer step. In `exchange`, this is the step that just finished.
         lr: learning rate of that step, in the optimizer's first parameter group.
-        tau: steps per round, the option `exchange.tau` of `matrix`.
+        tau: optimizer steps between weight exchanges (the option `exchange.tau` of the `matrix` method).
         shapes: parameter shapes by name, in the order of the flat vectors.
     """
 
     needs_constant_matrix: ClassVar[bool] = False
     """Whether the rule requires the same mixing matrix in every round. Time-varying topologies are then rejected."""
     gradient_needs_mix: ClassVar[bool] = False
-    """Whether `gradient` calls `mix`. GoSGD does not provide `mix`, so it rejects such a rule before the job starts."""
+    """Whether `gradient` calls `mix` to average with neighbours. GoSGD is asynchronous, so it rejects such a rule."""
     rank: int
     workers: int
     step: int
@@ -79,7 +79,7 @@ class UpdateRule:
         return gradient
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
-        """Return the new weights. This is called after every tau-th optimizer step."""
+        """Combine the weights with the neighbours' and return the result. Called every `self.tau` optimizer steps."""
         return mix(weights)
 
     def merge(self, weights: Tensor, message: Message, state: State) -> Tensor:

@@ -46,7 +46,7 @@ class Choco(UpdateRule, ABC):
         self.size = len(weights)
         if self.start == "zero":
             return {"public": torch.zeros_like(weights), "mixed": torch.zeros_like(weights)}
-        # Workers are only known to have equal weights at step 0. A later start needs one uncompressed exchange.
+        # "mixed" is the neighbourhood average of "public". Only at step 0, with equal weights, is it known locally.
         weights_are_equal = getattr(self, "step", 0) == 0
         return {"public": weights.clone(), "mixed": weights.clone() if weights_are_equal else None}
 

@@ -1,4 +1,4 @@
-"""Periodically looks for tensors that change during training but are missing from the exchanged flat vector."""
+"""Periodically looks for tensors that change during training but are not exchanged, such as newly unfrozen layers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _FROZEN_CHECK_INTERVAL_STEPS = 100
 
 
 class AddedTensorSearch:
-    """Warns about trained tensors outside the flat vector. The subclass `AddedTensorGroups` exchanges them instead.
+    """Warns about tensors that change during training but are not exchanged between the workers.
 
     Attributes:
         harmless_reasons: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all
@@ -32,11 +32,11 @@ class AddedTensorSearch:
         self.harmless_reasons: set[str] = set()
 
     def values_by_name(self) -> dict[str, Tensor]:
-        """Return the extra tensors to checkpoint. Empty here, because only the subclass exchanges extra tensors."""
+        """Return the separately exchanged tensors to checkpoint. This base class only warns, so it has none."""
         return {}
 
     def load_by_name(self, values: dict[str, Tensor]) -> None:
-        """Restore checkpointed tensors outside the flat vector, even if this worker has not unfrozen them yet."""
+        """Load the checkpointed values of tensors such as late-unfrozen layers, even if they are still frozen here."""
         tensors_by_name = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
         for name, tensor in (tensors_by_name | self.values_by_name()).items():
             if tensor is not None and name in values:
@@ -48,7 +48,7 @@ class AddedTensorSearch:
             self.update(compare_values=is_early_step or process_steps % _FROZEN_CHECK_INTERVAL_STEPS == 0)
 
     def update(self, compare_values: bool) -> None:
-        """Search for changing tensors outside the flat vector, unless the job can never have a second worker."""
+        """Look for tensors that change but are not exchanged, unless the job can never have a second worker."""
         if self._job.directory.capacity > 1:
             self._handle_added_tensors({added.name: added for added in self.tensors.search(compare_values)})
 

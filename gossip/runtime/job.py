@@ -44,7 +44,7 @@ SHM_DIR_ENV = "GOSGD_JOB"
 """Environment variable in which the launcher passes the path of the shared-memory directory to its workers."""
 
 REPLICA_DIR_ENV = "GOSGD_REPLICA"
-"""Environment variable with the rendezvous directory for the processes of one worker in a multi-host job."""
+"""Environment variable with the directory in which a multi-process worker's ranks rendezvous in a multi-host job."""
 
 _log = logging.getLogger("gosgd")
 _SLOW_RENDEZVOUS_S = 10.0
@@ -52,14 +52,14 @@ _LARGE_SIMULATION_WORKERS = 16
 COLLECTIVE_TIMEOUT_S = 300.0
 
 _stores: list[Store] = []
-"""Keeps each exchange's rendezvous store alive, because rank 0's store object may own the TCPStore server."""
+"""References that keep the rendezvous stores alive: freeing rank 0's store could shut down the TCPStore server."""
 
 
 _job_factories: list[Callable[[], Job]] = []
 
 
 def register_job_factory(factory: Callable[[], Job]) -> None:
-    """Make `Job.from_environment` call `factory`. In `gosgd run`, the environment is set up for the user's script."""
+    """Make `Job.from_environment` return `factory()` instead of reading RANK and WORLD_SIZE, as `gosgd run` needs."""
     _job_factories.append(factory)
 
 
@@ -94,7 +94,7 @@ class Job:
         """Create the job from the environment variables of gosgd or torchrun. Without them, the job has one worker.
 
         Args:
-            shard: this process's model shard, if any. The job then connects the same shard of every replica.
+            shard: this process's position in a sharded model. It then exchanges with the same shard of other replicas.
 
         Raises:
             UserError: the environment is incomplete, or the store at MASTER_ADDR cannot be reached.
@@ -165,7 +165,7 @@ class Job:
 
         Args:
             name: prefix of the keys.
-            own_replica: whether the store is only for this worker's processes, which share a host.
+            own_replica: whether to share the store only among the processes (FSDP or DDP ranks) of this worker.
         """
         if self.hosts is None or self.supervised or own_replica:  # a local file survives the failure of other hosts
             # Use a separate file per store, because a process killed during a write blocks all readers of that file.
@@ -233,13 +233,13 @@ def _env_int(name: str, default: int) -> int:
 
 
 def _key_prefix(shard: Shard | None) -> str:
-    """Return a store key prefix that is unique to this restart attempt and the most recently created exchange."""
+    """Return a key prefix that keeps torchrun restarts and successive `Job` objects apart in the shared store."""
     exchange_id = f"{len(_stores)}.{shard.index}" if shard else str(len(_stores))
     return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange_id}"
 
 
 def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
-    """Rendezvous through torchrun's store and create this exchange's shared-memory directory on each host."""
+    """Discover the job's hosts through torchrun's store, and create a shared-memory directory on each host."""
     if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
         raise UserError(
             f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"

@@ -19,7 +19,7 @@ class ServerSupervision(ParameterServerTraits):
 
 
 class Coordination(MethodTraits):
-    """Legacy form of `MethodTraits` whose constructor binds it to a worker's exchange."""
+    """Backward-compatible `MethodTraits` that takes the worker's `Exchange` as a constructor argument."""
 
     def __init__(self, exchange: Participant) -> None:
         super().__init__()
@@ -27,15 +27,15 @@ class Coordination(MethodTraits):
 
 
 class RejoiningCoordination(Coordination, RejoiningTraits):
-    """Legacy form of `RejoiningTraits` whose constructor binds it to a worker's exchange."""
+    """Backward-compatible `RejoiningTraits` that takes the worker's `Exchange` as a constructor argument."""
 
 
 class GossipCoordination(RejoiningCoordination, GossipTraits):
-    """Legacy form of `GossipTraits` whose constructor binds it to a worker's exchange."""
+    """Backward-compatible `GossipTraits` that takes the worker's `Exchange` as a constructor argument."""
 
 
 class CollectiveCoordination(Coordination, LockstepTraits):
-    """Legacy form of `LockstepTraits` whose constructor binds it to a worker's exchange."""
+    """Backward-compatible `LockstepTraits` that takes the worker's `Exchange` as a constructor argument."""
 
     def __init__(self, exchange: CollectiveParticipant, equal_weights: bool = False) -> None:
         super().__init__(exchange)

@@ -52,8 +52,8 @@ class TraceRecorder:
     """Writes the events of one worker process.
 
     Args:
-        updates: whether to also store every local update, which costs one weight vector per step.
-        about: header fields for the replay: parameter count, dtype and number of workers.
+        updates: whether to also store each optimizer step's weight change, which costs one model copy per step.
+        about: metadata for the file header: parameter count, dtype and number of workers.
         job_step: returns the current step of the learning-rate schedule. If None, the local step is used.
 
     Raises:
@@ -80,7 +80,7 @@ class TraceRecorder:
         self._save_snapshot(vector)
 
     def center(self, vector: Tensor) -> None:
-        """Record the initial central weights of a resumed run."""
+        """Record the central (parameter server's) weights from which a resumed run starts."""
         self._write({"do": "center"}, vector)
 
     def update(self, vector: Tensor, step: int, lr_factor: float = 1.0) -> None:
@@ -91,12 +91,12 @@ class TraceRecorder:
         self._save_snapshot(vector)
 
     def move(self, event_type: str, vector: Tensor, **fields: Any) -> None:
-        """Record a mixing operation (see gosgd.gossip.communication_matrices) that resulted in `vector`.
+        """Record a communication event, after which this worker's weights are `vector`.
 
         Args:
-            event_type: the event type: `push`, `merge`, `average`, `elastic`, `fetch`, `flush`, `mix` or `blend`.
-            fields: event data. Messages have `message`, `part` (element range) and `weight`. `turn` and `at` are the
-                sequence numbers of collectives and server updates. `terms` has a blend's coefficients by worker.
+            event_type: name of the operation, such as `push` (send a message), `merge` or `average`.
+            fields: data needed to replay it: `message` (id), `part` (element range), `weight` (merge coefficient),
+                `terms` (coefficients by worker), and the sequence number `turn` (collectives) or `at` (server updates).
         """
         self._write({"do": event_type, **fields})
         self._save_snapshot(vector)

@@ -59,7 +59,7 @@ class Tracer:
             self._recorder.place(self._flat.vector, step)
 
     def center(self, center: Tensor, step: int) -> None:
-        """Record the initial central weights on worker 0. Skipped at step 0, where they equal the initial weights."""
+        """Record the central (parameter server's) weights of a resumed run, on rank 0 only."""
         if self._recorder is not None and self._worker_id == WorkerId(0, 0) and step > 0:
             self._recorder.center(center)
 
@@ -69,7 +69,7 @@ class Tracer:
             self._recorder.update(self._flat.vector, step, self.lr_factor())
 
     def move(self, event_type: str, **fields: Any) -> None:
-        """Record a mixing operation; see `TraceRecorder.move`."""
+        """Record a communication event, such as sending or merging weights. `TraceRecorder.move` lists the fields."""
         if self._recorder is not None:
             self._recorder.move(event_type, self._flat.vector, **fields)
 

@@ -33,10 +33,10 @@ class MatrixConsistencyCheck:
         self._is_training = self._any_worker_training = True
 
     def announce(self, moves: Sequence[Mix], error_message: str, settings: object = None) -> Callable[[], None]:
-        """Start comparing matrices and settings across workers, and check the comparisons that have completed.
+        """Start an asynchronous check that all workers passed the same mixing matrices and `settings`.
 
-        Returns a thread-safe function that waits for this comparison. A mismatch raises `ConfigError` with the message
-        that was passed for the failed comparison.
+        Returns a thread-safe function that waits for the result. On a mismatch, that function or a later call of this
+        method raises `ConfigError(error_message)`.
         """
         edge_crc, entry_sum = zlib.crc32(repr(settings).encode()), 0.0
         for position, op in enumerate(moves, 1):

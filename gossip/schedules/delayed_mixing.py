@@ -39,7 +39,7 @@ def extra_model_copies(dimension: int) -> float:
 
 @dataclass
 class PendingTransfer:
-    """An exchange that has started, but has not been applied."""
+    """A background weight exchange whose result has not been applied to the model yet."""
 
     due: int  # the step at which the result is applied
     mix: Callable[[Tensor], object] = lambda bucket: None  # collective that mixes a bucket in place; no-op by default
@@ -54,7 +54,7 @@ _CHECKPOINTED_FIELDS = ("due", "mass_ratio", "masses", "simulated_ends")
 
 @dataclass
 class _Bucket:
-    """Views of one slice of the flat vectors: `parameter_size` parameter elements, followed by buffer elements."""
+    """A slice of the weights and its work buffers. Elements beyond `parameter_size` belong to module buffers."""
 
     weights: Tensor
     result: Tensor
@@ -68,7 +68,7 @@ class _Bucket:
             self.buffer_snapshot.copy_(self.weights[self.parameter_size :])
 
     def mix(self, transfer: PendingTransfer, scratch: Tensor) -> None:
-        """Mix the snapshot in place. For parameters, store the change due to mixing, so no snapshot must be kept."""
+        """Average `result` with the neighbours. For parameters, keep only the change, which `apply` adds later."""
         parameters = self.result[: self.parameter_size]
         snapshot = scratch[: self.parameter_size].copy_(parameters)
         transfer.mix(self.result)
@@ -107,7 +107,7 @@ class DelayedMixing:
             self._buckets.append(_Bucket(weights, self._mix_result[bucket_slice], buffers, len(weights) - len(buffers)))
 
     def advance(self, next_transfer: PendingTransfer | None) -> None:
-        """Apply the in-flight transfer, if any, and start the next transfer.
+        """Apply the result of the running background exchange to the weights, and start `next_transfer`, if any.
 
         The two are pipelined bucket by bucket, so that a bottleneck link does not idle between transfers.
         """

@@ -78,7 +78,7 @@ def exponential(workers: int) -> Matrix:
 
 
 def one_peer_exponential(workers: int) -> list[Matrix]:
-    """Cycle through the distances of the exponential graph, so that each worker receives from one peer per round."""
+    """Return one matrix per round k, in which each worker averages with the single peer that is 2^k ranks ahead."""
     return [_circulant_average([0, distance], workers) for distance in _powers_of_two_below(workers) or [0]]
 
 
@@ -131,7 +131,7 @@ def _simple_base_graph(workers: int) -> list[Matrix]:
 
 
 def _mix_with_smaller_groups(matrix: Matrix, group: range, later_workers: list[int]) -> None:
-    """Pair each of `later_workers` with a worker of `group`. The remaining workers of `group` average in pairs."""
+    """Fill in `matrix` to mix each of `later_workers` with a partner in `group`. The rest of `group` pair up."""
     peer_weight = len(group) / (len(group) + len(later_workers))
     ranks = list(group)
     for worker in later_workers:

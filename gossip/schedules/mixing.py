@@ -17,7 +17,7 @@ from gosgd.gossip.schedules.push_sum import PushSumWeights
 _EPSILON = 1e-10
 """Norms and spectral gaps below this threshold are treated as zero."""
 _EXACT_CONSENSUS_TEST_ROUNDS = 32
-"""Number of exchanges to try when testing for exact consensus, which some graphs reach only after several periods."""
+"""Matrices to multiply when testing whether a topology averages exactly, which can take several of its periods."""
 _MAX_LISTED_NAMES = 4
 
 
@@ -26,9 +26,9 @@ class MixingRate(NamedTuple):
 
     Attributes:
         factor: asymptotic contraction factor per exchange. The spectral gap is 1 - factor.
-        source: how the factor was computed: from the second eigenvalue of the product over one `period`, from the
-            `expectation` E[K^T K], or from the norm of the `product` of all inspected matrices.
-        exact_after: number of exchanges that reach exact consensus, or None.
+        source: how the factor was computed from the mixing matrices K: "period" uses the second eigenvalue of one
+            period's product, "expectation" uses E[K^T K], and "product" uses the norm of the product of all matrices.
+        exact_after: number of exchanges after which all workers have exactly equal weights, or None.
     """
 
     factor: float
@@ -37,7 +37,7 @@ class MixingRate(NamedTuple):
 
 
 def center_matrix(matrix: Matrix, uses_center: bool) -> Matrix:
-    """Return the matrix that mixes and then subtracts the workers' mean. Unused central weights (row 0) are zeroed."""
+    """Return the matrix that mixes and then subtracts the workers' mean. Row 0 (the server) is zeroed if unused."""
     centered_matrix: Matrix = matrix - matrix[1:].mean(0)
     if not uses_center:
         centered_matrix[0] = 0
@@ -55,7 +55,7 @@ def mixing_rate(exchanges: ExchangeSequence[Mix]) -> MixingRate:
         return MixingRate(1.0, "product")
     with_center = reads_central_weights(ops)
     if any(isinstance(op, PushSumMix) for op in ops) and all(op.preserves_mean for op in ops):
-        # Push-sum matrices have columns, not rows, that sum to 1, so center their transposes instead.
+        # `center_matrix` needs rows that sum to 1, but in push-sum matrices the columns do, so transpose them.
         matrices = [center_matrix(op.matrix.T, False).T for op in ops]
     else:
         masses = PushSumWeights(len(ops[0].matrix) - 1)
@@ -71,7 +71,10 @@ def mixing_rate(exchanges: ExchangeSequence[Mix]) -> MixingRate:
 
 
 def _normalized_product(matrices: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
-    """Return the normalized product of the matrices and the log of each one's effect on the norm. Stops at zero."""
+    """Multiply the matrices, rescaling to unit norm after each to avoid underflow.
+
+    Returns the product and the log of each divided-out norm. The list ends early with -inf if the product vanishes.
+    """
     product = np.eye(len(matrices[0]))
     log_norms: list[float] = []
     for matrix in matrices:
@@ -155,7 +158,7 @@ def convergence_warnings(exchanges: ExchangeSequence[Mix]) -> list[str]:
 
 
 def _adjacency_matrix(ops: Sequence[Mix]) -> NDArray[np.bool_]:
-    """Return the adjacency matrix [receiver, sender] of all rounds combined, ignoring unused central weights."""
+    """Return a boolean matrix whose entry [receiver, sender] is true if any of the operations uses that edge."""
     edges = np.eye(len(ops[0].matrix), dtype=bool)
     for op in ops:
         edges |= op.matrix != 0
@@ -171,7 +174,7 @@ def _transitive_closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
 
 
 def _connected_components(ops: Sequence[Mix]) -> list[tuple[int, ...]]:
-    """Return the rows of the workers in each connected component."""
+    """Return the connected components of the communication graph, as tuples of one-based worker indices."""
     edges = _adjacency_matrix(ops)
     return sorted({tuple((np.flatnonzero(row) + 1).tolist()) for row in _transitive_closure(edges | edges.T)[1:, 1:]})
 

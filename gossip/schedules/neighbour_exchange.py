@@ -15,7 +15,7 @@ from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
 _MAX_SPARSE_DEGREE = 4
-"""Up to this many neighbours share the receive buffer at once. More neighbours send in turn, to keep messages large."""
+"""Maximum in-degree for which the receive buffer is split among all senders. Beyond it, chunks would be too small."""
 
 
 def communicates_via_cpu(group: dist.ProcessGroup | None, device: torch.device) -> bool:
@@ -32,7 +32,6 @@ class MixingTraffic(NamedTuple):
 
     @classmethod
     def of(cls, move: Mix, vector: Tensor) -> MixingTraffic:
-        """Return the network traffic caused by applying the mixing operation `move` to `vector`."""
         if move.all_reduce_coefficients is None:
             return cls(move, vector.nbytes, is_all_reduce=False)
         return cls(move, len(vector) * summation_dtype(vector.dtype).itemsize, is_all_reduce=True)
@@ -50,7 +49,7 @@ class MixingTraffic(NamedTuple):
 
 
 class _P2PBatch(NamedTuple):
-    """One `batch_isend_irecv` call: the vectors to receive and each local vector's receivers, by matrix row."""
+    """Plan for one `batch_isend_irecv` call. Weight vectors are identified by their row in the mixing matrix."""
 
     recv_rows: list[int]
     receivers_by_row: dict[int, list[int]]
@@ -109,7 +108,7 @@ class NeighbourExchange:
             self._mix_chunk(op, {row: tensor[start : start + chunk_numel] for row, tensor in rows.items()}, batches)
 
     def gather(self, move: Mix, message: Tensor) -> Iterator[tuple[int, Tensor]]:
-        """Send `message` unchunked and yield (sender's row, received tensor), each valid until the next yield."""
+        """Send `message` to the neighbours and yield (rank + 1, tensor) for each sender. Tensor memory is reused."""
         self._on_transfer(MixingTraffic(move, message.nbytes, is_all_reduce=False))
         for batch in self._batches(move, max(1, BUFFER_BYTES // message.nbytes)):
             yield from self._send_and_receive({self._rank + 1: message}, batch).items()
@@ -134,7 +133,7 @@ class NeighbourExchange:
         batch_indices = (np.arange(len(receivers)) - np.searchsorted(receivers, receivers)) // max_incoming
         involves_this_rank = (receivers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
         batches: dict[int, _P2PBatch] = {}
-        # NCCL matches messages by order, and rank 0 may send both central and local weights, so sort on both sides.
+        # NCCL ignores tags and matches messages by order, so senders and receivers must sort them identically.
         for batch_index, source, receiver in sorted(
             np.stack([batch_indices, sources, receivers], 1)[involves_this_rank].tolist()
         ):

@@ -72,5 +72,5 @@ class PushSumWeights:
                 period_matrix = period_matrix @ period_matrix
                 period_matrix /= period_matrix.sum(0)
             self.values = period_matrix.sum(1)
-        for op in period:  # otherwise some matrix resets the push-sum weights, so one period reaches the steady state
+        for op in period:  # validates the weights; also reaches the steady state if a matrix resets them to 1
             self.advance(op)

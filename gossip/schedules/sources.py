@@ -85,7 +85,7 @@ def schedule_name(schedule: Any) -> str:
 
 
 def takes_option(schedule: Any, key: str) -> bool:
-    """Return whether a schedule is a function, or the name of one, that accepts a keyword argument."""
+    """Return whether `schedule` is a function, or the import path of one, that accepts the keyword argument `key`."""
     if isinstance(schedule, str) and ":" in schedule and not schedule.lower().endswith(MATRIX_SUFFIXES):
         schedule = import_object(schedule)
     parameters = signature(schedule).parameters.values() if callable(schedule) else ()

@@ -44,7 +44,7 @@ def _graph_to_matrix(graph: Any, where: str) -> Matrix:
 def as_array(given: Any, where: str, workers: int) -> Matrix:
     """Convert an array, tensor, networkx graph or list of these to a float64 array."""
     if is_networkx_graph(given):
-        if len(given) != workers:  # checked here, because a matrix with one extra row (central weights) is also valid
+        if len(given) != workers:  # the later shape check would mistake one extra node for the parameter server
             raise UserError(f"{where}: got a graph of {len(given)} nodes, expected {workers}, one for each worker")
         return _graph_to_matrix(given, where)
     if isinstance(given, list | tuple) and any(map(is_networkx_graph, given)):
@@ -65,10 +65,10 @@ def to_mixing_op(given: Any, workers: int, where: str) -> Mix:
 
 
 def validate_matrix(given: Any, workers: int, where: str) -> Matrix:
-    """Validate a user's matrix and return it as float64 [M + 1, M + 1], with normalized rows (or else columns).
+    """Validate a user's mixing matrix, and rescale its rows (for push-sum, its columns) to sum to exactly 1.
 
-    Normalizing removes rounding errors that would accumulate: with float32 entries of 1/3, the weights would grow by 3%
-    in a million steps.
+    Rounding errors would otherwise accumulate: with float32 entries of 1/3, the weights would grow by 3% in a million
+    steps. The result is float64 with shape [workers + 1, workers + 1]; row 0 is for the central (server) weights.
 
     Raises:
         UserError: the shape is wrong, an entry is negative or not finite, or neither rows nor columns sum to 1.

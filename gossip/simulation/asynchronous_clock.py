@@ -30,7 +30,7 @@ class AsynchronousClock(SimulatedClock):
         self._server_rank = self._cluster.server
         self._broadcast_bytes = 0  # bytes of new weights to broadcast to this worker's DDP ranks before the next step
         self._scheduler: TurnScheduler | None = None
-        self._queue: EventQueue | None = None  # None while another worker holds the event queue
+        self._queue: EventQueue | None = None  # shared simulation state; None unless it is this worker's turn to run
         self._now = 0.0
         self._polling_seconds = 0.0
 
@@ -42,7 +42,7 @@ class AsynchronousClock(SimulatedClock):
         )
         self._is_training = True
         queue = self._acquire_turn()
-        if me.generation == 0 and not queue.skipped:  # resumed workers all start at the latest checkpoint time
+        if me.generation == 0 and not queue.skipped:  # when resuming, continue from the checkpointed simulated time
             queue.network.advance(max(times))
         queue.wait_until(self._worker_id, queue.network.now)
         self._pass_turn()
@@ -55,7 +55,7 @@ class AsynchronousClock(SimulatedClock):
         return [self._now]
 
     def _acquire_turn(self) -> EventQueue:
-        """Block until this worker is the next in simulated time, and return the event queue, which it then owns."""
+        """Block until this worker's event is next in simulated time. Return the event queue, for exclusive use."""
         assert self._scheduler is not None
         if self._queue is None:
             self._queue = queue = self._scheduler.wait()
@@ -106,7 +106,7 @@ class AsynchronousClock(SimulatedClock):
     def send(self, message: Hashable, receiver: int, nbytes: int) -> None:
         if self._queue is not None:
             nbytes = self.simulated_bytes(nbytes)
-            self._broadcast_bytes += nbytes  # estimate the bytes received (and then broadcast) by the bytes sent
+            self._broadcast_bytes += nbytes  # received weights go to all DDP ranks; assume as many arrive as are sent
             self._queue.network.send([Message(message, self._job.rank, receiver, nbytes, self._now)])
 
     def in_flight(self, message: Hashable) -> bool:

@@ -48,7 +48,6 @@ class SimulatedCluster:
         return rank // self.workers_per_node
 
     def network(self) -> Network:
-        """Create an idle network model for point-to-point messages."""
         return Network(
             len(self.bytes_per_s), self.bytes_per_s, self.latency_s, self.workers_per_node, self._intra_node_bytes_per_s
         )

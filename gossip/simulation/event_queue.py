@@ -49,7 +49,7 @@ class EventQueue:
 
     Attributes:
         sent: (start, end) times of delivered messages by sender rank. Each sender removes its own entries.
-        skipped: maps each failed or unresponsive worker to the global step at which it was skipped.
+        skipped: failed or unresponsive workers, with the global step at which the simulation stopped waiting for each.
     """
 
     def __init__(self, workers: int, network: Network) -> None:
@@ -78,12 +78,12 @@ class EventQueue:
         self.network.send([Message(process, sender, receiver, nbytes, self.network.now)])
 
     def mark_idle(self, process: WorkerKey) -> None:
-        """Mark a worker as idle. It is woken after the next event of any worker that is still training."""
+        """Queue a worker that is polling for its peers. It runs again after the next event of a training worker."""
         self._idle_workers.add(process)
 
     @property
     def all_idle(self) -> bool:
-        """Whether all queued workers are idle, in which case simulated time does not advance."""
+        """Whether no worker is waiting for a step or message to complete, so that simulated time cannot advance."""
         return not self._scheduled_workers and not self._blocked_workers
 
     def pop(self) -> WorkerKey | None:

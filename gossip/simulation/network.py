@@ -78,7 +78,7 @@ class Network:
     def clear(self) -> None:
         """Drop all in-flight messages."""
         self.in_flight: list[Hashable] = []
-        # One row per in-flight message, vectorized because there can be thousands. See `_update_transfers` for columns.
+        # One row per in-flight message, in an array as there can be thousands. `_update_transfers` names the columns.
         self._table = np.empty((0, _NUM_COLUMNS))
         self._last_update_time = self.now
         self._next_event_time = math.inf

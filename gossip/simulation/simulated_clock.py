@@ -32,8 +32,8 @@ class SimulatedClock(Clock, ABC):
         processes: number of DDP processes per worker.
 
     Attributes:
-        timeline: (start, end) times of computation and communication in the first steps. Gaps are idle time.
-        first_missed_steps: maps each failed or unresponsive rank to the step at which it was first skipped.
+        timeline: (start, end) times of computation and communication in the first `TIMELINE_STEPS` steps.
+        first_missed_steps: for each failed or unresponsive rank, the first step simulated without it.
     """
 
     simulated = True
@@ -73,7 +73,7 @@ class SimulatedClock(Clock, ABC):
         self._is_training = False
 
     def same_node(self, rank: int, other: int) -> bool:
-        # One worker per node is the default and models no hierarchy, so `peers: hierarchical` treats all peers alike.
+        # With the default of one worker per node, no node layout was configured, so treat all peers as equally close.
         return self._cluster.workers_per_node == 1 or self._cluster.node_index(rank) == self._cluster.node_index(other)
 
     def simulated_bytes(self, nbytes: int) -> int:

@@ -20,7 +20,7 @@ _RNG_STREAM_ID = int.from_bytes(b"jitter", "big")
 
 @lru_cache(maxsize=1)
 def _normal_noise(seed: int, block: int, workers: int, processes: int) -> NDArray[np.float64]:
-    """Return Gaussian noise [workers, steps] for a block of steps, taking the maximum over each worker's processes."""
+    """Return step-time noise [workers, steps]: the maximum of one Gaussian per process, as the slowest one counts."""
     noise = np.random.default_rng([seed, _RNG_STREAM_ID, block]).standard_normal(
         (workers, processes, _NOISE_BLOCK_STEPS)
     )
@@ -72,7 +72,7 @@ class StepTimes:
             block_index, index = divmod(step, _NOISE_BLOCK_STEPS)
             noise = _normal_noise(self._seed, block_index, self._workers, self._processes)[:, index]
             exponents = self._jitter_sigma * noise - self._jitter_sigma**2 / 2
-            seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # np.exp would not match `of` exactly
+            seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # np.exp may round unlike math.exp
         return seconds
 
     def _call_step_time_fn(self, rank: int, step: int) -> float:

@@ -97,7 +97,7 @@ class SynchronousClock(SimulatedClock):
     ) -> None:
         if not self._is_training or not len(senders):
             return
-        # Simulating a round is quadratic in the number of messages, so rank 0 does it and broadcasts the result.
+        # Computing the arrival times is quadratic in the message count, so rank 0 does it and broadcasts the result.
         if self._job.rank == 0:
             time_spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
         else:
@@ -145,7 +145,7 @@ class SynchronousClock(SimulatedClock):
         return self._step_start_time
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
-        if began > self._step_start_time:  # the other workers have taken steps while this worker was absent
+        if began > self._step_start_time:  # this worker has rejoined after missing steps that its peers took
             self.first_missed_steps.setdefault(self._job.rank, self._step)
         for rank in range(self._job.workers):
             self._step_durations[rank] = seconds.get(rank, 0.0)

@@ -32,7 +32,7 @@ _log = logging.getLogger("gosgd")
 _POLL_S = 0.25
 _MAX_POLL_S = 10.0
 SUSPEND_TIMEOUT_S = 20.0
-"""Timeout for a worker suspended by a signal or debugger. Workers that are merely slow never time out."""
+"""Seconds until the simulation continues without a worker paused by a signal or debugger. Slow workers are exempt."""
 _STARTUP_TIMEOUT_S = 300.0
 _NO_HOLDER = "nobody"
 
@@ -47,7 +47,10 @@ def _parse_worker_key(name: str) -> WorkerKey:
 
 
 class TurnScheduler:
-    """Gives one worker at a time exclusive access to the event queue. `initial` is used if no queue exists yet."""
+    """Lets worker processes run one at a time, in order of simulated time, by passing an event queue between them.
+
+    The first worker to start creates the shared queue from `initial`.
+    """
 
     def __init__(self, directory: ShmDirectory, view: JobView, me: WorkerKey, initial: EventQueue) -> None:
         self._shm_directory = directory
@@ -59,8 +62,8 @@ class TurnScheduler:
         self._turn_dir = f"{self._turns_dir}/turn-{self._name}"
         self._file = f"{self._turn_dir}/queue"
         self._temp_file = f"{self._turn_dir}/{self._name}"
-        # Polling detects a failed worker. One detector is enough, so higher ranks poll less often to save CPU time.
-        # A restarted worker polls quickly, because it also asks to rejoin the event queue when it polls.
+        # Waiting workers poll to see if the running worker has died. One is enough, so higher ranks poll less often.
+        # A restarted worker polls at the full rate, because its polls also ask the others to schedule it again.
         rank, generation = me
         self._poll_s = _POLL_S if generation else min(_POLL_S * max(1, rank - 2), _MAX_POLL_S)
         if not self._turns_dir.exists():
@@ -68,7 +71,7 @@ class TurnScheduler:
         wakeup_pipe = self._turns_dir / f"{self._name}.bell"
         os.mkfifo(wakeup_pipe, 0o600)
         self._wakeup_fd = os.open(wakeup_pipe, os.O_RDWR | os.O_NONBLOCK)
-        os.write(self._wakeup_fd, b"!")  # check the queue once: a wake-up sent before the pipe existed was lost
+        os.write(self._wakeup_fd, b"!")  # wake this worker once, in case a peer tried to before the pipe existed
         self._poller = select.poll()
         self._poller.register(self._wakeup_fd, select.POLLIN)
         write_shm_text(self._turns_dir / f"{self._name}.pid", str(os.getpid()))
@@ -85,9 +88,9 @@ class TurnScheduler:
             shutil.rmtree(temp_dir)
 
     def pass_turn(self, queue: EventQueue) -> None:
-        """Hand the queue to the next worker. To get another turn, this worker must have scheduled itself first."""
+        """Let the worker with the earliest event run next. The caller must add itself to `queue` first to run again."""
         next_worker = _format_worker_key(queue.pop())
-        # Ignore missing files: a peer took the queue after a timeout, or the next worker has no wake-up pipe yet.
+        # Files are missing if a peer has timed this worker out, or if the next worker has not started. Both are safe.
         with contextlib.suppress(FileNotFoundError):
             with open(self._temp_file, "wb", buffering=0) as temp_file:
                 temp_file.write(pickle.dumps(queue))
@@ -98,7 +101,7 @@ class TurnScheduler:
             os.close(wakeup_pipe)
 
     def wait(self) -> EventQueue:
-        """Wait for this worker's turn, and return the queue."""
+        """Block until this worker is the next to run in simulated time, and return the shared event queue."""
         # Count polls instead of wall time, so that suspending the whole job (Ctrl-Z) does not trigger timeouts.
         last_holder_state, num_polls, poll_s = None, 0, self._poll_s
         while True:
@@ -119,7 +122,7 @@ class TurnScheduler:
                     self._revoke_turn(turn_dir, holder)
 
     def _load_queue(self) -> EventQueue | None:
-        """Load the queue and enqueue workers that asked to rejoin. Return None if it is not this worker's turn."""
+        """Read the event queue and add restarted or timed-out workers to it. Return None while another worker runs."""
         try:
             with open(self._file, "rb", buffering=0) as file:
                 queue: EventQueue = pickle.loads(file.read())
@@ -133,14 +136,17 @@ class TurnScheduler:
         return queue
 
     def _turn_timeout(self, holder: str) -> float | None:
-        """Return how long to wait before taking the event queue from `holder`, or None if it is running normally."""
+        """Return the seconds after which the simulation continues without `holder`, the worker that all others await.
+
+        Returns 0 if that worker is dead, and None (no timeout) if its process is running normally.
+        """
         if holder == _NO_HOLDER:
             return 0.0
         worker_id = WorkerId(*_parse_worker_key(holder))
         if not self._view.has_joined(worker_id.rank):
             return 0.0 if self._shm_directory.given_up(worker_id.rank) else _STARTUP_TIMEOUT_S
         is_dead = self._view.dead(worker_id)
-        # A worker that exits cleanly (`gone`) counts as dead but may still hand the queue on, so do not preempt it.
+        # `dead` is also true during a clean exit (`gone`), but such a worker will still wake the next one itself.
         if is_dead and not self._view.status(worker_id).gone:
             return 0.0
         try:
@@ -153,7 +159,7 @@ class TurnScheduler:
         return SUSPEND_TIMEOUT_S if process_state in ("T", "t") else None
 
     def _revoke_turn(self, turn_dir: Path, holder: str) -> None:
-        """Take the event queue from an unresponsive worker and hand it on, unless another worker does so first."""
+        """Skip the unresponsive worker `holder` and let the next worker run, unless a peer has already done so."""
         (self._rejoin_requests_dir / holder).unlink(missing_ok=True)
         try:
             turn_dir.rename(self._turn_dir)

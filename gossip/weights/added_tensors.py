@@ -1,4 +1,4 @@
-"""Finds *added tensors*, which change during training but are not part of the exchanged flat vector."""
+"""Finds tensors that change during training but are not in `FlatParameters`, such as layers unfrozen later."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _COPY_RTOL = 0.5
 
 
 class AddedTensor(NamedTuple):
-    """A tensor outside the exchanged vector.
+    """A parameter or optimizer state that was not among the exchanged weights when training started.
 
     Attributes:
         name: identifies the tensor across workers.
-        find: returns the current tensor, because an optimizer may replace or remove it.
-        reason: why the tensor must be exchanged, or an empty string if it has not changed so far.
+        find: looks up the tensor on each use, because an optimizer may replace or remove it.
+        reason: text that explains why the tensor needs exchanging; empty for a frozen, unchanged parameter.
     """
 
     name: str
@@ -39,7 +39,7 @@ class AddedTensor(NamedTuple):
 
 
 class AddedTensorFinder:
-    """Finds the module and optimizer tensors that are not part of the exchanged flat vector."""
+    """Finds parameters and optimizer-held weight copies that `FlatParameters` does not cover."""
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module]) -> None:
         self._flat = flat
@@ -50,7 +50,7 @@ class AddedTensorFinder:
         self.optimizers: list[Optimizer] = []
 
     def search(self, compare_values: bool) -> list[AddedTensor]:
-        """Return all floating-point tensors outside the vector that may have to be exchanged.
+        """Return the floating-point tensors that are not in `FlatParameters` but could drift apart between workers.
 
         Args:
             compare_values: whether to check frozen parameters for changes, which synchronizes the device.

@@ -14,9 +14,9 @@ from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
 _CHUNK_NUMEL = 1 << 18
 """Number of elements per worker that are processed at a time."""
 _BLOCK_SIZE, _SAMPLED_BLOCKS = QUANT_GROUP_SIZE, 64
-"""Size and number of the sampled blocks. The size matches the int8 quantization group, so each block has one scale."""
+"""Weight distances are estimated from random blocks. A block is one int8 quantization group, so it has one scale."""
 _MAX_PENDING_DISTANCES = 64
-"""Maximum number of distance samples queued on the GPU. Older ones would barely affect the moving average."""
+"""Maximum number of weight distances kept unread on the GPU. Older ones would barely affect the moving average."""
 
 
 class Consensus(NamedTuple):
@@ -25,7 +25,7 @@ class Consensus(NamedTuple):
     Attributes:
         vector: the flat consensus weights, shape [D].
         error: sum of the workers' squared distances from their mean.
-        steps: the global step at which each included worker published its weights.
+        steps: the global step of each worker's weight snapshot in the average.
     """
 
     vector: Tensor

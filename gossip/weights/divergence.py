@@ -53,7 +53,7 @@ class AsyncRms:
     """The root mean square of a vector, computed asynchronously on GPUs. It is NaN or infinite if any element is.
 
     Args:
-        record: the `event_recorder` for the vector's device.
+        record: records an event on the vector's current stream, to detect completion. None on the CPU.
         squares: the precomputed sum of squares of a CPU vector, if available.
     """
 
@@ -97,7 +97,7 @@ class DivergenceMonitor:
     sharded worker report a divergence at the same step.
 
     Attributes:
-        suspects_divergence: whether a measurement exceeded the limit, in which case `find_divergence` must be called.
+        suspects_divergence: whether the weights looked non-finite or too large. `find_divergence` must then confirm it.
     """
 
     def __init__(self, flat: FlatParameters, shard: Shard) -> None:

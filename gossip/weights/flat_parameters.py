@@ -42,7 +42,7 @@ class _TensorInfo(NamedTuple):
     padded_shape: torch.Size  # shape of the local tensor, including FSDP2's padding
     places: list[
         tuple[_ModuleTensorDict, str]
-    ]  # each (`_parameters` or `_buffers` dict, key) under which it is registered
+    ]  # every (module._parameters or module._buffers, key) that holds the tensor; tied weights have several
 
     @property
     def sharded(self) -> bool:
@@ -65,7 +65,7 @@ def _check_not_wrapped(model: nn.Module) -> None:
 
 
 class _FlatView(NamedTuple):
-    """Links a slice of the flat vector to a model tensor and to the module entry `store[key]` that holds it."""
+    """A model tensor and its slice of the flat vector. `store` is the module's `_parameters` or `_buffers` dict."""
 
     name: str
     part: Tensor  # the slice of the flat vector
@@ -145,7 +145,7 @@ class FlatParameters:
             template = template.new_empty(0, dtype=dtype)
         buffers = [info for info in _collect_tensors(model, "_buffers") if id(info.whole) not in local_ids]
         buffers = [info for info in buffers if _is_compatible_buffer(info, template) and _is_finite(info.tensor)]
-        entries = parameters + buffers  # buffers go last, so that weight distances can easily exclude them
+        entries = parameters + buffers  # buffers go last, so that the parameters form one contiguous prefix
         align_numel = _ALIGNMENT_BYTES // template.element_size()
         sizes = [-(-entry.padded_shape.numel() // align_numel) * align_numel for entry in entries]
         self.parameter_size = sum(sizes[: len(parameters)])
@@ -201,7 +201,7 @@ class FlatParameters:
         self._frozen = [
             (entry.whole, description[-1]) for entry, description in zip(frozen_params, frozen_specs, strict=True)
         ]
-        # Integer-quantized weights (bitsandbytes) also count as frozen, but are left out of the fingerprint.
+        # Also track integer-quantized weights (bitsandbytes) as frozen, but do not compare them across workers.
         self._frozen += [
             (entry.whole, _frozen_checksum(entry)) for entry in all_parameters if not _is_float_or_complex(entry.tensor)
         ]
@@ -209,7 +209,7 @@ class FlatParameters:
         self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
 
     def local_tensors(self) -> dict[str, Tensor]:
-        """Return the tensors that the `local` patterns exclude from the exchange, by name."""
+        """Return, by name, the tensors that the user's `local` glob patterns keep private to this worker."""
         return local_tensors(self._modules, self._local_patterns)
 
     def local_ids(self) -> set[int]:
@@ -265,11 +265,11 @@ class FlatParameters:
 
     @property
     def mirrors_outdated(self) -> bool:
-        """Whether the flat vector has changed since it was last copied to the parameters that have separate storage."""
+        """Whether parameters that are copies (not views) of the flat vector are missing its latest changes."""
         return bool(self._mirrors) and self.vector._version != self._version
 
     def synchronize(self) -> None:
-        """Sync the parameters that have separate storage with the flat vector. The vector wins if it was modified."""
+        """Copy parameters that are not views of the flat vector into it, or the reverse if the vector was modified."""
         if self.mirrors_outdated:
             self.write_back()
             return
@@ -279,7 +279,7 @@ class FlatParameters:
             mirror.part.copy_(mirror.tensor.detach())
 
     def write_back(self, elements: slice | None = None) -> None:
-        """Mark a slice of the flat vector (default: all) as modified, and copy it to separately stored parameters."""
+        """Record a write to `elements` of the flat vector (default: all), and update parameters that are not views."""
         if elements is None:
             self._note_unknown_changes()
         else:
@@ -338,7 +338,10 @@ class FlatParameters:
             self._version = self.vector._version
 
     def forget_moved_model(self) -> bool:
-        """Detach from the model if it was cast or moved since the last step, and return whether that happened."""
+        """Drop the references to the model if it was cast or moved, as its tensors no longer alias the flat vector.
+
+        Returns whether that happened. The vector keeps its weights.
+        """
         try:
             self._restore_views()
         except UserError:
@@ -372,7 +375,7 @@ class FlatParameters:
                 )
 
     def reshard(self) -> None:
-        """Refresh parameter copies and drop FSDP2's gathered weights, so the next forward pass uses current values."""
+        """Make the next forward pass see the flat vector's values: update copied parameters and reshard FSDP2."""
         self._catch_up()
         sharded_replicas.reshard(self.model)
 

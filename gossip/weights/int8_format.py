@@ -30,7 +30,7 @@ class Int8Message(NamedTuple):
 
 @dataclass(frozen=True)
 class Int8Layout:
-    """Describes which elements of a weight block are quantized, and where they are stored in the message.
+    """Describes which elements of a slice of the flat weights are sent as int8, and their position in the message.
 
     Module buffers are not quantized, because a small running variance could become zero and constants would change.
     """
@@ -44,8 +44,8 @@ class Int8Layout:
     def of(cls, part: range, parameter_size: int, dtype: torch.dtype) -> Int8Layout:
         """Return the layout for the range `part` of a vector whose first `parameter_size` elements are parameters.
 
-        Groups are aligned to the start of the vector, not the block. If tensor sizes are multiples of
-        `QUANT_GROUP_SIZE`, no group then spans two tensors, whose magnitudes may be very different.
+        Quantization groups (elements that share a scale) are aligned to the start of the whole vector. If tensor sizes
+        are multiples of `QUANT_GROUP_SIZE`, no group then spans two tensors, whose magnitudes may be very different.
         """
         head_numel = min(-part.start % QUANT_GROUP_SIZE, len(part))
         num_groups = max(0, min(part.stop, parameter_size) - part.start - head_numel) // QUANT_GROUP_SIZE

@@ -1,4 +1,4 @@
-"""Finds the parameters and buffers that the option `local` keeps out of the exchange."""
+"""Finds the parameters and buffers that each worker keeps private, as selected by the `exchange.local` patterns."""
 
 from __future__ import annotations
 
@@ -44,6 +44,6 @@ def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict
 
 
 def layer_patterns(names: Iterable[str]) -> str:
-    """Suggest one glob pattern per layer for error messages, last layer first, since users usually keep heads local."""
+    """Format example glob patterns for an error message. The last layer comes first, as users most often want it."""
     layers = dict.fromkeys(f"{name.rpartition('.')[0]}.*" if "." in name else name for name in names)
     return clip(", ".join(reversed(layers)), 200)

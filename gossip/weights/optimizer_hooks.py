@@ -1,4 +1,4 @@
-"""Optimizer hooks that are hidden from torch.compile, which would otherwise trace the exchange along with the step."""
+"""Optimizer hooks that run eagerly, so that compiling `optimizer.step()` does not trace their communication code."""
 
 from __future__ import annotations
 

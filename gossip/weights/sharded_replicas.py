@@ -91,7 +91,7 @@ class Shard:
     index: int = 0  # rank of this process within the worker
     count: int = 1  # number of processes in the worker
     group: dist.ProcessGroup | None = None  # the worker's process group, or None for the default group
-    start: str = ""  # unique id of this launch of the worker's processes; only set under `gosgd train`
+    start: str = ""  # id that changes whenever `gosgd train` restarts this worker; empty with other launchers
     others: tuple[int, ...] = ()  # PIDs of the processes that this process has spawned
 
     def agree(self, *numbers: int) -> list[int]:
@@ -99,7 +99,7 @@ class Shard:
         return [int(number) for number in self.sum(*(numbers if self.index == 0 else [0] * len(numbers)))]
 
     def any(self, condition: bool) -> bool:
-        """Return whether the condition holds on any shard. Outside `gosgd train`, return the local value."""
+        """All-reduce a logical OR over this worker's processes if gosgd launched them; otherwise return `condition`."""
         return self.sum(condition)[0] > 0 if self.start else condition
 
     def sum(self, *numbers: float) -> list[float]:
@@ -118,7 +118,7 @@ class Shard:
         return flag, work
 
     def group_with_replicas(self, replicas: int, backend: str | None = None) -> dist.ProcessGroup:
-        """Create the process group that connects this shard index across replicas. Every rank must call this."""
+        """Create a process group of the ranks that hold the same shard in each replica. Every rank must call this."""
         ranks = [[replica * self.count + index for replica in range(replicas)] for index in range(self.count)]
         return create_subgroups(ranks, backend=backend)
 

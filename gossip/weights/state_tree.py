@@ -21,7 +21,7 @@ _INT64_LIMIT = 1 << 63
 
 
 def to_tree(state: Any) -> tuple[Any, dict[str, Tensor | ShardedTensorSlices]]:
-    """Convert a state to a tree and its tensors, which are named after their paths.
+    """Split nested state into a JSON-serializable tree and a dict of its tensors, keyed by their dotted paths.
 
     Raises:
         UserError: the state contains a value of an unsupported type; the message contains its path.

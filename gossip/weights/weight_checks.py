@@ -25,7 +25,7 @@ class WeightChecks:
         self._flat.check_complete()
 
     def warn_about_no_steps(self) -> None:
-        """Warn that the exchange is closing without ever having been stepped."""
+        """Warn at shutdown that `Exchange.step()` was never called, so no weights were exchanged."""
         _log.warning(
             "worker %d: the exchange has taken no step, so it has exchanged nothing; pass gosgd.attach() the optimizer"
             " whose step() your training loop calls, or call exchange.step() after each update",

@@ -30,7 +30,7 @@ class _CallComparison(NamedTuple):
 
 
 class CallCheck:
-    """Compares this worker's `mix` calls with its peers'. `group` must be a gloo group with no other P2P traffic."""
+    """Checks that all workers make the same collective `mix` calls. `group` is a gloo group with no other P2P use."""
 
     def __init__(self, name: str, group: dist.ProcessGroup) -> None:
         self._name = name
@@ -38,7 +38,7 @@ class CallCheck:
         self._pending: deque[_CallComparison] = deque()
 
     def announce(self, description: str, neighbours: Iterable[int] = ()) -> None:
-        """Start a non-blocking comparison of the current call's description with the neighbouring ranks."""
+        """Send `description` to the neighbouring ranks and start receiving theirs, for `wait` to compare later."""
         group = self._group
         text = description.encode()
         if len(text) > _DESCRIPTION_BYTES:

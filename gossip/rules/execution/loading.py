@@ -83,7 +83,10 @@ def accepts(rule: UpdateRule, hook: str, arguments: int) -> bool:
 
 
 def has_merge_hook(given: Any) -> bool:
-    """Return whether a rule implements GoSGD's `merge` hook. A `merge` that the rule calls itself is only a helper."""
+    """Return whether an update rule overrides `merge` to customize how GoSGD applies received weights.
+
+    A method named `merge` that the rule's other methods call is taken to be an unrelated helper.
+    """
     target, _ = _resolve_rule(given)
     target = target.func if isinstance(target, functools.partial) else target
     rule_class: Any = target if isinstance(target, type) else type(target)
@@ -144,7 +147,7 @@ def _check_interface(rule: UpdateRule, method: Method) -> None:
             actual_signature = signature(getattr(rule, hook))
             raise UserError(f"rule {name}: got {hook}{actual_signature}, expected {hook}({', '.join(parameters)})")
     for reserved in ("rank", "workers", "step", "lr", "shapes"):
-        if hasattr(rule, reserved):  # such as the rank of a low-rank compressor, or a server's learning rate
+        if hasattr(rule, reserved):  # gosgd would overwrite it, even if `rank` meant a low-rank compressor's rank
             raise UserError(
                 f"rule {name}: got an attribute `{reserved}`, which is reserved for gosgd, expected another name"
             )

@@ -19,11 +19,11 @@ from gosgd.utils.errors import ConfigError
 
 @dataclass(frozen=True)
 class Mixer:
-    """Implements `MixFunction` for one call of a hook.
+    """The `mix` argument of an `UpdateRule` method, which averages or gathers tensors across neighbouring workers.
 
     Attributes:
-        where: names the hook and the step in error messages.
-        calls: detects mismatched calls between workers; None with a single worker.
+        where: the calling method and training step, for error messages.
+        calls: checks that all workers make the same `mix` calls; None with a single worker.
     """
 
     where: str

@@ -1,4 +1,4 @@
-"""Copies between a model's parameters and the flat vectors that a rule sees.
+"""Copies between a model's parameters and the flat vectors that are passed to an `UpdateRule`.
 
 Unlike `FlatParameters.vector`, these have no padding, no buffers and no memory format. Padding would change norms,
 means and top-k selections.
@@ -21,17 +21,17 @@ class ParameterVectors:
         self.size = sum(self._sizes)
 
     def weights(self) -> Tensor:
-        """Return a copy [D] of the parameters."""
+        """Return a flattened copy of the parameters."""
         return self._join(self._flat.parameters)
 
     def gradient(self) -> Tensor:
-        """Return a copy [D] of the gradients, with zeros for the parameters that have none."""
+        """Return a flattened copy of the gradients, with zeros for the parameters that have none."""
         return self._join(self._dense_gradients())
 
     def set_weights(self, vector: Tensor) -> None:
         torch._foreach_copy_(self._flat.parameters, self._split(vector))
         self._flat.synchronize()
-        self._flat.write_back(slice(0, self._flat.parameter_size))  # marks the range for broadcast to the DDP replicas
+        self._flat.write_back(slice(0, self._flat.parameter_size))  # so this worker's DDP ranks get the new weights
 
     def set_gradient(self, vector: Tensor) -> None:
         torch._foreach_copy_(self._dense_gradients(), self._split(vector))

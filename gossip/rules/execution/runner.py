@@ -34,7 +34,7 @@ class RuleRunner:
         show: prints a message for the user.
 
     Attributes:
-        hooks_updates: whether `attach` installs an `UpdateHook`.
+        hooks_updates: whether `attach` registers a hook that runs before each optimizer update.
         after_gradient: callback that runs after the rule has replaced the gradients.
     """
 
@@ -90,7 +90,7 @@ class RuleRunner:
 
     @torch.no_grad()
     def start(self, step: int, group: dist.ProcessGroup | None) -> None:
-        """Create the rule's initial state. `group` is used to detect mismatched calls, and is None for one worker."""
+        """Create the rule's initial state. Workers compare their `mix` calls over `group` (None for one worker)."""
         self._call_check = None if group is None else CallCheck(self._name, group)
         for hook in self._hooks:
             hook.take_over_scaling()
@@ -103,7 +103,7 @@ class RuleRunner:
         self._attributes = self._attribute_versions()
 
     def _without_autocast(self) -> torch.autocast:
-        """Hooks may run inside a script's autocast block, where a matmul would round the rule's state."""
+        """Disable autocast, which the user's script may have enabled, so that the update rule keeps full precision."""
         return torch.autocast(self._flat.vector.device.type, enabled=False)
 
     # ---- steps
@@ -121,7 +121,7 @@ class RuleRunner:
 
     @torch.no_grad()
     def change_gradient(self, move: Mix | None) -> None:
-        """Run the rule's `gradient` hook and write back the result. `move` is None in rounds without an exchange."""
+        """Replace the gradients with the rule's. `move` is the current mixing matrix, or None to mix with no peer."""
         if self._gradient_step == self._rule.step:
             raise ConfigError(
                 f"rule {self._name}: got a second gradient in step {self._rule.step}, expected one; call"
@@ -145,7 +145,7 @@ class RuleRunner:
 
     @torch.no_grad()
     def exchange(self, move: Mix) -> None:
-        """Update the parameters with the rule's `exchange` hook, and apply the plain mixing matrix to the buffers."""
+        """Mix weights with the neighbours: parameters through the rule's `exchange`, module buffers by averaging."""
         assert self._neighbours is not None
         default_mixed = self._flat.vector
         if self.overrides("exchange"):
@@ -160,7 +160,7 @@ class RuleRunner:
     def merge(self, load: Callable[[], Event | None], sender: int, staleness: int, share: float) -> Event | None:
         """Merge a GoSGD message: parameters with the rule's `merge` hook, buffers by linear interpolation.
 
-        `load` must copy the dequantized message into the model. Its event is returned.
+        `load` must copy the received weights into the model. The GPU event that it returns, if any, is passed on.
         """
         buffers = self._flat.vector[self._flat.parameter_size :]
         weights, local_buffers = self._vectors.weights(), buffers.clone()

@@ -1,1 +1,1 @@
-"""The consensus model during training: published weights, their mean, and the consensus error."""
+"""Computes the average of the workers' weights (the consensus model) during training, from snapshots they share."""

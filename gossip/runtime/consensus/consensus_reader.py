@@ -48,13 +48,13 @@ class ConsensusSource(Protocol):
 
 
 class ConsensusReader:
-    """Publishes a worker's weights, and temporarily loads the consensus weights into its model.
+    """Shares snapshots of a worker's weights, and temporarily loads all workers' average (consensus) into its model.
 
     Attributes:
-        schedule: decides when the worker publishes automatically.
-        masses: push-sum weight of each block, used for the weighted average. Empty for methods without push-sum.
+        schedule: decides when a snapshot is shared automatically.
+        masses: this worker's push-sum weight for each slice of the model. Empty for methods without push-sum.
         is_loaded: whether the consensus weights are currently loaded in the model.
-        averaged: whether the consensus weights differ from the local weights.
+        averaged: whether loading the consensus replaced the local weights, which is unnecessary if they are equal.
     """
 
     def __init__(self, exchange: ConsensusSource, guard: WeightGuard) -> None:
@@ -69,10 +69,10 @@ class ConsensusReader:
         self.is_loaded = False
         self.averaged = False
 
-    # ---- publishing
+    # ---- sharing weight snapshots
 
     def publish(self) -> None:
-        """Publish the local weights, unless the worker is still joining or has the consensus weights loaded."""
+        """Share a weight snapshot with the peers, if the model currently holds this worker's own, healthy weights."""
         exchange = self._exchange
         if exchange.status.state != State.JOINING and not self.is_loaded and self._guard.check(exchange.steps):
             exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
@@ -84,19 +84,19 @@ class ConsensusReader:
         """Return whether all active, reachable workers have published weights at or after this global step."""
         exchange = self._exchange
         if not exchange.kind.rejoins and exchange.view.awaited_founders():
-            return False  # independent workers have no startup barrier, so some may not have started yet
+            return False  # some workers have not started yet, so their weights are still missing
         if exchange.kind.pushes and exchange.job.hosts is not None:
-            exchange.published()  # requests the weights of other hosts
+            exchange.published()  # called for its side effect: it starts fetching weights from other hosts
         complete = exchange.view.all_published(job_step)
         if complete:
             self.confirm(job_step)
         return complete
 
     def confirm(self, job_step: int) -> None:
-        """Exempt weights from this step from the staleness limit once, because the script has waited for them."""
+        """Let the next average include weight snapshots as old as `job_step`, because the caller waited for them."""
         self._recent.confirm(job_step)
 
-    # ---- reading
+    # ---- loading the averaged weights
 
     @contextlib.contextmanager
     def weights(self, has_left: bool) -> Iterator[list[int]]:
@@ -119,7 +119,7 @@ class ConsensusReader:
             self.is_loaded = False
 
     def raise_if_consensus_loaded(self, call: str) -> None:
-        """Raise `UserError` if the consensus weights are loaded, because `call` would send or overwrite them."""
+        """Reject the operation named `call` while the model temporarily holds averaged instead of local weights."""
         if self.is_loaded:
             raise UserError(
                 f"{call} is not possible inside `with exchange.consensus_weights()`; move it after the block"

@@ -20,11 +20,11 @@ from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _MAX_READ_ATTEMPTS = 3
-"""Maximum attempts to read a published block, which its owner may overwrite during the read."""
+"""Maximum attempts to read another worker's weight snapshot, which that worker may overwrite during the read."""
 
 
 class Publishing:
-    """Publishes this worker's weights and reads every worker's published weights, without blocking on peers."""
+    """Shares snapshots of this worker's weights and reads the other workers' snapshots, without waiting for them."""
 
     def __init__(self, transport: Transport, view: JobView, flat: FlatParameters) -> None:
         self._transport = transport
@@ -36,11 +36,11 @@ class Publishing:
 
     @property
     def allocated(self) -> bool:
-        """Whether the buffer for published weights has been allocated."""
+        """Whether the shared memory for this worker's weight snapshots has been allocated."""
         return self._publisher is not None
 
     def allocate(self) -> Publisher:
-        """Return the publisher, allocating its shared memory on the first call."""
+        """Return the writer of this worker's weight snapshots, allocating its shared memory on the first call."""
         if self._publisher is None:
             with torch.inference_mode(False):  # the buffer is later updated in place outside inference mode
                 self._publisher = Publisher(self._transport)
@@ -49,17 +49,17 @@ class Publishing:
     def publish(self, step: int, job_step: int, masses: Sequence[int]) -> None:
         """Publish a snapshot of the weights, or warn once if there is not enough shared memory.
 
-        `step` is the local step and `job_step` the global step. `masses` has each block's push-sum weight, if any.
+        `step` is the local step and `job_step` the global step. `masses` has a push-sum weight per model slice, if any.
         """
         if self._publisher is None and not self._allocation_failed:
             self._publisher = try_create_publisher(self._transport)
             self._allocation_failed = self._publisher is None
         if self._publisher is not None:
             self._publisher.publish(self._flat.vector, step, masses)
-        self._transport.status.set_published_at(job_step)  # even if allocation failed, so that peers stop waiting
+        self._transport.status.set_published_at(job_step)  # peers wait for this, so set it even without a snapshot
 
     def published(self, block: int) -> list[PublishedWeights]:
-        """Return the newest version of a block from every worker that contributes to the consensus."""
+        """Return each live or finished worker's latest snapshot of the weight slice with index `block`."""
         snapshots = [self._reader.newest(worker_id, block) for worker_id in self._view.contributors()]
         return [snapshot for snapshot in snapshots if snapshot is not None]
 
@@ -78,7 +78,7 @@ class Publishing:
         return None
 
     def mean(self, published: Callable[[int], list[PublishedWeights]]) -> Tensor | None:
-        """Return the weighted mean of the published weights. Faster than `consensus`, which also computes the error."""
+        """Return the weighted mean of the workers' weight snapshots, or None if they cannot be read consistently."""
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu")
         for block in range(spec.blocks):
@@ -94,13 +94,13 @@ class Publishing:
         return vector
 
     def consensus(self, published: Callable[[int], list[PublishedWeights]], central: Tensor | None) -> Consensus | None:
-        """Compute the consensus weights and consensus error block by block, allocating at most one weight vector.
+        """Compute the workers' mean weights and their spread (consensus error), slice by slice to save memory.
 
-        Returns None if no weights have been published, or if they are overwritten faster than they can be read.
+        Returns None if there are no weight snapshots, or if they are overwritten faster than they can be read.
 
         Args:
-            published: returns every worker's published version of a block.
-            central: the method's central weights, if any. Otherwise the workers' weighted mean is used.
+            published: returns every worker's snapshot of the weight slice with a given index.
+            central: weights to return instead of the mean, such as the parameter server's.
         """
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu") if central is None else central

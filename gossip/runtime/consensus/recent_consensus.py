@@ -20,31 +20,31 @@ from gosgd.gossip.runtime.job import Job
 _log = logging.getLogger("gosgd")
 
 _SMALL_MODEL_BYTES = 32 << 20
-"""CPU models up to this size are published periodically from the start, because the cost is negligible."""
+"""For CPU models up to this size, weight snapshots are so cheap that workers share them without being asked."""
 _PUBLISH_INTERVAL_FACTOR = 200
 """On a single host, the interval between weight snapshots as a multiple of the time that a snapshot takes."""
 _REQUEST_POLL_S = 0.1
-"""Seconds between checks for the request file. Each check costs a system call."""
+"""Seconds between checks whether a peer has asked for weight snapshots. Each check costs a system call."""
 _REQUEST_FILE = "consensus-requested"
 """Marker file in the shared-memory directory that asks all workers on this host to publish weights periodically."""
 
 
 def oldest_usable_step(job_step: int) -> int:
-    """Return the oldest global step whose published weights are fresh enough for the consensus model at `job_step`."""
+    """Return the staleness limit at `job_step`: weight snapshots from earlier steps are left out of the average."""
     return job_step - max(4, job_step // 5)
 
 
 class PublicationSchedule:
-    """Decides when a worker publishes its weights automatically.
+    """Decides when a worker publishes a weight snapshot, which its peers need to compute the average model.
 
-    A new snapshot is due when the last one reaches half the staleness limit. On a single host, workers also publish as
-    often as a 0.5% time overhead allows. Multi-host jobs do not, because the snapshots may cross a slow link.
+    A snapshot is renewed at half the age at which it would be too stale to use. On a single host, workers also publish
+    as often as a 0.5% time overhead allows. Multi-host jobs do not, because the snapshots may cross a slow link.
 
     Snapshots need shared memory, which may be scarce under torchrun. Publishing therefore starts only when a worker
     requests it, unless the model is small or the gosgd launcher runs the job.
 
     Args:
-        needed: whether the method computes its consensus model from published weights.
+        needed: whether the exchange method uses snapshots for averaging. If not, none are scheduled.
     """
 
     def __init__(self, job: Job, vector: Tensor, needed: bool) -> None:
@@ -59,21 +59,21 @@ class PublicationSchedule:
         self._steps_to_skip = 0
 
     def choose(self, enabled: bool) -> None:
-        """Explicitly enable or disable periodic publishing, overriding the automatic choice."""
+        """Turn periodic weight snapshots on or off, regardless of the model size and of requests from peers."""
         self._enabled = enabled and self._needed
         self._explicitly_set = True
 
     def disable_unless_explicit(self) -> None:
-        """Stop periodic publishing unless explicitly enabled, so that it cannot overwrite the script's snapshots."""
+        """Stop periodic weight snapshots unless the user enabled them, so they do not overwrite manual snapshots."""
         if not self._explicitly_set:
             self.choose(False)
 
     def request(self) -> None:
-        """Ask all workers of this host to publish regularly."""
+        """Ask all workers on this host to start sharing periodic weight snapshots."""
         self._job.directory.claim(_REQUEST_FILE)
 
     def after_step(self, job_step: Callable[[], int], publish: Callable[[], None]) -> None:
-        """Call `publish` if a publication is due."""
+        """Call `publish` if it is time for a new weight snapshot."""
         if not self._enabled and (self._explicitly_set or not self._requested()):
             return
         start_time = time.monotonic()
@@ -83,7 +83,8 @@ class PublicationSchedule:
             return
         step = job_step()
         if not within_time_budget and step < self._due_step:
-            # Reading the global step is slow, so skip checks. It rarely advances over 8 times as fast as local steps.
+            # `job_step()` reads every worker's step counter, which is slow. Skip it until a snapshot could be due,
+            # assuming that the global step advances by at most 8 per local step.
             self._steps_to_skip = (self._due_step - step) // 8
             return
         publish()
@@ -109,7 +110,7 @@ class RecentConsensus:
         self._reported: list[int] = []
 
     def confirm(self, job_step: int) -> None:
-        """Exempt weights from this step from the staleness limit once, because the script has waited for them."""
+        """Let the next average include weight snapshots as old as `job_step`, because the caller waited for them."""
         self._confirmed = job_step
 
     def compute(self, job_step: int) -> tuple[Tensor | None, list[int]]:

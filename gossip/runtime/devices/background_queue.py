@@ -22,7 +22,7 @@ class BackgroundQueue:
 
     def __init__(self, device: torch.device, in_thread: bool) -> None:
         self._device = device
-        # With the default priority, each small kernel between two messages would queue behind those of the model.
+        # Use a high-priority stream, so that the small kernels between transfers do not wait for the model's kernels.
         self._stream = None if device.type == "cpu" else torch.Stream(device, priority=-1)
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._error: Exception | None = None

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-# Disable DDP's buffer broadcast from rank 0, because the exchange averages buffers. torch 2.13 renamed the option.
+# Buffers are averaged across workers, so DDP must not overwrite them with rank 0's. torch 2.13 renamed the option.
 _DDP_OPTIONS = inspect.signature(DistributedDataParallel).parameters
 _NO_BUFFER_BROADCAST: dict[str, Any] = {
     "forward_sync_buffers" if "forward_sync_buffers" in _DDP_OPTIONS else "broadcast_buffers": False

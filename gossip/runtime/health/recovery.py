@@ -35,7 +35,7 @@ class RecoveryResult(Enum):
 
     DONE = auto()
     PENDING = auto()
-    """Good weights have not arrived yet. The attempt is repeated after the next step."""
+    """The replacement weights have not arrived yet, so recovery is retried after the next step."""
     IMPOSSIBLE = auto()
 
 
@@ -91,7 +91,7 @@ class Recovery:
             raise self._error("this exchange method cannot replace the weights of a worker")
         elif not finite:
             raise self._error("no other worker has finite weights")
-        self._watch.accept()  # reset the threshold, because large weights are normal if all workers have them
+        self._watch.accept()  # treat the current weight magnitude as normal, so that it is not reported again
         return True
 
     def _report(self, divergence: Divergence, step: int) -> None:

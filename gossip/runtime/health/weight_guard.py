@@ -1,4 +1,4 @@
-"""Connects divergence detection to weight recovery."""
+"""Checks a worker's weights after each step, and replaces them if they are non-finite or have exploded."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class WeightGuard:
 
     Args:
         replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
-        trains: returns whether the worker is active in the job, which recovery requires.
-        give_up: leaves the job after an unrecoverable divergence.
+        trains: returns whether the worker is still exchanging weights. If not, no recovery is attempted.
+        give_up: callback that removes this worker from the job if recovery fails.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class WeightGuard:
         self.recovery = Recovery(job, self.watch, replace)
 
     def after_step(self, step: int, process_steps: int) -> None:
-        """Run the full divergence check if the cheap per-step check failed or a recovery is pending."""
+        """Check all weights if a quick test suggests NaN or exploding values, or if a recovery is still under way."""
         if self.watch.after_step(process_steps) or self.recovery.pending:
             self.check(step)
 

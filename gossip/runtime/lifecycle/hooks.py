@@ -1,4 +1,4 @@
-"""Module and optimizer hooks that drive the exchange from an unmodified training loop."""
+"""Module and optimizer hooks that trigger weight exchanges from an unmodified training loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, regis
 def before_training_pass(model: nn.Module, callback: Callable[[], object]) -> RemovableHandle:
     """Register a callback that runs before each eager forward pass in training mode, ahead of existing hooks."""
 
-    # Use a closure instead of a bound method, so that deep-copying the model does not copy the exchange.
+    # Use a closure: with a bound method as the hook, deep-copying the model would also copy the callback's owner.
     def pre_hook(module: nn.Module, inputs: Any) -> None:
         if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():
             callback()

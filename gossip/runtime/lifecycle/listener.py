@@ -1,4 +1,4 @@
-"""Callbacks through which the launcher observes an exchange created by a user's script."""
+"""Callbacks that tell the launcher when an `Exchange` in a user's script starts and finishes training."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from torch import nn
 
 
 class StoppedByPeer(BaseException):
-    """Raised to exit the exchange's `with` block gracefully when the evaluating worker has stopped training."""
+    """Exits `with gosgd.attach(...)` without an error, because the worker that runs evaluations has ended training."""
 
 
 class Listener:
     """Receives the lifecycle events of an exchange. All callbacks are no-ops by default.
 
     Attributes:
-        has_block: whether a `with` statement will close the exchange.
+        has_block: whether the `Exchange` is used as a context manager, and is therefore closed automatically.
     """
 
     has_block = False
@@ -29,18 +29,18 @@ class Listener:
         """Called with the planned number of steps, summed over all workers."""
 
     def has_loaded_consensus(self) -> bool:
-        """Return whether the listener has already loaded the consensus weights into the model."""
+        """Return whether this listener has already loaded the workers' averaged weights into the model."""
         return False
 
     def peer_evaluates(self) -> bool:
-        """Return whether another worker, possibly no longer training, evaluates the current consensus model."""
+        """Return whether another worker evaluates the averaged model, in which case this worker must not."""
         return False
 
     def leaves(self) -> None:
         """Called after this worker's last step, before it waits for the other workers to finish."""
 
     def ends(self, last: bool) -> None:
-        """Called on a graceful close, before memory is freed. `last` is true if this worker holds the final model."""
+        """Called when the `Exchange` closes normally, before it frees memory. `last`: this worker has the result."""
 
 
 ListenerFactory = Callable[[Any, nn.Module], Listener | None]

@@ -31,7 +31,7 @@ _PAGE = 4096
 def shared_memory(
     workers: int, capacity: int, vector: int, slots: int, has_server: int = 0, blocks: int = 1, publishes: bool = True
 ) -> int:
-    """Return the shared-memory bytes for control blocks, message slots, and published and initial weights.
+    """Return the bytes of shared memory that a host needs for worker status, message buffers and weight snapshots.
 
     Args:
         workers: number of workers on this host.
@@ -78,7 +78,7 @@ def choose_tensor_directory(needed: int, job: ShmDirectory, required: bool = Tru
         if not job.has_tensor_location():
             chosen_dir = _find_free_directory(preferred_dir, needed)
     except UserError:
-        if required and not job.has_tensor_location():  # a peer may have just allocated its tensors
+        if required and not job.has_tensor_location():  # a peer may have just used the space for this same job
             raise
     return _fallback_warning(preferred_dir, chosen_dir, needed) if job.set_tensor_location(chosen_dir) else None
 

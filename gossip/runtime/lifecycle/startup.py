@@ -27,7 +27,7 @@ _MIN_POLL_S, _MAX_POLL_S = 0.001, 4.0
 
 
 def polling_period(job: Job) -> float:
-    """Return the polling interval in seconds. It grows with CPU load, so that polling does not slow down startup."""
+    """Return the seconds between startup polls. More workers per CPU poll less often, to leave CPU time for startup."""
     workers_per_cpu = max(1.0, len(job.local_ranks) / usable_processors())
     return min(max(_POLL_S_PER_WORKER * job.workers * workers_per_cpu, _MIN_POLL_S), _MAX_POLL_S)
 
@@ -57,7 +57,7 @@ def broadcast_initial_weights(
     fetched_path = transport.directory.file(transport.me, "fetched")
 
     def on_fetched() -> None:
-        with contextlib.suppress(FileNotFoundError):  # this worker has published its own weights meanwhile
+        with contextlib.suppress(FileNotFoundError):  # the download is obsolete: this worker stopped waiting for it
             rename_if_absent(fetched_path, initial)
 
     while not initial.exists() and not interrupted():
@@ -82,7 +82,7 @@ def broadcast_initial_weights(
 
 
 def _is_lowest_live_rank(transport: Transport, wait: bool) -> bool:
-    """Return whether this is the lowest live initial rank. With `wait`, workers yet to start count as live."""
+    """Return whether no lower rank's original process is alive. With `wait`, ranks yet to start count as alive."""
     view = JobView(transport, transport.directory)
     awaited = view.awaited_founders() if wait else []
     for rank in range(transport.me.rank):
@@ -100,11 +100,11 @@ def wait_for_initial_workers(
     poll_s: float = _MIN_POLL_S,
     ready: bool = True,
 ) -> None:
-    """Wait until every initial worker has started or failed. Once all are ready, delete the shared initial weights.
+    """Wait until every worker launched with the job has either registered with its peers or failed.
 
     Args:
         deadline: `time.monotonic()` value at which to stop waiting.
-        ready: whether to also wait until the workers are ready to train.
+        ready: whether to also wait until all have loaded the initial weights, and then delete the shared copy.
 
     Raises:
         UserError: the workers' models differ.
@@ -137,6 +137,6 @@ def check_models(transport: Transport) -> None:
 
 
 def _is_starting(view: JobView, rank: int) -> bool:
-    """Return whether the worker with this rank is alive but not yet ready to train."""
+    """Return whether the worker with this rank is alive and still initializing."""
     worker_id = view.newest(rank)
     return worker_id is not None and view.status(worker_id).state == State.STARTING and not view.dead(worker_id)

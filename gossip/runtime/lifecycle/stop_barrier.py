@@ -22,7 +22,7 @@ class StopBarrier:
 
     Args:
         store: shared by all workers. It must be new after each job restart.
-        patience_s: timeout for the other workers to publish their steps. It expires only if a worker died or hangs.
+        patience_s: seconds to wait for all workers to report their current step. Only a dead or hung worker exceeds it.
 
     Attributes:
         requested: whether any worker has received a stop signal.
@@ -43,7 +43,7 @@ class StopBarrier:
             store.set_timeout(timedelta(seconds=patience_s / 4))
             self._poll_s = min(
                 _POLL_S * oversubscription_factor(workers), patience_s / 4
-            )  # all workers are on this host
+            )  # a FileStore implies one host, so poll less often if the workers outnumber its CPUs
         threading.Thread(target=self._watch, name="gosgd-stop", daemon=True).start()
 
     def request(self) -> None:
@@ -57,7 +57,7 @@ class StopBarrier:
                 self._final_step = self._current_step
 
     def begin(self, step: int) -> bool:
-        """Register the start of a step. Return False if the workers stop before it.
+        """Record that this worker is starting `step`. Return False if the workers have agreed to stop before that step.
 
         Raises:
             TimeoutError: another worker has not published its step.

@@ -14,7 +14,7 @@ class BalancedTraits(FaultTolerantTraits):
     steps_together = True
     divides_batches = True
 
-    # ---- launcher hooks
+    # ---- called by the launcher
 
     def check_unequal_speeds(self) -> None:
         raise UserError(
@@ -23,14 +23,14 @@ class BalancedTraits(FaultTolerantTraits):
         )
 
     def supports_replication(self) -> bool:
-        """Return False, because one worker per process is equally fast and tolerates more failures."""
+        """Return False: grouping processes into DDP workers would be no faster, and would tolerate fewer failures."""
         return False
 
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
         """Return the global step times the local worker count. Per-worker counters may lag after a failure."""
         return here * (view.common_step() or 0)
 
-    # ---- worker hooks
+    # ---- called by each worker
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Read a checkpoint after a restart too, as a fallback in case no live peer has the training state."""

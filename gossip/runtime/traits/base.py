@@ -68,7 +68,7 @@ class CheckpointStore(Protocol[Checkpoint]):
         """Read the checkpoint with the newest weights."""
 
     def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
-        """Return the latest step that all workers have saved, and the source worker for each rank's checkpoint.
+        """Return the latest step that all workers have checkpointed and, for each rank, whose checkpoint it loads.
 
         `damaged` lists the (step, worker) pairs of corrupt checkpoints to skip.
         """
@@ -105,16 +105,15 @@ class Participant(Protocol):
 class MethodTraits:
     """Defines how the workers of an exchange method resume, evaluate, stop and restart.
 
-    The defaults describe independent workers, each with its own checkpoints. A method declares its traits as
-    `Exchange.kind`. Launchers get them from `Exchange.supervision`, and trainers use `exchange.coordination`, which is
-    bound to one worker.
+    The defaults describe independent workers, each with its own checkpoints. An `Exchange` subclass sets its `kind`
+    attribute to an instance. Launchers access it as `Exchange.supervision`, and workers as `exchange.coordination`.
 
     Args:
         method: method name for error messages.
         has_mass: whether workers and messages carry push-sum weights, which the metrics then track.
         shards: whether the method supports models sharded with FSDP2.
-        averages_published: whether the consensus model is the mean of the published weights, rather than the central
-            weights or any single worker's model.
+        averages_published: whether evaluation uses the mean of the workers' weight snapshots, rather than the
+            parameter server's or any single worker's model.
     """
 
     steps_together: ClassVar[bool] = False
@@ -130,7 +129,7 @@ class MethodTraits:
     servers: ClassVar[int] = 0
     """Number of server processes that the launcher starts beside the workers."""
     rendezvous: ClassVar[Literal["static", "c10d"]] = "static"
-    """Backend of torchrun's rendezvous. With `static` every host keeps its ranks; `c10d` restarts all hosts."""
+    """torchrun's rendezvous backend: `static` gives each host fixed ranks; `c10d` restarts all hosts on a failure."""
     network: ClassVar[Literal["none", "sockets", "nixl", "process group"]] = "none"
     """The transport between workers on different hosts."""
     own_checkpoints_only = True
@@ -155,7 +154,7 @@ class MethodTraits:
         return traits
 
     def of_worker(self, exchange: Participant) -> Self:
-        """Return a copy of these traits bound to a worker's exchange, as the worker hooks require."""
+        """Return a copy with access to a worker's `Exchange`, which the resume, evaluation and stop methods need."""
         traits = copy.copy(self)
         traits._bind(exchange)
         return traits
@@ -164,7 +163,7 @@ class MethodTraits:
         self._exchange = exchange
         self._shard = exchange.job.shard or Shard()
 
-    # ---- launcher hooks: validation and setup
+    # ---- called by the launcher before it starts the workers
 
     def check_host(self) -> None:
         """Raise `UserError` if the method cannot run on this host."""
@@ -180,7 +179,7 @@ class MethodTraits:
         """Raise `UserError` if the method requires all workers to take the same number of steps."""
 
     def supports_replication(self) -> bool:
-        """Return whether a worker can be a DDP process group whose first rank exchanges the weights."""
+        """Return whether several DDP ranks can act as one worker, with the first rank talking to other workers."""
         return True
 
     def members_on_first_host(self, here: int, workers: int) -> int:
@@ -197,7 +196,7 @@ class MethodTraits:
         """
         job.process_group(device, own_replica=True)
 
-    # ---- launcher hooks: supervision
+    # ---- called by the launcher while the job runs
 
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
         """Return the total number of steps completed by the workers on this host.
@@ -211,7 +210,7 @@ class MethodTraits:
         return Reaction.RESTART
 
     def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
-        """Stop waiting for an initial worker that exited before joining. Return whether the job can continue."""
+        """Tell the workers not to wait for `rank`, which died during startup. Return whether the job can continue."""
         directory.abandon_rank(rank)
         return True
 
@@ -223,7 +222,7 @@ class MethodTraits:
         """Return whether a graceful exit writes a final model. `complete` is true if all steps were taken."""
         return True
 
-    # ---- worker hooks: resume and restart
+    # ---- called by each worker to resume or restart
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
         """Return whether this process loads a checkpoint, given that the job resumes or this worker was restarted."""
@@ -234,7 +233,7 @@ class MethodTraits:
         return store.newest() if resume else None
 
     def add_job_step(self, state: dict[str, Any], job_step: Callable[[], int]) -> None:
-        """Add the global step to the method's state from an old checkpoint format that lacks it."""
+        """Add the global step to an exchange's `state` dict that was loaded from an older checkpoint without it."""
 
     def takes_state_of(self, worker: int) -> bool:
         """Return whether to load the full training state, not just the weights, from the given worker's checkpoint."""
@@ -250,31 +249,30 @@ class MethodTraits:
         return job_step if own_step is None else own_step
 
     def started(self, resumed: bool) -> None:
-        """Called after the worker joins the job, to prepare for restarts. `resumed` means it loaded a checkpoint."""
+        """Called once the worker has joined the job. `resumed` is true if its weights came from a checkpoint."""
 
     def checkpoint_is_due(self, job_step: int) -> None:
         """Called at each checkpoint to save any additional state that restarted workers need."""
 
-    # ---- worker hooks: evaluation
+    # ---- called by each worker around evaluations
 
     def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: StopPolicy) -> None:
-        """Called after this worker has published its weights for an evaluation.
+        """Called at an evaluation step, after this worker has shared a snapshot of its weights.
 
         Args:
-            evaluates: whether this worker evaluates the consensus model.
-            evaluate: runs this worker's pending evaluation now. By default, the trainer runs it once all workers have
-                published their weights.
+            evaluates: whether this is the worker that evaluates the average of all snapshots.
+            evaluate: callback that evaluates immediately. If unused, the trainer evaluates once all snapshots exist.
         """
         if evaluates:
-            self._exchange.published()  # requests the weights of other hosts
+            self._exchange.published()  # called for its side effect: it starts fetching weights from other hosts
 
     def evaluation_begins(self) -> None:
-        """Called on the evaluating worker before it reads the published weights."""
+        """Called on the worker that runs the evaluation, before it averages all workers' weight snapshots."""
 
     def between_test_batches(self, own_weights: Tensor) -> None:
-        """Respond to peers between evaluation batches. `own_weights` holds the swapped-out local weights."""
+        """Respond to peers while the model holds averaged weights for evaluation. `own_weights` are the local ones."""
 
-    # ---- worker hooks: shutdown and final model
+    # ---- called by each worker at shutdown
 
     def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> StopPolicy:
         """Return the object that decides when this worker stops after a signal.
@@ -286,7 +284,7 @@ class MethodTraits:
         return StopPolicy(self._shard, interrupted)
 
     def can_leave(self, complete: bool) -> bool:
-        """Return whether to close the exchange, producing a final model, instead of abandoning it.
+        """Return whether a stopping worker takes part in producing the final model, rather than just exiting.
 
         `complete` is true if the worker has taken all its steps.
         """

@@ -16,12 +16,12 @@ _TRAITS_BY_FLAG = {
     "gossips": GossipTraits,
     "rejoins": RejoiningTraits,
 }
-"""Traits class for each legacy flag, in order of precedence."""
+"""The `MethodTraits` subclass implied by each legacy boolean attribute of `Exchange`. The first true one wins."""
 _TRAIT_ATTRIBUTES = ("has_mass", "shards", "averages_published")
 
 
 def legacy_flags(kind: MethodTraits) -> dict[str, bool]:
-    """Return the legacy flags that correspond to the given traits."""
+    """Express `MethodTraits` as the boolean `Exchange` attributes that releases up to 0.3.0 used instead."""
     return {
         "collective": isinstance(kind, LockstepTraits),
         "has_server": kind.servers > 0,
@@ -32,7 +32,7 @@ def legacy_flags(kind: MethodTraits) -> dict[str, bool]:
 
 
 def with_flags(kind: MethodTraits, flags: Mapping[str, bool]) -> MethodTraits:
-    """Return a copy of the inherited traits, updated for the legacy flags that an `Exchange` subclass overrides."""
+    """Return a copy of `kind` adjusted for an old-style `Exchange` subclass that sets flags such as `has_server`."""
     inherited = legacy_flags(kind)
     if any(flags[name] != inherited[name] for name in _TRAITS_BY_FLAG):
         kind = next((traits_class for name, traits_class in _TRAITS_BY_FLAG.items() if flags[name]), MethodTraits)()

@@ -29,8 +29,8 @@ class LockstepTraits(MethodTraits):
 
     Args:
         equal_weights: whether all workers must start from identical weights.
-        replicates: whether the method supports DDP-replicated workers even without sharding support. It must then
-            communicate only through `Collective.group`.
+        replicates: whether several DDP ranks can act as one worker. The method must then communicate only through
+            `Collective.group`, never the default process group. `shards=True` implies this.
     """
 
     steps_together = True
@@ -50,10 +50,10 @@ class LockstepTraits(MethodTraits):
         super()._bind(exchange)
         self.resume_together = exchange.job.workers
 
-    # ---- launcher hooks
+    # ---- called by the launcher
 
     def supports_replication(self) -> bool:
-        """Return whether the method can run on a subgroup of the ranks, which sharding support implies."""
+        """Return whether several DDP ranks can act as one worker. Every method that supports FSDP2 allows this."""
         return self.shards or self._replicates
 
     def why_none_can_join(self) -> str | None:
@@ -80,10 +80,10 @@ class LockstepTraits(MethodTraits):
         """Only a completed job has a final model. After an interruption, the workers just save checkpoints."""
         return complete
 
-    # ---- worker hooks
+    # ---- called by each worker
 
     def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
-        """Read the checkpoint that rank 0 selects for this worker. The value of `resume` on rank 0 applies."""
+        """Load a checkpoint from the same step on all workers. Rank 0 decides whether to resume, and from where."""
         exchange = self._exchange
         workers = exchange.job.workers
         rank = exchange.job.rank
@@ -117,7 +117,7 @@ class LockstepTraits(MethodTraits):
             stopping.requested()  # propagates a local stop signal to the evaluating worker
 
     def evaluation_begins(self) -> None:
-        """Wait until all workers have published their weights."""
+        """Synchronize with the other workers, so that their weight snapshots exist before they are averaged."""
         self._exchange.broadcast([1])
 
     def between_test_batches(self, own_weights: Tensor) -> None:

@@ -36,7 +36,7 @@ class FaultTolerantTraits(RejoiningTraits):
 
 
 class GossipTraits(FaultTolerantTraits):
-    """Traits of peer-to-peer methods. There is no parameter server, so workers publish snapshots for restarts."""
+    """Traits of peer-to-peer methods. Without a parameter server, restarts rely on the workers' weight snapshots."""
 
     pushes = True
     _answer_at = 0.0
@@ -49,15 +49,15 @@ class GossipTraits(FaultTolerantTraits):
         return resume and not begun
 
     def started(self, resumed: bool) -> None:
-        """Publish the weights of a resumed worker, or reserve the memory for later publications."""
+        """Share a snapshot of resumed weights for crash recovery. In a new job, only reserve memory for snapshots."""
         if resumed:
             self._exchange.publish()
         elif self._exchange.me.generation == 0:
-            self._exchange.allocate_publication()  # reserve it before message buffers use up the shared memory
+            self._exchange.allocate_publication()  # allocate now, before message buffers use up the shared memory
 
     def checkpoint_is_due(self, job_step: int) -> None:
         """Publish a weight snapshot, from which the job can recover if all workers fail at once."""
-        if not self._exchange.status.has_published(job_step):  # an evaluation may have been due at the same step
+        if not self._exchange.status.has_published(job_step):  # an evaluation at this step may have taken a snapshot
             self._exchange.publish()
 
     def evaluation_begins(self) -> None:
@@ -65,7 +65,7 @@ class GossipTraits(FaultTolerantTraits):
         self._answer_at = 0.0
 
     def between_test_batches(self, own_weights: Tensor) -> None:
-        """Periodically swap the local weights back in and handle incoming messages."""
+        """Periodically pause the evaluation to handle peers' messages, with `own_weights` loaded in the model."""
         exchange = self._exchange
         if exchange.job.clock.simulated:  # evaluation takes no simulated time, so no messages can arrive
             return

@@ -19,7 +19,7 @@ class ParameterServerTraits(RejoiningTraits):
     """Whether a failed server is restarted. Otherwise the job ends with it."""
 
     def check_host(self) -> None:
-        """Check that the path of the server's socket is short enough."""
+        """Check that the parameter server's socket path fits the length limit of Unix sockets."""
         check_socket_path(root())
 
     def why_none_can_join(self) -> str | None:
