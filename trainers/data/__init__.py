@@ -1,4 +1,4 @@
-"""Registered and custom data sets; `build` prepares them for training."""
+"""Built-in and user-defined datasets. `build` loads the dataset that a training configuration selects."""
 
 from __future__ import annotations
 
@@ -32,15 +32,17 @@ def build(
     """Load the configured dataset, whose batches will be placed on `device`.
 
     Args:
-        workers: world size. With `data.partition.name=own`, a non-worker process loads the shard of rank 0.
-        encoding: a trained model's classes, categories and statistics. By default they are fitted on the training set.
-        regression: whether to treat the targets as regression targets.
+        workers: world size, which the user's data function reads if it shards the data (`data.partition.name=own`).
+            If $RANK is not set, that function is called as rank 0.
+        encoding: class names, categories and normalization statistics saved with a trained model, to be reused. By
+            default they are computed from the training set.
+        regression: whether the targets are continuous values instead of class labels.
 
     Raises:
         UserError: files or packages are missing, files are damaged, an option is invalid for the data, or the data does
             not fit the encoding.
     """
-    if encoding is not None and encoding.task == "language_model":  # text corpora have no fitted preprocessing
+    if encoding is not None and encoding.task == "language_model":  # text has no normalization or classes to reuse
         encoding = None
     if encoding is not None and regression != (encoding.preprocessing.target_scale is not None):
         got_task, expected_task = ("regression", "another task") if regression else ("another task", "regression")

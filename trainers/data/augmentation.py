@@ -100,7 +100,7 @@ class Crops:
     def draw(self, count: int, generator: np.random.Generator) -> Tensor:
         """Sample a uniform top offset, left offset and flip flag for each of `count` images, as int64 [3, count].
 
-        Random resized crops depend on each image's size, so for them the first row holds seeds for `random_box`.
+        With `min_area` set, the crop depends on each image's size, so row 0 instead holds RNG seeds for `random_box`.
         """
         offset_counts = self.positions if self.min_area is None else (2**62, 1)
         upper_bounds = (*offset_counts, 2 if self.flip else 1)

@@ -1,4 +1,4 @@
-"""Common options and registry of data sets, and their interface to the trainer: `Data` and `Batches`."""
+"""Dataset options, the dataset registry, and the `Data` and `Batches` classes through which the trainer reads data."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ class CustomData(Custom):
         lt=1,
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
-    # Typed as Any because the user's data function may redefine these options. `split_options` validates them later.
+    # Any, because the user's data function may have parameters with these names that take other types.
     partition: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
     held_out: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
     validation_fraction: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
@@ -147,7 +147,8 @@ class CustomData(Custom):
 def split_options(config: SplitConfig | CustomData) -> SplitConfig:
     """Return the train/test split and partition options, except those that the user's data function handles itself.
 
-    Call this after loading the data: it imports the user's module, whose first import needs seeded RNGs.
+    Call this only after loading the data. It imports the user's module, and loading seeds the RNGs before that import,
+    so that random splits made at import time are the same on all workers.
     """
     if isinstance(config, SplitConfig):
         return config
@@ -158,7 +159,7 @@ def split_options(config: SplitConfig | CustomData) -> SplitConfig:
 
 
 DATA: Registry[Callable[[Any], Any]] = Registry("data set", custom=CustomData)
-"""Registry of dataset builders. Each returns either `RawData` samples or a `Data` object that does its own batching."""
+"""Maps `data.name` to a function that loads the dataset, as raw samples (`RawData`) or ready for batching (`Data`)."""
 
 
 class ImageConfig(DataConfig):
@@ -183,7 +184,7 @@ class StreamPosition(TypedDict):
     position: int  # index of the next batch within the epoch
     steps_per_epoch: int | None
     incarnation: int  # the worker's restart count, which is part of the shuffle seed
-    samples: int  # dataset samples consumed per step, including samples that go to other workers
+    samples: int  # batch size, times the number of workers if they shard one IterableDataset
 
 
 BatchWithPosition = tuple[tuple[int, int], Batch]
@@ -194,14 +195,14 @@ class Batches:
     """Infinite, resumable iterator over one worker's training batches, which are already on the device.
 
     Args:
-        start: deterministic factory that returns an infinite batch iterator, given (reader, epoch, position).
+        start: `start(reader, epoch, batch index)` returns a deterministic, infinite iterator from that batch onwards.
+        reader: the rank, seed and sampling mode that determine this worker's sample order.
         steps: batches per epoch on this worker; None if unknown.
-        parts: number of workers that split a dataset of unknown length among themselves.
+        parts: number of workers that shard an `IterableDataset` among themselves.
 
     Attributes:
-        open_slice_loader: calls `Data.batch_parts` with this stream's seed.
-        make_slice_iterator: like `start`, but loads only the slice `part` of each batch; None if that would save no
-            work.
+        open_slice_loader: returns a loader for row ranges of a batch that vary between steps, or None if unsupported.
+        make_slice_iterator: like `start`, but loads only a fixed range of rows of each batch; None if unsupported.
     """
 
     def __init__(
@@ -252,7 +253,7 @@ class Batches:
 
     @property
     def job_epoch(self) -> float:
-        """Epoch length in batches, averaged over all workers. It differs from `steps_per_epoch` for unequal shards."""
+        """Mean number of batches per epoch over all workers, whose data shards may differ in size."""
         return self._mean_steps_per_epoch or self.steps_per_epoch
 
     @job_epoch.setter
@@ -288,12 +289,12 @@ class Batches:
         )
 
     def join(self, step: int) -> None:
-        """Skip to batch `step` when joining a running job, so that a stream without a length is not repeated."""
+        """Start a late-joining worker at batch `step` if the dataset has no length, to avoid repeating early data."""
         if self._steps_per_epoch is None and self._next_position == (0, 0):
             self._next_position = (0, step)
 
     def position_of(self, index: int) -> StreamPosition:
-        """Return the stream state at batch number `index`, counted across epochs."""
+        """Return the `state_dict()` that this iterator would have after `index` batches, counted across epochs."""
         state = self.state_dict()
         state["epoch"], state["position"] = (
             divmod(index, self._steps_per_epoch) if self._steps_per_epoch else (0, index)
@@ -301,7 +302,7 @@ class Batches:
         return state
 
     def seek(self, index: int) -> None:
-        """Jump to batch number `index`, counted across epochs, and restore the original shuffle order."""
+        """Jump to batch `index`, counted across epochs, discarding any shuffle seed loaded from a checkpoint."""
         self.close()
         position = self.position_of(index)
         self._next_position = (position["epoch"], position["position"])
@@ -329,13 +330,13 @@ class Data(ABC):
     is_chat: bool = False
     """Whether the samples were formatted with the tokenizer's chat template."""
     summary: str | None = None
-    """One-line summary of the loaded and skipped data, which the launcher prints once."""
+    """One line that tells the user how much data was loaded and what was skipped, printed when a job starts."""
     warnings: Sequence[str] = ()
     """Warnings about the data files. They are collected instead of logged, because every worker would repeat them."""
     class_names: Sequence[str] = ()
     """Class names found in the data files; empty if the classes are unnamed."""
     renumbering: str | None = None
-    """Warning that numeric targets were converted to class indices, which a custom task may not expect."""
+    """Warning text for the user, set if numeric labels were remapped to 0, 1, 2, ... before a custom loss sees them."""
     feature_names: Sequence[str] = ()
     """Feature names of a tabular dataset; empty for other data."""
     loader_workers: int = 0
@@ -358,7 +359,7 @@ class Data(ABC):
         incarnation: int = 0,
         sampling: Sampling = "independent",
     ) -> Batches:
-        """Training batches of one worker; see `SamplerSpec` for the arguments.
+        """Return an infinite iterator over the training batches of worker `rank`, whose restart count is `incarnation`.
 
         Raises:
             UserError: the worker has fewer samples per epoch than one batch.
@@ -368,7 +369,7 @@ class Data(ABC):
         return batches
 
     def encoding(self) -> Encoding:
-        """Return the classes and preprocessing needed to load other data for a model trained on this dataset."""
+        """Return the class names and input preprocessing, which are saved so that new data is encoded identically."""
         return Encoding(
             task=self.task,
             classes=self.classes,
@@ -398,7 +399,7 @@ class Data(ABC):
         return data
 
     def loader_queues(self) -> tuple[LoaderQueue, LoaderQueue]:
-        """Return the training and evaluation prefetch queue sizes for shared-memory estimates; empty by default."""
+        """Describe the prefetch queues of the (training, evaluation) DataLoaders, to estimate their /dev/shm use."""
         return LoaderQueue(), LoaderQueue()
 
     def train_size(self) -> int | None:
@@ -414,7 +415,7 @@ class Data(ABC):
         raise NotImplementedError
 
     def batch_parts(self, seed: int) -> BatchSliceLoader | None:
-        """Return a loader for this worker's slice of each batch. The default, None, means whole batches are loaded."""
+        """Return a loader that reads only a worker's rows of each global batch, or None to load whole batches."""
         return None
 
     @abstractmethod

@@ -82,13 +82,13 @@ def loader_start_method(processes: int) -> str | None:
 
     Forked workers share in-memory samples. With the default since Python 3.14, torch would copy them to /dev/shm.
     """
-    # Treat the platform default (listed first) as unset, because creating a lock, as tqdm does, sets it implicitly.
+    # The platform default (listed first) may not be the user's choice: creating any multiprocessing lock selects it.
     default_methods = (None, multiprocessing.get_all_start_methods()[0])
     return "fork" if processes and multiprocessing.get_start_method(allow_none=True) in default_methods else None
 
 
 def to_device(batch: Batch, device: torch.device) -> Batch:
-    non_blocking = device.type != "cpu"  # after a non-blocking copy to the CPU, the data could be read too early
+    non_blocking = device.type != "cpu"  # a non-blocking GPU-to-CPU copy could be read before it has finished
     return map_tensors(lambda tensor: tensor.to(device, non_blocking=non_blocking), batch)
 
 

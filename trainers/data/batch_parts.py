@@ -11,7 +11,7 @@ BatchSliceKey = tuple[int, int, int]
 """(step, start, stop), which identifies the samples `start:stop` of that step's global batch."""
 
 _PREFETCH_MARGIN_DIVISOR = 8
-"""Prefetch 1/8 more samples on each side of a worker's batch slice, in case load balancing moves its boundaries."""
+"""Prefetch 1/8 extra on each side of a worker's slice of the global batch, because load balancing may resize it."""
 
 
 class BatchSliceLoader:
@@ -20,7 +20,7 @@ class BatchSliceLoader:
     Args:
         size: global batch size.
         read: loads one slice synchronously.
-        read_ahead: prefetches the slices for an iterator of keys; None without DataLoader workers.
+        read_ahead: loads a series of slices in background DataLoader workers; None if there are no such workers.
 
     Attributes:
         prefetch_missed: whether a slice of this step was not prefetched and had to be loaded synchronously.
@@ -45,7 +45,7 @@ class BatchSliceLoader:
         self.prefetch_missed = False
 
     def begin(self, step: int) -> None:
-        """Start a step and wait for its prefetched slice, whose range is predicted from the previous step."""
+        """Wait for the samples prefetched for `step`, chosen by which rows of earlier batches this worker requested."""
         if step != self._step + 1 or not self._used_range:
             self.close()
         if self._used_range:
@@ -67,7 +67,8 @@ class BatchSliceLoader:
 
     def part(self, start: int, stop: int) -> Batch:
         """Return the samples `start:stop` of the current global batch."""
-        # Predict from this worker's own contiguous range only; other slices are taken over from failed workers.
+        # Remember the requested rows, to prefetch the same rows of later batches. A non-adjacent request is one-off
+        # work taken over from a failed worker, so it is not remembered.
         if not self._used_range or start == self._used_range.stop:
             self._used_range = range(self._used_range.start if self._used_range else start, stop)
         offset = self._prefetched_range.start

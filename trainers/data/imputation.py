@@ -1,4 +1,4 @@
-"""Mean imputation of the missing numeric features of a table, which the readers return as NaN."""
+"""Replaces missing values (NaN) in tabular features with the column's training mean."""
 
 from __future__ import annotations
 

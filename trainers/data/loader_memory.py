@@ -1,4 +1,4 @@
-"""Shared memory in which `DataLoader` workers pass their batches to the training process."""
+"""Estimates how much of /dev/shm the DataLoader workers need for their batches, and reports when it is full."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 
 DEV_SHM = Path("/dev/shm")
-"""torch and NCCL always use this directory, regardless of $GOSGD_SHM_DIR."""
+"""The directory in which torch and NCCL allocate shared memory, even if $GOSGD_SHM_DIR moves gosgd's own files."""
 
 
 class LoaderQueue(NamedTuple):
@@ -26,7 +26,7 @@ class LoaderQueue(NamedTuple):
     workers: int = 0
     batch_size: int = 0
     sample_bytes: int = 0
-    samples: int | None = None  # number of samples per pass; None if the loader is infinite or has no length
+    samples: int | None = None  # dataset length; None if the loader is infinite or has no length
     prefetch_factor: int = 2
     held: int = 1  # number of batches that the training process still holds while it receives the next one
 
@@ -49,7 +49,7 @@ def _dense_tensors(batch: Any) -> list[Tensor]:
 def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
     """Collate a batch and, in a `DataLoader` worker, move it to shared memory, raising an error if /dev/shm is full.
 
-    torch would move it in the queue's feeder thread, where an error drops the batch and training then hangs.
+    By default, torch does this in a background thread, where a failure only drops the batch and training hangs.
     """
     batch = collate(samples)
     worker_info = get_worker_info()

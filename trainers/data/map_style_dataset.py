@@ -61,7 +61,7 @@ from gosgd.utils.errors import UserError
 class MapStyleData(Data):
     """Shuffles, augments, normalizes and batches a map-style (random-access) dataset.
 
-    `fitted` is a trained model's preprocessing. Without it, statistics are computed from the training samples.
+    Pass a trained model's preprocessing as `fitted` to reuse its mean and std instead of computing new ones.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class MapStyleData(Data):
         first_samples = train[:1], test[:1]
         shape, test_shape = map(input_shape, first_samples)
         self._is_on_cpu = is_on_cpu(first_samples)
-        fixed_shape = not isinstance(train, DatasetSource) or train.collate is default_collate  # a collate_fn may pad
+        # A custom collate_fn may pad each batch to a different shape.
+        fixed_shape = not isinstance(train, DatasetSource) or train.collate is default_collate
         if fixed_shape and test_shape != shape:
             raise UserError(f"got test samples of shape {list(test_shape)}, expected {list(shape)} as in training")
         augment = config.augment if isinstance(config, ImageConfig) else Augment()
@@ -150,7 +151,8 @@ class MapStyleData(Data):
 
     def _batches(self, reader: SamplerSpec) -> Batches:
         batches = Batches(self._iter_training_batches, reader, self._sample_order(reader).steps, self.batch_size)
-        # Load partial batches only from image files: a custom Dataset's random transforms would depend on the slicing.
+        # Let a process decode only its own rows of a batch of image files. A user's Dataset always loads whole batches,
+        # because the results of its random transforms would otherwise depend on how the batch is divided.
         if isinstance(self._train, DatasetSource) and isinstance(self._train.dataset, ImageFiles):
             batches.make_slice_iterator = self._iter_training_batches
         return batches
@@ -168,7 +170,7 @@ class MapStyleData(Data):
             yield batch_position, map_input_tensor(self._scaling, raw_batch)
 
     def batch_parts(self, seed: int) -> BatchSliceLoader | None:
-        """Return a loader for batch slices, or None for in-memory samples, where whole batches are cheap to load."""
+        """Return a loader that reads only a worker's rows of each global batch; None if the data is already in RAM."""
         if not isinstance(self._train, DatasetSource):
             return None
         batches = TrainingBatchSlices(self._train, self._crops, self._sample_order(SamplerSpec(0, 1, seed)))
@@ -240,7 +242,7 @@ def _fit_preprocessing(
     augment: Augment,
     fitted: Preprocessing | None,
 ) -> Preprocessing:
-    """Fit the preprocessing on `train`, or reuse the statistics in `fitted`. Crops always follow `augment`."""
+    """Compute normalization statistics on `train`, or reuse those saved in `fitted`, and add the crop settings."""
     first_input = get_inputs(train[:1])
     full_scale = raw.full_scale if isinstance(first_input, Tensor) and first_input.dtype == torch.uint8 else None
     image_format = raw.images
@@ -273,7 +275,7 @@ def _fit_preprocessing(
 
 
 class TrainingBatches:
-    """Map-style dataset of one worker's augmented training batches, indexed by (epoch, position)."""
+    """Map-style dataset whose items are whole augmented training batches, indexed by (epoch, batch index)."""
 
     def __init__(self, source: SampleSource, crops: Crops, order: SampleOrder, part: range | None = None) -> None:
         self._source, self._crops, self.order = source, crops, order
@@ -289,7 +291,7 @@ class TrainingBatches:
         """Load and augment the samples `start:stop` of one batch."""
         if epoch != self._epoch:
             self._epoch = epoch
-            # Resized-crop boxes are sampled on the CPU, so keeping their seeds on a GPU would force a sync.
+            # Random resized crops (`min_area`) read the indices and seeds in Python, which would force a GPU sync.
             device = self._source.device if self._crops.min_area is None else "cpu"
             self._indices = torch.from_numpy(self.order.permutation(epoch)).to(device)
             if self._crops.random:
@@ -312,7 +314,7 @@ class TrainingBatches:
 
 
 class TrainingBatchSlices:
-    """Map-style dataset of training batch slices, indexed by (step, start, stop)."""
+    """Map-style dataset whose item (step, start, stop) holds the rows `start:stop` of that step's training batch."""
 
     def __init__(self, source: SampleSource, crops: Crops, order: SampleOrder) -> None:
         self._batches = TrainingBatches(source, crops, order)

@@ -27,7 +27,7 @@ _log = logging.getLogger("gosgd")
 
 
 def preprocess_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
-    """Convert raw samples to a batch of model inputs, using the run's data `config`; see `Run.preprocess`."""
+    """Convert images, table rows or arrays to a batch of model inputs, preprocessed as during evaluation."""
     sample_list = list(samples) if isinstance(samples, list | tuple) else [samples]
     if not sample_list:
         raise UserError("got no samples in the list to preprocess, expected at least one")
@@ -61,7 +61,7 @@ def _has_columns(sample: Any) -> bool:
 
 
 def _is_image(sample: Any) -> bool:
-    return isinstance(sample, str | os.PathLike) or hasattr(sample, "getpixel")  # duck typing, as Pillow is optional
+    return isinstance(sample, str | os.PathLike) or hasattr(sample, "getpixel")  # detects PIL images without Pillow
 
 
 def _read_rows(rows: Any, config: TableConfig, layout: TableLayout) -> Tensor:

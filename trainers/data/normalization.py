@@ -127,7 +127,7 @@ def target_matrix(batches: Iterable[Tensor]) -> Tensor:
 
 
 def target_scale(mean: Tensor, variance: Tensor) -> TargetScale:
-    """Build a `TargetScale` from per-target means and variances [K]. A constant target is only centred."""
+    """Return the mean and std for standardizing regression targets. A constant target gets a std of 1."""
     mean, std = _mean_and_safe_std(mean, variance)
     return TargetScale(mean=mean.tolist(), std=std.tolist())
 
@@ -140,7 +140,7 @@ def uint8_scaling(x: Tensor) -> Scaling:
 def normalization_statistics(
     train: SampleSource, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
 ) -> tuple[list[float], list[float]] | tuple[None, None]:
-    """Return the mean and std that `normalize` selects. `full_scale` is the maximum pixel value of 8-bit images."""
+    """Return the mean and std for the `data.normalize` option. `full_scale` is the maximum pixel value, if any."""
     if normalize is False:
         return (None, None) if full_scale is None else ([0.0], [full_scale])
     if normalize is True:
@@ -167,7 +167,7 @@ def _moments_of_source(source: SampleSource) -> tuple[Tensor, Tensor]:
 
 
 def image_scaling(preprocessing: Preprocessing) -> Scaling:
-    """Return the per-batch normalization of 8-bit images. Tables are normalized up front by `normalized_table`."""
+    """Return the transform (pixels - mean) / std for batches of 8-bit images. Other inputs are not rescaled."""
     if preprocessing.full_scale is None:
         return Scaling()
     mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
@@ -176,7 +176,7 @@ def image_scaling(preprocessing: Preprocessing) -> Scaling:
 
 
 def normalized_table(source: SampleSource, preprocessing: Preprocessing) -> SampleSource:
-    """Impute and standardize tabular features in float64. Other sources are returned unchanged."""
+    """Fill in missing values and standardize the features of a table. Non-tabular data is returned unchanged."""
     if preprocessing.table is not None and isinstance(source, TensorSource):
         impute(source.x, preprocessing.imputed or preprocessing.mean)
     if preprocessing.mean is None or preprocessing.full_scale is not None:

@@ -12,7 +12,7 @@ from gosgd.configs.schema_base import Config
 from gosgd.trainers.data.summary_line import name_list
 
 FITTED_OPTIONS = ("normalize", "categorical")
-"""Data options that only affect fitting the preprocessing, and are ignored when a saved `Encoding` is reused."""
+"""Data options that have no effect when a run reuses the normalization and categories saved with a trained model."""
 
 
 class StoredEntry(Config):
@@ -68,7 +68,7 @@ class TargetScale(StoredEntry):
 
     mean: list[float]
     std: list[float]
-    of_one_shard: bool = False  # True until the statistics have been pooled across all workers' data shards
+    of_one_shard: bool = False  # True while mean and std cover only this worker's data, not that of all workers
 
 
 class Preprocessing(StoredEntry):
@@ -102,7 +102,7 @@ class Preprocessing(StoredEntry):
 
     @property
     def normalize(self) -> dict[str, list[float]] | None:
-        """`mean` and `std` for pixels from 0 to 1, as `data.normalize` and torchvision take them; None for tables."""
+        """The image mean and std, rescaled for pixels in [0, 1] like torchvision's `Normalize`; None for non-images."""
         if self.full_scale is None or self.mean is None or self.std is None or not self.raw_shape:
             return None
         repeats = self.raw_shape[0] // len(self.mean)

@@ -43,14 +43,14 @@ def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) 
 def shard_batches(data: Data, partition: AnyPartition, sampler_spec: SamplerSpec) -> Batches:
     """Return the batches of one worker's data shard, reshuffled on every pass.
 
-    A global epoch has as many samples as all shards together. With `data.partition=own`, the shards are assumed to be
-    equally large until the workers have exchanged their sizes.
+    An epoch is measured by the mean shard size over all workers. If each worker loads its own shard
+    (`data.partition=own`), the local shard's size is used until the workers have exchanged their sizes.
     """
     rank, workers, seed, incarnation, _ = sampler_spec
     if isinstance(partition, OwnConfig) and data.train_size() is None:
         return data.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     shards = shard_indices(data, partition, workers, seed)
-    num_repeats = -(-data.batch_size // len(shards[rank]))  # a shard may be smaller than a batch
+    num_repeats = -(-data.batch_size // len(shards[rank]))  # repeat a tiny shard until it fills one batch
     shard = data.subset(np.tile(np.sort(shards[rank]), num_repeats))
     batches = shard.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     batches.job_epoch = sum(map(len, shards)) / (workers * data.batch_size)

@@ -1,4 +1,4 @@
-"""Shares the in-memory data set that a launcher has loaded with its workers.
+"""Lets worker processes memory-map the dataset that their parent (the launcher) loaded, instead of reloading it.
 
 The data is stored in a memfd, which takes no space in /dev/shm and is freed when the last process exits. Workers map
 it copy-on-write, so one worker's in-place operations do not affect other workers.
@@ -19,7 +19,7 @@ _PATH_ENV_VAR = "GOSGD_SHARED_DATA"
 
 
 class SharedDataset:
-    """Shares the launcher's dataset with its workers. Custom datasets are excluded, as they may depend on the rank."""
+    """Shares an in-memory dataset with worker processes, unless it is user-defined and so may depend on the rank."""
 
     def __init__(self, config: DataConfig | CustomData, data: Data) -> None:
         is_built_in = isinstance(config, DataConfig) and type(config).__module__.startswith("gosgd.trainers.data.")

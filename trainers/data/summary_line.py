@@ -31,7 +31,7 @@ def join_with_and(names: Sequence[str]) -> str:
 
 
 def validation_note(amount: str) -> str:
-    """Return the summary note that `amount` of the training set is used for validation instead of the test set."""
+    """Return a log phrase saying that `amount` (such as `500 samples`) of the training set is used for validation."""
     return f"evaluated instead, for validation: {amount} of the training set"
 
 

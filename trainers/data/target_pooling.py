@@ -1,4 +1,4 @@
-"""Pools regression target statistics across workers that each load a private data shard."""
+"""Combines the workers' means and variances of regression targets, when each worker loads only its own data shard."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ class TargetMoments(TypedDict):
 
 
 def target_moments(data: Data) -> TargetMoments:
-    """Estimate the local shard's target statistics. If its size is unknown, report the number of samples read."""
+    """Estimate the mean and variance of the regression targets from a sample of this worker's training data."""
     targets = target_matrix(map(get_targets, data.train_eval_batches(SAMPLES_FOR_MOMENTS)))
     variance, mean = torch.var_mean(targets, 0, correction=0)
     return {"samples": data.train_size() or len(targets), "mean": mean.tolist(), "variance": variance.tolist()}
 
 
 def pooled_scale(shards: Sequence[TargetMoments]) -> TargetScale:
-    """Return the statistics of the union of the shards, by the law of total variance."""
+    """Combine per-worker target means and variances into a global mean and std, by the law of total variance."""
     sample_counts = torch.tensor([shard["samples"] for shard in shards], dtype=torch.float64)
     means = torch.tensor([shard["mean"] for shard in shards], dtype=torch.float64)
     variances = torch.tensor([shard["variance"] for shard in shards], dtype=torch.float64)

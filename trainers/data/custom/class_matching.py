@@ -54,7 +54,7 @@ def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | N
     """Return a lookup table from the dataset's labels to indices in `names`, or None if no remapping is needed."""
     dataset_labels = get_class_to_idx(dataset)
     model_labels = {name: label for label, name in enumerate(names)}
-    # If one mapping only extends the other, the shared labels agree. Extra labels are rejected when a batch has them.
+    # If one class list only adds classes to the other, the shared classes already have the same indices.
     if dataset_labels.items() <= model_labels.items() or model_labels.items() <= dataset_labels.items():
         return None
     lookup_table = torch.full([max(dataset_labels.values()) + 1], -1)

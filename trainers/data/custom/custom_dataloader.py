@@ -46,7 +46,7 @@ _log = logging.getLogger("gosgd")
 
 
 def has_standard_sampler(loader: DataLoader[Any]) -> bool:
-    """Whether a loader has only standard samplers, so that `train.sampling` can determine the order instead."""
+    """Return whether a loader reads sequentially or with a plain shuffle, so that gosgd can replace its sampler."""
     sampler = getattr(loader.batch_sampler, "sampler", None)  # with `batch_sampler=`, loader.sampler is not used
     return (
         type(loader) is DataLoader
@@ -142,7 +142,7 @@ class LoaderData(Data):
             )
         data._train = copy.copy(self._train)
         batch_sampler = BatchSampler(self._train.batch_sampler.sampler, samples, self._train.batch_sampler.drop_last)
-        vars(data._train).update(batch_size=samples, batch_sampler=batch_sampler)  # bypass DataLoader.__setattr__
+        vars(data._train).update(batch_size=samples, batch_sampler=batch_sampler)  # DataLoader forbids setting these
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
@@ -168,8 +168,8 @@ class LoaderData(Data):
     ) -> Iterator[BatchWithPosition]:
         """Iterate over the loader repeatedly, and seed all its generators before each pass.
 
-        Resuming replays the epoch and discards the batches before `position`. This is exact if all of the loader's
-        randomness comes from its own generators or its DataLoader workers.
+        To resume mid-epoch, the first `position` batches are loaded and discarded. This reproduces the original order
+        unless the loader draws from a global RNG in the training process.
         """
         index, num_shards = shard
         rotate_shards, loader = num_shards > 1 and isinstance(self._train.dataset, IterableDataset), None
@@ -223,13 +223,13 @@ def copy_loader(
     Args:
         shard: (shard index, number of shards) for splitting an `IterableDataset`.
         evaluation: whether to include an incomplete last batch.
-        pin_memory: overrides the loader's setting, because pinning would initialize CUDA in the launcher.
+        pin_memory: replaces the loader's setting, so that merely inspecting a batch does not initialize CUDA.
     """
     loader_copy = copy.copy(loader)
     sampler, batch_sampler = copy.copy(loader.sampler), copy.copy(loader.batch_sampler)
     drop_last = loader.drop_last and not evaluation
     if isinstance(batch_sampler, BatchSampler):
-        inner_sampler: Any = getattr(batch_sampler, "sampler", None)  # subclasses may lack the attributes
+        inner_sampler: Any = getattr(batch_sampler, "sampler", None)  # BatchSampler subclasses may not set it
         batch_sampler.sampler = sampler if inner_sampler is loader.sampler else copy.copy(inner_sampler)
         batch_sampler.drop_last = getattr(batch_sampler, "drop_last", False) and not evaluation
     # DataLoader does not allow assignments to most of these attributes.

@@ -48,7 +48,7 @@ def build_worker_shard(
 
 
 def reload_worker_shard(config: CustomData, rank: int, workers: int, encoding: Encoding | None = None) -> Data:
-    """Like `build_worker_shard`, but import the user's module again, because it may read the rank at its top level."""
+    """Load the data shard of worker `rank`, re-importing the user's module in case it reads $RANK at import time."""
     module_name = config.path.partition(":")[0]
     can_reimport = getattr(sys.modules.get(module_name), "__spec__", None) is not None
     saved_modules = {module_name: sys.modules.pop(module_name)} if can_reimport else {}
@@ -60,18 +60,17 @@ def reload_worker_shard(config: CustomData, rank: int, workers: int, encoding: E
 
 
 def build_custom(config: CustomData, encoding: Encoding | None = None, regression: bool = False) -> Data:
-    """Load a custom data set; options that are not in `CustomData` are passed to its function or class.
+    """Import and load the user's dataset. Options that gosgd does not define are passed to the user's callable.
 
-    `train.sampling` determines the order of a map-style Dataset, also in a plain DataLoader; other loaders determine
-    their own order. 8-bit samples are divided by 255, floating-point samples become float32, others are not changed.
-    See `build` for the arguments.
+    gosgd shuffles map-style Datasets itself, even inside a DataLoader. Custom samplers and IterableDatasets keep their
+    own order. uint8 inputs are divided by 255, and floating-point inputs are cast to float32.
 
     Raises:
         UserError: the import fails, an option is invalid, or the result is not a supported data set.
     """
     seed_all(0)  # random splits must be identical across workers, restarts and later analysis runs
     path, user_data = config.path, import_object(config.path)
-    seed_all(0)  # reseed, because only a first import consumes random numbers, so processes could now differ
+    seed_all(0)  # the import may draw random numbers, but not in a process that had already imported the module
     if callable(user_data) and not isinstance(user_data, Dataset | DataLoader):
         # Omit options that are None, so that the defaults of the user's function apply.
         trainer_options = {name: getattr(config, name) for name in CustomData.model_fields}
@@ -162,7 +161,9 @@ def _build_map_style_data(
         )
     else:
         test_source = _make_dataset_source(test, path)
-    if needs_validation:  # split now: labels loaded below would make the split stratified, and thus change it
+    # Split before the labels are read below. The split is stratified once labels are known, so it would otherwise
+    # depend on whether other options cause them to be read.
+    if needs_validation:
         train_remainder, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
         assert isinstance(train_remainder, DatasetSource) and isinstance(validation, DatasetSource)
         train_source, test_source = train_remainder, validation
@@ -207,7 +208,7 @@ def _classification_data(
             )
         train.labels = torch.cat([get_targets(train[index : index + 1]) for index in range(len(train))]).cpu()
 
-    # A worker's own shard may lack classes, whereas the test set usually has all of them.
+    # If each worker loads its own training shard, which may lack some classes, take the class list from the test set.
     reference_split = test if isinstance(partition, OwnConfig) and class_names(test.dataset) else train
     declared_names = getattr(reference_split.dataset, "classes", None)
     declared_names = [str(name) for name in declared_names] if isinstance(declared_names, list | tuple) else []

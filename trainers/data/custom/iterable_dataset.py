@@ -12,7 +12,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 
 
 class ShardedIterableDataset(IterableDataset[Any]):
-    """Every `count`-th sample of an iterable data set, starting with number `index`.
+    """One worker's shard of an `IterableDataset`: the samples `index`, `index + count`, `index + 2 * count`, ...
 
     The samples are also split among the DataLoader workers, unless the dataset does this itself as PyTorch recommends:
     with a `worker_init_fn`, or by calling `get_worker_info()` before its first sample.

@@ -16,7 +16,7 @@ from gosgd.trainers.data.files.record_limits import MAX_RECORD_SIZE, record_too_
 
 
 class ColumnarFile:
-    """A Parquet file, or an Arrow IPC file or stream. An externally compressed file must fit into memory.
+    """A Parquet or Arrow IPC file. A compressed copy such as `.parquet.gz` is decompressed entirely into memory.
 
     All methods raise a `UserError` if the file is damaged.
     """
@@ -54,7 +54,7 @@ class ColumnarFile:
                     yield selected_columns.slice(start, batch_rows)
 
     def _check_row_groups(self, metadata: Any, columns: Sequence[str] | None) -> None:
-        """Reject the file before decompressing it if a row group's mean row size exceeds the record size limit."""
+        """Reject a Parquet file before decompressing it if a row group's mean row size exceeds `MAX_RECORD_SIZE`."""
         row_offset = 0
         for row_group in map(metadata.row_group, range(metadata.num_row_groups)):
             chunks = map(row_group.column, range(row_group.num_columns))
@@ -74,7 +74,7 @@ class ColumnarFile:
     @contextmanager
     def _open_reader(self) -> Iterator[Any]:
         with self._file.open() as stream:
-            # Both formats store their index in a footer, and a decompression stream cannot seek to it.
+            # Parquet and Arrow readers must seek to the file's footer, so decompress a compressed file into memory.
             source = stream if self._file.compression is None else io.BytesIO(stream.read())
             try:
                 yield self._make_reader(source)
@@ -97,7 +97,7 @@ def _first_oversized_row(batch: pa.RecordBatch) -> int | None:
         return None
     # Exclude dictionary-encoded columns, because the size of every slice would include the whole shared dictionary.
     batch = batch.select([index for index, field in enumerate(batch.schema) if not pa.types.is_dictionary(field.type)])
-    # Bisect, so that only a few slices are measured even in a large batch.
+    # Find the oversized row by bisection, which is much faster than measuring every row.
     pending_ranges = [(0, batch.num_rows)]
     while pending_ranges:
         start, num_rows = pending_ranges.pop()

@@ -17,12 +17,12 @@ from gosgd.trainers.data.files.csv_rows import Cells, CsvRow
 from gosgd.trainers.data.files.numbers import is_integer_literal, is_missing, is_number
 from gosgd.trainers.data.files.text_file import TextFile
 
-# The comma comes last so that it loses ties: `0,5;a` must split into `0,5` and `a`, not into `0` and `5;a`.
+# Candidate delimiters; the earliest wins a tie. The comma is last because it may be a decimal comma, as in `0,5;a`.
 _DELIMITERS = (";", "\t", "|", ",")
-# Minimum number of data rows needed to judge whether the first row is atypical, and thus a header.
+# Minimum number of data rows to compare a numeric first row with, when guessing whether that row is a header.
 _MIN_ROWS_TO_COMPARE = 5
 _MAX_TITLE_ROWS = 20
-"""Maximum number of leading rows to search for the start of a table that has no numeric cells."""
+"""Maximum number of leading rows, which may be titles or notes, to search for the start of a CSV table."""
 
 
 @dataclass
@@ -31,20 +31,20 @@ class CsvLayout:
 
     delimiter: str
     header: CsvRow | None
-    body: list[CsvRow]  # the first data rows; empty if the header was found by its column names
+    body: list[CsvRow]  # the first rows below the header; `layout_by_names` leaves this empty
     is_ambiguous: bool = False  # whether the first row could be either a header or data
 
 
 class _DelimiterScore(NamedTuple):
-    """Score of a candidate delimiter, counted over the rows that have the most common width and contain a number."""
+    """How well a delimiter splits a CSV file. Only rows with a number and the most common cell count are counted."""
 
-    rows: int  # number of rows
-    cells: int  # total number of cells in these rows
-    numbers: int  # number of numeric cells in these rows
+    rows: int  # number of such rows; the delimiter with the most wins
+    cells: int  # total cell count of the counted rows
+    numbers: int  # number of cells that parse as numbers, which breaks ties between delimiters
 
 
 def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLayout:
-    """Find the line that `is_header` accepts. If there is none, the first line is the header."""
+    """Find the header line and delimiter whose column names satisfy `is_header`, falling back to the first line."""
     lines = list(islice(file.lines(), _MAX_TITLE_ROWS))
     fallback_layout = CsvLayout(",", None, [])
     for line_number, line in enumerate(lines, start=1):
@@ -72,13 +72,13 @@ def _split_line(line: str, delimiter: str) -> Cells:
 
 
 def _is_table_row(cells: Cells, next_row: Cells) -> bool:
-    """Distinguish a table row from a title: a table row has several non-empty cells and the next row's width."""
+    """Return whether a line is a table row, not a title: it has several filled cells, and as many as the next line."""
     all_cells_filled = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
     return all_cells_filled and len(next_row) == len(cells) and bool("".join(next_row).strip())
 
 
 def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
-    """Return the delimiter that yields the most numeric rows. `parse_rows` parses the first rows with a delimiter."""
+    """Guess the delimiter by trying `parse_rows(delimiter)` with each candidate and counting rows with numbers."""
     scores = {delimiter: _score_delimiter(parse_rows(delimiter)) for delimiter in _DELIMITERS}
     best_delimiter = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
     if scores[best_delimiter].rows:
@@ -86,7 +86,7 @@ def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
     space_score = _score_delimiter(parse_rows(" "))
     if space_score.rows and 2 * space_score.numbers >= space_score.cells:
         return " "
-    # A purely categorical table has no numbers, and its cells may contain spaces, so prefer consistent row widths.
+    # The table seems to hold only text, so pick the delimiter that gives the most rows the same number of cells.
     best_delimiter = max(_DELIMITERS, key=lambda delimiter: _count_consistent_rows(parse_rows(delimiter)))
     if 2 * _count_consistent_rows(parse_rows(best_delimiter)) > len(parse_rows(best_delimiter)):
         return best_delimiter
@@ -94,7 +94,7 @@ def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
 
 
 def _count_consistent_rows(records: Sequence[CsvRow]) -> int:
-    """Count the rows of the most common width, ignoring single-cell rows."""
+    """Count the rows that have the most common number of cells, ignoring single-cell rows."""
     return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
@@ -116,12 +116,12 @@ def layout_by_cells(
     target: str | int,
     expected: Sequence[str],
 ) -> CsvLayout:
-    """Split a file's first rows (at least one) into header and data, dropping title rows and rows of units.
+    """Split a CSV file's first rows (at least one) into header and data, dropping titles and unit rows like `kg,cm`.
 
     Args:
-        header: whether the table has a header; None if unknown.
+        header: whether the table has a header; None to detect it.
         has_title: whether title rows may precede the table.
-        expected: likely column names.
+        expected: the training file's column names, if known, which help to recognize the header.
     """
     start = _find_first_data_row(records)
     header_index = _find_header_row(records, start, target) if has_title else None
@@ -157,10 +157,10 @@ def _count_numeric_cells(record: CsvRow) -> int:
 
 
 def _find_first_data_row(records: Sequence[CsvRow]) -> int:
-    """Return the index of the first row with the typical width and over half the typical count of numeric cells."""
+    """Return the index of the first row that resembles most rows in its cell count and its count of numeric cells."""
     row_shapes = [(len(record.cells), _count_numeric_cells(record)) for record in records]
     most_common = Counter(shape for shape in row_shapes if shape[1]).most_common(1)
-    if not most_common:  # purely categorical table
+    if not most_common:  # no row contains a number
         rows = _row_cells(records)
         return next((i for i, row in enumerate(rows[:_MAX_TITLE_ROWS]) if _values_recur(row, rows[i + 1 :])), 0)
     (usual_width, usual_numbers), _ = most_common[0]
@@ -187,7 +187,7 @@ def _is_units_row(record: CsvRow, rows_below: Sequence[CsvRow]) -> bool:
     if _count_numeric_cells(record) or not _count_numeric_cells(rows_below[-1]):
         return False
     unit_cells = [cell for cell, other in zip(record.cells, rows_below[-1].cells, strict=False) if is_number(other)]
-    if all(map(is_missing, unit_cells)) and "-" not in unit_cells:  # a dash also means "no unit"
+    if all(map(is_missing, unit_cells)) and "-" not in unit_cells:  # "-" may mean "no unit", not "missing"
         return False
     return not any(
         cell and cell == other for row in rows_below for cell, other in zip(record.cells, row.cells, strict=False)
@@ -226,7 +226,7 @@ def _is_numeric_header(first: Cells, other_rows: list[Cells], has_unique_label: 
     """Guess whether a numeric row such as `0,1,2` or `2019,2020,kind` is a header. Return (is header, uncertain).
 
     Args:
-        has_unique_label: whether this row's label is the only label that occurs just once.
+        has_unique_label: whether this row's value in the target column occurs nowhere else, while all others repeat.
     """
     numeric_columns = [column for column, cell in enumerate(first) if is_number(cell)]
     integers = [int(first[column]) for column in numeric_columns if is_integer_literal(first[column])]

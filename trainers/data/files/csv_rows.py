@@ -55,10 +55,10 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_sp
 
 
 class StrayQuoteDetector:
-    """Detects stray quotes that merge several rows into one cell. The parser accepts this, because it is valid CSV.
+    """Detects stray `"` characters that merge several CSV rows into one cell, which parses without an error.
 
     Args:
-        has_spaces: whether delimiters may be followed by a space. If not, such a delimiter counts as punctuation.
+        has_spaces: whether the file puts spaces after delimiters. If False, `, ` inside a cell is taken as prose.
     """
 
     def __init__(self, path: Path, delimiter: str, *, has_spaces: bool = False) -> None:
@@ -93,7 +93,7 @@ class StrayQuoteDetector:
         """Return a warning if any checked row appears to contain stray quotes, else None."""
         if self._first_suspicious_row is None:
             return None
-        # With one column, any multi-line cell looks like merged rows, so do not warn if over 10% of rows have one.
+        # In a one-column file, every multi-line cell is flagged. If over 10% of rows are, assume that is intended.
         if len(self._first_suspicious_row.cells) == 1 and self._num_suspicious > max(1, self._num_rows // 10):
             return None
         line, cells = self._first_suspicious_row

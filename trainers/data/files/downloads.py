@@ -112,7 +112,7 @@ def _download_and_unpack(remote: RemoteFile, folder: Path) -> None:
         if remote.unpack is None:
             write_shared(folder / name, partial(_download, remote))
             return
-        archive = folder / f"{name}.part"  # a separate name, so that an existing archive is not deleted
+        archive = folder / f"{name}.part"  # deleted below, so it must not be the name of the user's own copy
         try:
             write_shared(archive, partial(_download, remote))
             remote.unpack(archive, folder)

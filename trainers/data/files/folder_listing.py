@@ -73,7 +73,8 @@ def walk(folder: Path, markers: Collection[str] = ()) -> Iterator[Path]:
             visited_dirs.add(real_path)
             hidden_folders = [name for name in folders if is_hidden(Path(name))]
             folders[:] = sorted(name for name in folders if name not in hidden_folders)
-            # Visit symlinks last, so that real paths win. Skip links to ancestors, which would pull in sibling folders.
+            # Visit symlinks last, so that a folder reachable both ways is listed under its real path. Skip links to
+            # a parent of `folder`, which would add unrelated files.
             links = [Path(directory, name) for name in folders if Path(directory, name).is_symlink()]
             pending_folders += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
             yield from map(Path(directory).joinpath, file_names + hidden_folders)

@@ -13,12 +13,12 @@ ARROW_DESCRIPTION = "an Arrow file"
 NPY_DESCRIPTION = "a .npy file"
 LFS_POINTER = "a pointer of Git LFS (run git lfs pull)"
 
-# Signatures are at least four bytes long, because a raw token file may begin with any two bytes.
+# Match at least four magic bytes, because a binary file of token ids could match a shorter signature by chance.
 _COMPRESSION_SIGNATURES = {
     "gzip": (rb"\x1f\x8b\x08[\x00-\x1f]", "a gzip archive"),
     "bz2": (rb"BZh[1-9]1AY&SY", "a bzip2 archive"),
     "xz": (rb"\xfd7zXZ\x00", "an xz archive"),
-    "zstd": (rb"\x28\xb5\x2f\xfd|P\*M\x18", "a Zstandard archive"),  # the second magic number is from pzstd
+    "zstd": (rb"\x28\xb5\x2f\xfd|P\*M\x18", "a Zstandard archive"),  # the parallel zstd tool writes `P*M`
     "lz4": (rb"\x04\x22\x4d\x18", "an LZ4 archive"),
     "zip": (rb"PK\x03\x04", "a ZIP archive"),
 }

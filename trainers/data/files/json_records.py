@@ -20,7 +20,7 @@ from gosgd.utils.errors import UserError
 
 _WHITESPACE_PATTERN = re.compile(r"[\s\ufeff]*")  # concatenated files may contain byte order marks in the middle
 _MAX_TOKEN_LENGTH = 16
-"""Within this many characters of the buffer's end, a number, literal or escape sequence may be truncated."""
+"""If parsing ends or fails this close to the buffer's end, a JSON token may be cut off, so more input is read."""
 _DECODER = json.JSONDecoder()
 
 
@@ -94,9 +94,8 @@ class _JsonStreamReader:
             capacity = MAX_RECORD_SIZE + _MAX_TOKEN_LENGTH - buffered_chars
             if capacity <= 0:
                 raise record_too_large_error(place)
-            at_eof = not self._fill_buffer(
-                min(buffered_chars + 1, capacity)
-            )  # doubling the buffer keeps parsing linear
+            # Each attempt parses the value from its start, so double the buffer to keep the total time linear.
+            at_eof = not self._fill_buffer(min(buffered_chars + 1, capacity))
         value, end = parse_result
         if end - self._position > MAX_RECORD_SIZE:
             raise record_too_large_error(place)

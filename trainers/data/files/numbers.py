@@ -1,4 +1,4 @@
-"""Conversion of cells to numbers, with a decimal point or a decimal comma."""
+"""Parses table cells as numbers, including decimal commas, thousands separators and currency symbols."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def is_row_counter(cells: Sequence[str]) -> bool:
 
 
 def decimal_separator(cells: Iterable[str]) -> tuple[DecimalSeparator | None, str | None]:
-    """Infer the decimal separator by majority vote. On a tie, return None and any ambiguous cell, such as 1,234."""
+    """Return (decimal separator that most cells use, None), or on a tie (None, a cell like `1,234` if there is one)."""
     net_votes_for_point = 0
     ambiguous = None
     for cell in cells:

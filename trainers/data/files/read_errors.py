@@ -13,12 +13,12 @@ def damaged_file_error(path: Path, what: str) -> UserError:
 
 
 def unreadable_file_error(path: Path, error: Exception) -> UserError:
-    """Return the error for a file that a library cannot read."""
+    """Wrap a parser's or decompressor's exception in a `UserError` that reports the file as damaged."""
     cause = str(error).strip().partition("\n")[0]
     return damaged_file_error(path, f"the file is damaged or incomplete ({clip(cause, 200)})")
 
 
 def require_pyarrow(path: object) -> None:
-    """Raise a `UserError` if pyarrow is missing, as in an editable installation that was updated without pip."""
+    """Raise a `UserError` with installation instructions if pyarrow, which is needed to read `path`, is missing."""
     if find_spec("pyarrow") is None:
         raise UserError(f"reading {path} needs pyarrow, a dependency of gosgd: pip install pyarrow")

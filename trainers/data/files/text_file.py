@@ -27,11 +27,11 @@ _ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 """The characters with which `surrogateescape` replaces invalid bytes."""
 _CONTROL_CHARACTER = re.compile("[\x00-\x08\x0e-\x1a]")
 _NON_CP1252_PATTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{2}|[\x80-\xff]{4}")
-"""Byte patterns that rule out cp1252: UTF-8 letters and punctuation, or a word in a non-Latin alphabet."""
+"""Bytes that are unlikely in cp1252 text: common UTF-8 sequences, or four non-ASCII bytes in a row (e.g. Cyrillic)."""
 _MIN_INSPECTED_BYTES = 2**27
 _MAX_COMPRESSION_RATIO = 20
-"""Encoding detection stops after this multiple of the file's size on disk, or `_MIN_INSPECTED_BYTES` if that is more.
-Text rarely compresses better, and scanning a small file that expands to gigabytes would take minutes."""
+"""Encoding detection reads at most this multiple of a file's size on disk (but at least `_MIN_INSPECTED_BYTES`).
+Without a limit, a small compressed file that expands to gigabytes would take minutes to scan."""
 
 EncodingGuessPolicy = Literal["always", "if western", "never"]
 
@@ -62,11 +62,12 @@ def detect_utf16_or_utf32(head: bytes) -> str | None:
 
 
 class TextFile:
-    """A decoded text file. Unicode is detected even if an encoding is configured, as a folder may mix encodings.
+    """Reads a text file in its detected encoding. Unicode files ignore `user_encoding`, as a folder may mix encodings.
 
     Args:
         user_encoding: the encoding of files that are not Unicode.
-        guess: when to fall back to cp1252 if no encoding is configured. Without the fallback, UTF-8 is assumed.
+        guess: when to read a non-UTF-8 file as cp1252 if `user_encoding` is None. "if western" requires that its bytes
+            look like Western European text.
         is_partial: whether only the start of the file will be read, so that encoding detection can skip the rest.
 
     Attributes:
@@ -91,7 +92,7 @@ class TextFile:
             return "utf-8"
         if guess == "if western" and any(map(_NON_CP1252_PATTERN.search, self._byte_blocks())):
             return "utf-8"
-        encoding = "cp1252" if self._decodes_as("cp1252") else "latin-1"  # cp1252 leaves five bytes undefined
+        encoding = "cp1252" if self._decodes_as("cp1252") else "latin-1"  # latin-1 can decode any byte
         self.warning = f"{self.path} is not UTF-8 and was read as {encoding}; set data.encoding if that is wrong"
         return encoding
 

@@ -1,4 +1,4 @@
-"""CIFAR-10 and CIFAR-100 (photographs, 3x32x32, 50,000 training and 10,000 test images) from their Python batches."""
+"""Loads CIFAR-10 and CIFAR-100 (3x32x32, 50,000 training and 10,000 test images) from the official pickle files."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def _safe_dtype(code: str, *_: Any) -> np.dtype[Any]:
 _ALLOWED_GLOBALS: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy._core.multiarray", "_reconstruct"): _reconstruct,
-    ("numpy", "ndarray"): None,  # never called, only passed to `_reconstruct`
+    ("numpy", "ndarray"): None,  # pickles only pass this class to `_reconstruct`, which ignores it
     ("numpy", "dtype"): _safe_dtype,
     ("_codecs", "encode"): _safe_encode,
 }

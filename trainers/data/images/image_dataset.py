@@ -38,7 +38,7 @@ def decode_image(image: Path | Image, form: ImageFormat, part: CropBoxFn | None 
 
 
 class ImageFiles(Dataset[tuple[Tensor, int]]):
-    """Image files as (uint8 [1 or 3, size, size], class), decoded at each access."""
+    """Dataset that decodes an image file on each access, and returns (uint8 image [1 or 3, size, size], label)."""
 
     def __init__(self, paths: PackedPaths, labels: list[int], form: ImageFormat) -> None:
         self.paths = paths
@@ -53,7 +53,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return self.read(index, self._image_format.size), self.targets[index]
 
     def read(self, index: int, size: int, part: CropBoxFn | None = None) -> Tensor:
-        """Decode an image. A corrupt image becomes a grey square, because the sample order is already fixed."""
+        """Decode an image. A corrupt file yields a grey image, because dropping it would shift the sample indices."""
         try:
             return decode_image(Path(self.paths[index]), self._image_format.model_copy(update={"size": size}), part)
         except UnreadableImageError as error:
@@ -72,7 +72,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return 1 if self._image_format.grayscale else 3, self._image_format.size, self._image_format.size
 
     def decode_all(self) -> tuple[Tensor, dict[int, str]]:
-        """Return all readable images as uint8 [N, 1 or 3, size, size], and the other files' errors by index."""
+        """Return (all readable images as uint8 [N, 1 or 3, size, size], {index of a corrupt file: error message})."""
         pixels = torch.empty((len(self), *self._shape), dtype=torch.uint8)
         errors_by_index: dict[int, str] = {}
         for index in range(len(self)):
@@ -83,7 +83,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return pixels[: len(self) - len(errors_by_index)], errors_by_index
 
     def find_unreadable(self, sampled_indices: Iterable[int]) -> dict[int, str]:
-        """Return error messages by index for all empty files and for the corrupt images among `sampled_indices`."""
+        """Return {image index: error message} for all zero-byte files and for corrupt files in `sampled_indices`."""
         empty_file_indices = (index for index in range(len(self)) if _is_empty_file(self.paths[index]))
         errors_by_index = {}
         for index in chain(sampled_indices, empty_file_indices):
@@ -99,6 +99,6 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
 
 def _is_empty_file(path: str) -> bool:
     try:
-        return not os.stat(path).st_size  # noqa: PTH116 (a `Path` for each file would triple the time)
+        return not os.stat(path).st_size  # noqa: PTH116 (Path.stat() would take three times as long)
     except OSError:  # the caller then tries to decode the file, which reports the actual error
         return True

@@ -29,7 +29,7 @@ IMAGE_SUFFIXES = (
     *(".jfif", ".jp2", ".jpe", ".jpeg", ".jpg"),
     *(".pbm", ".pgm", ".pnm", ".ppm"),
 )
-# A transparent image whose visible pixels are all at least this bright would vanish on a white background.
+# A transparent image gets a black background if all its visible pixels are this bright, as white would hide them.
 _NEAR_WHITE_THRESHOLD = 224
 
 
@@ -59,9 +59,9 @@ def read_image(
         mode: `RGB`, or `L` for grey.
         needed_by: feature that needs Pillow, for the error message if it is missing.
         size: side of the square to which the image is resized and cropped; None: keep the size.
-        white: white level of images with more than 8 bits; None: infer it from the brightest pixel.
+        white: pixel value that maps to 255 in images with more than 8 bits; None: infer it from the brightest pixel.
         background: colour behind transparent pixels; None: white, unless all visible pixels are nearly white.
-        part: selects the region to resize; by default the largest centred square.
+        part: maps (width, height) to the crop box that is resized; by default the largest centred square is used.
 
     Raises:
         UnreadableImageError: the file is empty, corrupt or not an image.
@@ -96,7 +96,7 @@ def max_high_bit_depth_pixel(paths: Iterable[Path], needed_by: str) -> float | N
 
 
 def infer_white_level(brightest: float) -> float:
-    """Infer the white level (1, 255 or 65,535) from the brightest pixel value."""
+    """Guess the pixel value that represents white (1, 255 or 65,535) from the brightest pixel."""
     if brightest <= 1:
         return 1.0
     return 255.0 if brightest <= 255 else 65535.0
@@ -117,14 +117,15 @@ def _open_image(path: Path, needed_by: str) -> Iterator[Image]:
             yield image
     except Exception as error:  # a damaged image may raise anything
         problem = f"cannot be read as an image ({str(error) or type(error).__name__})"
-        # System errors are fatal: they may hit only some workers, and skipping the file would make datasets differ.
+        # Abort on I/O or memory errors instead of skipping the image. They may hit only some workers, which would
+        # then have different datasets.
         if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno not in (None, errno.ENOENT)):
             raise damaged_file_error(path, problem) from error
         raise UnreadableImageError(f"{path}: {problem}") from error
 
 
 def _is_high_bit_depth(image: Image) -> bool:
-    """Detect greyscale images with more than 8 bits, which Pillow would clip. Pillow rescales colour images itself."""
+    """Return whether an image is greyscale with over 8 bits, which `Image.convert` would clip instead of rescaling."""
     return image.mode.startswith(("I", "F"))
 
 

@@ -1,4 +1,4 @@
-"""Images with one folder for each class (root/train/CLASS/ or root/CLASS/), or with a file of labels."""
+"""Image classification datasets, labelled by folder (root/train/CLASS/ or root/CLASS/) or by a CSV file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
 _IMAGES_INSPECTED = 200  # number of images that are sampled at startup to check for corrupt files and bit depth
-# Fixed limits, not based on free RAM: preloading drops corrupt images, so all hosts must agree whether to preload.
+# Datasets within these limits are decoded into RAM at startup, which also drops corrupt images. The limits ignore
+# free RAM, so that all hosts make the same choice and end up with the same samples.
 _MAX_IMAGES_IN_MEMORY = 100_000
 _MAX_BYTES_IN_MEMORY = 256 * 2**20
 _PIXELS_PER_EVAL_BATCH = 1000 * 64 * 64
@@ -118,7 +119,7 @@ def image_folder(config: ImageFolderConfig) -> RawData:
 
 
 def load_images_for_resume(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
-    """Load the images for a resumed run, reusing its original class indices and white level."""
+    """Load the images for a resumed run, keeping the class order and pixel scaling that it was started with."""
     return _load_image_folder(config.model_copy(update={"white": config.white or form.white}), classes)
 
 
@@ -199,7 +200,7 @@ def _load_image_folder(config: ImageFolderConfig, classes: list[str] | None) -> 
 
 
 def load_held_out_images(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
-    """Load the held-out images for a trained model. Training images are read only if needed to recreate the split."""
+    """Load a trained model's evaluation images. Training images are read only if the test set is split off them."""
     form = form.model_copy(update={"white": config.white or form.white, "background": config.background})
     config = _with_label_file(config)
     folder = None
@@ -234,7 +235,7 @@ def _with_label_file(config: ImageFolderConfig) -> ImageFolderConfig:
 
 
 def _check_disjoint(train: ImageSplit, test: ImageSplit) -> None:
-    """Check that the splits are disjoint, and remove test images from the training split's unlabelled list."""
+    """Reject images that are in both splits, and keep test images from being reported as unlabelled training images."""
     train_paths, test_paths = ({split.paths[index] for index in range(len(split.paths))} for split in (train, test))
     if shared_paths := train_paths & test_paths:
         raise UserError(
@@ -311,7 +312,7 @@ def _num_loader_workers(in_memory: bool) -> int:
 
 
 def _make_sample_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) -> SampleSource:
-    """Build the sample source of a split, dropping the images that are found to be corrupt."""
+    """Wrap a split's images as an in-memory tensor or a lazily decoded dataset, dropping files found to be corrupt."""
     files = ImageFiles(split.paths, split.labels, image_format)
     if in_memory:
         pixels, errors_by_index = files.decode_all()
@@ -329,12 +330,12 @@ def _sample_paths(splits: list[ImageSplit]) -> Iterator[Path]:
 
 
 def _inspection_stride(images: int) -> int:
-    """Return the sampling stride for the images that are checked at startup."""
+    """Return n such that checking every n-th image checks at most `_IMAGES_INSPECTED` images."""
     return -(-images // _IMAGES_INSPECTED)
 
 
 def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) -> list[str]:
-    """Describe the subfolders of `root` that belong to neither split, for the dataset summary."""
+    """Describe the subfolders of `root` that are used for neither training nor testing, to report them as skipped."""
     root = skip_wrapper_folders(root)
     if train_folder == root:
         return []

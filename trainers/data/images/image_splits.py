@@ -29,7 +29,7 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def find_splits(root: Path) -> tuple[Path, Path | None]:
-    """Return the training folder and the held-out folder, which is None unless it has class subfolders."""
+    """Return (training folder, test or validation folder). The latter is None if none has class subfolders."""
     folders = subfolders(root)
     train_dirs = _match_folders(folders, split_names.TRAINING)
     held_out_dirs = _match_folders(folders, split_names.TEST) + _match_folders(folders, split_names.VALIDATION)
@@ -46,7 +46,7 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
                 f"data.root: {root} has train/ but no test/ or val/; set data.root to {root / 'train'} and, if you have"
                 " held-out images, data.test_root to their folder. If 'train' is a class name, rename its folder"
             )
-        return root, None  # without a test folder, Train/ is probably a vehicle class, like Car/ and Bus/
+        return root, None  # with no test folder beside it, a folder named Train/ is probably a class (railway trains)
     if len(train_dirs) > 1 and train_dirs[0].name != "train":
         raise UserError(
             f"data.root: {root} has {name_list([folder.name for folder in train_dirs])}, expected one folder for"
@@ -60,7 +60,7 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
 
 
 def labelled_splits(root: Path) -> tuple[Path, Path]:
-    """Return the training and held-out image folders of a dataset with label files. Both default to `root`."""
+    """Return the (training, held-out) image folders when labels come from a CSV file. Both default to `root`."""
     folders = subfolders(root)
 
     def first_match(*names: str) -> Path:
@@ -91,10 +91,10 @@ def find_held_out_folders(root: Path) -> tuple[list[Path], list[Path]]:
 
 
 def skip_wrapper_folders(folder: Path, classes: Sequence[str] = ()) -> Path:
-    """Descend through single-child wrapper folders, such as the seg_train/seg_train/ of an unpacked archive.
+    """Descend while a folder has just one subfolder that holds more folders, like data/data/ after unzipping.
 
     Args:
-        classes: class folder names, which are never entered, because a held-out folder may have only one class.
+        classes: class names. Folders with these names are not entered, because a test set may have only one class.
     """
     class_names = {normalize_name(name) for name in classes}
     while len(children := subfolders(folder)) == 1 and _holds_only_folders(children[0]):
@@ -106,7 +106,7 @@ def skip_wrapper_folders(folder: Path, classes: Sequence[str] = ()) -> Path:
 
 
 def has_several_classes(folder: Path) -> bool:
-    """Return whether a folder has several subfolders, after skipping single-child wrapper folders."""
+    """Return whether a folder has at least two subfolders, looking through redundant nesting such as data/data/."""
     return len(subfolders(skip_wrapper_folders(folder))) > 1
 
 
@@ -116,11 +116,11 @@ def normalize_name(name: str) -> str:
 
 
 def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
-    """Return whether a folder has class subfolders. Competition test sets have none, or only one such as unknown/."""
+    """Return whether a folder has class subfolders. A single subfolder counts only if it is named like a class."""
     children = subfolders(folder)
     if len(children) != 1:
         return bool(children)
-    # Match fuzzily, so that a misspelt class raises an error later instead of being skipped.
+    # Accept near matches, so that a misspelt class folder is reported later instead of being silently ignored.
     return bool(suggestion(normalize_name(children[0].name), map(normalize_name, classes)))
 
 
@@ -135,9 +135,10 @@ def _siblings_are_unlabelled(train_folder: Path, folders: Sequence[Path]) -> boo
 
 
 def _match_folders(folders: Sequence[Path], keywords: Sequence[str]) -> list[Path]:
-    """Return the folders whose names match one of `keywords`, with exact matches in the order of `keywords`.
+    """Return the folders named after one of `keywords`, such as `train`, in the order of `keywords`.
 
-    A partial match such as seg_train counts only if it has class subfolders, because freight_train could be a class.
+    If there are none, return the folders whose names contain a keyword, such as seg_train/. These must hold subfolders
+    and no images, to rule out a class folder such as freight_train/.
     """
     exact_matches = [folder for word in keywords for folder in reversed(folders) if folder.name.lower() == word]
     partial_matches = [folder for folder in folders if set(keywords) & set(split_names.split_into_words(folder.name))]
@@ -150,7 +151,7 @@ def _holds_only_folders(folder: Path) -> bool:
 
 
 def look_like_splits(folders: Sequence[Path]) -> bool:
-    """Return whether the supposed class folders share subfolder names, which suggests that they are really splits."""
+    """Return whether `folders` share subfolder names, which suggests that they are train/test splits, not classes."""
     if not all(map(_holds_only_folders, folders)):
         return False
     children = [{entry.name for entry in subfolders(folder)} for folder in folders]

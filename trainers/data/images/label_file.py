@@ -25,7 +25,7 @@ from gosgd.utils.errors import UserError, clip, suggestion
 _DELIMITERS = "\t,;| "
 _NUM_ROWS_TO_SNIFF = 50
 _BOUNDING_BOX_PATTERN = re.compile(r"(\s+\d+){4}.*")
-"""Bounding boxes after the class, as in LOC_val_solution.csv of ImageNet."""
+"""Matches box coordinates that follow the class name, as in ImageNet's LOC_val_solution.csv, to strip them."""
 
 
 class _ImageLookup:
@@ -121,7 +121,7 @@ def _resolve_image(images: _ImageLookup, cell: str, file_and_line: str, folder: 
 
 
 def _read_rows(text_file: TextFile, delimiter: str, max_rows: int | None = None) -> list[CsvRow]:
-    if delimiter == " ":  # the class may contain spaces
+    if delimiter == " ":  # split only at the first space, because the class name may contain spaces
         lines = islice(enumerate(text_file.lines(), 1), max_rows)
         return [
             CsvRow(line_number, [cell.strip('"') for cell in line.strip().split(None, 1)])
@@ -141,7 +141,7 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
             for column, cell in enumerate(cells):
                 if _has_image_suffix(cell) or images.find_matches(cell):
                     image_cells[delimiter, column].add(cell)
-        if rows and not rows[0].cells[0]:  # ignore a pandas index column, which would match images such as 0.png
+        if rows and not rows[0].cells[0]:  # an unnamed first column is a pandas index: 0 does not mean 0.png
             candidate_keys = [key for key in image_cells if key[0] == delimiter]
             if len(rows[0].cells) > 2 and len(candidate_keys) > 1:
                 image_cells.pop((delimiter, 0), None)
@@ -166,7 +166,10 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
 
 
 def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, classes_known: bool) -> int:
-    """Return the label column's index. With several candidates, guess only if known classes can verify the guess."""
+    """Return the index of the label column.
+
+    If several columns qualify, take the first only if `classes_known`, as a wrong pick then fails label validation.
+    """
     filled_columns = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
     label_columns = [column for column in filled_columns if header and normalize_name(header[column]) in TARGET_NAMES]
     candidates = label_columns or filled_columns

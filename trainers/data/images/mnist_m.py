@@ -1,4 +1,4 @@
-"""MNIST-M (Ganin and Lempitsky 2015): MNIST digits on patches of natural images, |patch − digit| in each channel.
+"""MNIST-M (Ganin and Lempitsky 2015): MNIST digits blended with photo patches as |patch − digit| in each channel.
 
 The split into training, validation and test set follows Blot's thesis, 4.4.3.1.
 """
@@ -62,7 +62,7 @@ def _blend_with_backgrounds(
 ) -> TensorSource:
     """Blend each digit [N, 1, H, W] with a random background patch as |patch − digit|, giving uint8 [N, 3, H, W]."""
     num_digits, _, height, width = digits.shape
-    # Draw (image, top, left) for each digit. RandomState is reproducible across NumPy versions.
+    # For each digit, draw three numbers in [0, 1) that select a background image and the patch's top and left offsets.
     uniform_draws: Any = rng.random_sample((num_digits, 3))
     image_indices = (uniform_draws[:, 0] * len(images)).astype(np.int64)
     blended_images = np.empty((num_digits, 3, height, width), np.uint8)

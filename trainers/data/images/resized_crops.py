@@ -1,4 +1,4 @@
-"""Batches of random resized crops, from image files in their full resolution or from images in memory."""
+"""Applies random resized crops to a batch, reading either full-resolution image files or in-memory tensors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.trainers.data.sampling.samples import SampleSource, TensorSource
 
 
 def resized_crops(source: SampleSource, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
-    """Return uint8 resized crops and labels. `moves` is a CPU tensor with each image's crop seed and flip flag."""
+    """Return (uint8 crops, labels). `moves` is a CPU tensor [3, B] with crop seeds in row 0 and flip flags in row 2."""
     assert crops.min_area is not None and source.labels is not None
     if isinstance(source, TensorSource) and source.device.type != "cpu":
         return _resize_on_device(source, crops, indices, moves)
@@ -49,7 +49,7 @@ def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, param
 
 
 def _bilinear_weights(start: Tensor, stop: Tensor, in_size: int, out_size: int) -> Tensor:
-    """Return antialiased bilinear interpolation matrices [B, resized, size] for the pixel ranges `start:stop`."""
+    """Return antialiased bilinear weights [B, out_size, in_size] that resize pixels `start:stop` along one axis."""
     start, stop = start[:, None, None], stop[:, None, None]
     scale = (stop - start) / out_size
     input_centres = torch.arange(in_size, device=start.device) + 0.5

@@ -35,7 +35,7 @@ class SvhnConfig(FilesConfig):
 
 @DATA.register(SvhnConfig)
 def svhn(config: SvhnConfig) -> RawData:
-    """Reads SVHN's cropped digits; the files label the digit 0 as 10, which becomes class 0."""
+    """Load SVHN's cropped digits. The files label the digit 0 as 10, so label 10 is mapped to class 0."""
     train, test = (_read_mat_file(path) for path in SVHN.locate(config.root, config.download).values())
     return RawData(train, test, classes=10)
 

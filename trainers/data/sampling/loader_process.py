@@ -14,10 +14,10 @@ from torch.utils.data import get_worker_info
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _SIGNAL_DEBOUNCE_S = 4.0
-"""Ignore repeated stop signals for this long, since both systemd and torchrun may send one. This must stay below the
-5 s after which torch sends SIGTERM to a hung DataLoader worker."""
+"""A DataLoader worker ignores SIGTERM for this long after its first signal, as systemd and torchrun may each send one.
+Keep this below 5 s, after which torch uses SIGTERM to kill a hung DataLoader worker."""
 _MAX_DEFAULT_WORKERS = 16
-"""Each DataLoader worker prefetches two batches into shared memory, so a large host must not get one per CPU."""
+"""Cap on the default number of DataLoader workers, because each keeps two prefetched batches in shared memory."""
 
 
 def default_loader_workers(cpus_per_process: int) -> int:
@@ -26,13 +26,13 @@ def default_loader_workers(cpus_per_process: int) -> int:
 
 
 def init_worker(worker_init_fn: Callable[[int], None] | None, dataset: Any, worker: int) -> None:
-    """Make a DataLoader worker survive the first stop signal, then run the user's `worker_init_fn`.
+    """Keep a DataLoader worker alive during a graceful shutdown, then run the user's `worker_init_fn`.
 
     systemd and SLURM signal all processes of a job at once, but the training process needs its DataLoader workers to
     finish the current step. A worker therefore exits only on a later SIGTERM, which torch sends to hung workers.
 
     Args:
-        dataset: the user's dataset, which `get_worker_info()` exposes in place of gosgd's wrapper.
+        dataset: the user's unwrapped dataset, which `worker_init_fn` expects to find in `get_worker_info().dataset`.
     """
     signal_times: list[float] = []
 

@@ -83,7 +83,8 @@ def dirichlet(config: DirichletConfig, labels: IntArray, workers: int, generator
     class_sizes = np.unique(labels, return_counts=True)[1]
     shape = len(class_sizes), workers
     for _ in range(_MAX_DIRICHLET_ATTEMPTS):
-        # Work in log space, as a small alpha would underflow to 0 / 0: log Gamma(a) ~ log Gamma(a + 1) - Exp(1) / a.
+        # A Dirichlet sample is a normalized vector of Gamma(alpha) samples. These underflow for a small alpha, so draw
+        # their logarithms, using log Gamma(a) ~ log Gamma(a + 1) - Exponential(1) / a.
         log_gammas = (
             np.log(generator.gamma(config.alpha + 1, size=shape)) - generator.exponential(size=shape) / config.alpha
         )

@@ -13,7 +13,7 @@ from gosgd.utils.errors import UserError
 
 Sampling = Literal["independent", "sharded"]
 
-# Each use of randomness has its own id in the RNG key, so that the random streams are independent.
+# Ids that are mixed into the seed, so that shuffling, augmentation and so on get independent random streams.
 _SHARED_ORDER_KEY, _LOCAL_ORDER_KEY, _AUGMENTATION_KEY, _LOADING_KEY, _BALANCE_KEY, _CHUNK_ORDER_KEY = range(6)
 
 
@@ -25,7 +25,7 @@ def make_rng(seed: int, *key: int) -> np.random.Generator:
 class SamplerSpec(NamedTuple):
     """The worker identity and sampling settings that fully determine a worker's sample order."""
 
-    rank: int  # at least `world_size` for a worker that joined after training began
+    rank: int  # workers that join a running job get ranks of `world_size` and above
     world_size: int
     seed: int
     incarnation: int = 0  # the worker's restart count
@@ -40,10 +40,9 @@ class SamplerSpec(NamedTuple):
 class SampleOrder:
     """A worker's sample order, computed statelessly from the epoch number.
 
-    - `independent`: each worker draws a new permutation of the whole set in each epoch (thesis 2.5).
-    - `sharded`: the set is split into M shards at random. In its epoch e, worker r takes shard (r + e) mod M in a new
-      order. So equally fast workers have different shards, and M epochs of any worker cover the whole set: no part is
-      used more often because its worker is faster.
+    - `independent`: each worker shuffles the whole dataset on its own in every epoch.
+    - `sharded`: the dataset is split randomly into M = world_size shards. In epoch e, rank r reads a shuffle of shard
+      (r + e) mod M. Rotating the shards keeps a fast worker from oversampling one part of the data.
 
     Args:
         size: samples in the training set.
@@ -80,7 +79,7 @@ class SampleOrder:
             shard_ids = np.empty(self.size, np.int64)
             shard_ids[self._shared_permutation(0)] = np.arange(self.size) % spec.world_size
             order = order[shard_ids[order] == (spec.rank + spec.incarnation + epoch) % spec.world_size]
-            if spec.started_late:  # reshuffle, or frequent restarts would oversample the start of each shard
+            if spec.started_late:  # a new order after each restart avoids rereading the same first samples
                 order = self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(order)
         else:
             order = self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(self.size)
@@ -89,10 +88,10 @@ class SampleOrder:
         return order[: self.steps * self.batch_size].astype(np.int64, copy=False)
 
     def parts(self, epoch: int, count: int) -> npt.NDArray[np.int64]:
-        """Return the order in which to visit the `count` separately shuffled chunks of an epoch.
+        """Return the order in which to read the `count` chunks of a dataset that is too large to shuffle at once.
 
-        With sharded sampling, the initial workers visit the chunks in the same order. Any other worker gets a random
-        order, so that a run shorter than one epoch does not train every worker on the same few chunks.
+        Each worker gets its own random order, so that a run shorter than one epoch still sees many chunks. With sharded
+        sampling, workers divide each chunk among themselves, so all but restarted or late workers use the same order.
         """
         if self._spec.sampling == "sharded" and not self._spec.started_late:
             return np.arange(count, dtype=np.int64)
@@ -106,13 +105,12 @@ class SampleOrder:
         return make_rng(self._spec.seed, stream_id, self._spec.rank, self._spec.incarnation, *key)
 
     def positions(self, epoch: int, position: int) -> Iterator[tuple[int, int]]:
-        """Yield (epoch, position) for every batch from the given position onwards, forever."""
+        """Yield (epoch, batch index within the epoch) forever, starting at batch `position` of `epoch`."""
         while True:
             yield from ((epoch, index) for index in range(position, self.steps))
             epoch, position = epoch + 1, 0
 
     def augmentation_rng(self, epoch: int) -> np.random.Generator:
-        """Return this worker's augmentation RNG for an epoch."""
         return self._worker_rng(_AUGMENTATION_KEY, epoch)
 
     def loading_seed(self, epoch: int, position: int) -> int:

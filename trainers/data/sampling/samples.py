@@ -1,4 +1,4 @@
-"""Indexed access to samples and their classes, in memory or in a map-style Dataset."""
+"""A common interface for fetching batches by sample index, from in-memory tensors or from a map-style Dataset."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ class RawData:
     warnings: Sequence[str] = ()
     class_names: Sequence[str] = ()
     feature_names: Sequence[str] = ()
-    is_validation: bool = False  # whether `test` is already a validation split, so that none is taken from `train`
+    is_validation: bool = False  # True if `test` holds a validation set, so none needs to be split off `train`
     images: ImageFormat | None = None
     table: TableLayout | None = None
     loader_workers: int = 0  # default number of DataLoader workers, used if the configuration does not set it

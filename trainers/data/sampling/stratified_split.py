@@ -14,7 +14,7 @@ Indices = npt.NDArray[np.int64]
 
 
 def stratified_order(labels: npt.ArrayLike, seed: int = 0) -> Indices:
-    """Return a deterministic shuffle of the sample indices that cycles through the classes (thesis 4.4.3.1).
+    """Return shuffled sample indices that take one sample from each class in turn (Blot's thesis, 4.4.3.1).
 
     Every prefix is class-balanced as far as the class sizes allow. `RandomState` makes the order reproducible across
     NumPy versions.
@@ -25,7 +25,7 @@ def stratified_order(labels: npt.ArrayLike, seed: int = 0) -> Indices:
 
 
 def strata(source: SampleSource) -> npt.NDArray[Any]:
-    """Return the class of each sample. Samples without classes count as one class."""
+    """Return the labels by which to stratify a split: the class labels, or all zeros if there are none."""
     classes = class_labels(source)
     return np.zeros(len(source)) if classes is None else classes.numpy()
 

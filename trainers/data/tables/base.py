@@ -30,7 +30,7 @@ class TableFile(ABC):
     def __init__(self, path: Path) -> None:
         self.path = path
         self.index_columns: list[int] = []  # columns that the file's metadata marks as a row index
-        self.notes: list[str] = []  # unusual properties of the file, for the printed dataset summary
+        self.notes: list[str] = []  # remarks such as "no header", printed after the file name at startup
         self.skipped: list[str] = []  # descriptions of the skipped rows and columns
         self.warnings: list[str] = []
 
@@ -47,11 +47,11 @@ class TableFile(ABC):
         return self.names[column] if self.names and self.names[column] else f"column {column}"
 
     def cells(self, column: int) -> list[str]:
-        """Return a column's cells in the first rows of the file."""
+        """Return a column's cells from `preview`, which holds only the first rows of the file."""
         return [row[column] for row in self.preview]
 
     def may_hold_text(self, column: int) -> bool:
-        """Return whether the column's type can hold strings. Always True by default; typed formats override this."""
+        """Return whether a column may contain strings. Formats with a schema, such as Parquet, override this."""
         return True
 
     @abstractmethod

@@ -89,7 +89,7 @@ class MemoryTable(TableFile):
 
 
 class NpzTable(TableFile):
-    """An .npz file with features `x` [N, F] and targets `y` [N]. With `needs_target`, `y` is the last column."""
+    """Presents the .npz arrays `x` [N, F] and `y` [N] as a table. `y` is the last column, if `needs_target` is set."""
 
     format = "npz"
     names = None

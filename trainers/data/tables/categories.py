@@ -29,7 +29,7 @@ from gosgd.utils.errors import UserError, clip
 
 _MAX_CATEGORIES = 100
 _LOW_CARDINALITY = 10
-"""Text columns with at most this many distinct values are always categorical, even for values such as `36 months`."""
+"""A text column with at most this many distinct values is categorical, even if they look numeric (`36 months`)."""
 _NUMBER_LIKE_PREFIX = re.compile(r"\W{0,3}\d|[A-Z]{3} \d")
 """Matches the start of a price, a date or a number with a unit."""
 _YES_NO = ("no", "yes")
@@ -55,7 +55,7 @@ class Categories:
 
     @property
     def features(self) -> list[str]:
-        """The categories that get an indicator feature. A binary column needs only one."""
+        """The categories that get a one-hot feature: all of them, or only the second if there are just two."""
         return self.values[1:] if len(self.values) == 2 else self.values
 
     def encode(self, cells: pa.Array) -> tuple[npt.NDArray[np.float32], list[str]]:
@@ -72,7 +72,7 @@ class Categories:
         return features[indices], [unique_values[index] for index in np.flatnonzero(category_ids < 0)]
 
     def ambiguous_categories(self, cells: pa.Array) -> list[str]:
-        """Return categories that became indistinguishable when the cells were parsed, such as `01` and `1`."""
+        """Return categories that a non-string cell could equally stand for, such as `01` and `1` for the integer 1."""
         non_strings = (value for value in cells.unique().to_pylist() if not isinstance(value, str))
         candidates = (self._spellings.get(_canonical_value(str(value)), []) for value in non_strings)
         return next((spellings for spellings in candidates if len(spellings) > 1), [])
@@ -82,7 +82,7 @@ class Categories:
         if value in self._index_by_value:
             return self._index_by_value[value]
         spellings = self._spellings.get(_canonical_value(value), [])
-        may_be_real_value = normalize_name(value) in ("na", "none")  # `NA` may mean North America, for example
+        may_be_real_value = normalize_name(value) in ("na", "none")  # may not mean "missing": NA = North America
         return self._index_by_value[spellings[0]] if len(spellings) == 1 and not may_be_real_value else -1
 
 
@@ -98,7 +98,7 @@ def _canonical_value(value: str) -> Decimal | str:
 
 
 def find_categories(file: TableFile, columns: Columns) -> dict[int, Categories]:
-    """Collect the distinct values of each categorical column, in an extra pass that determines the feature count."""
+    """Scan the whole file for the values of each categorical column, and return one-hot encoders by column index."""
     values_by_col: dict[int, set[str]] = {
         column: set() for column in columns.features if column in columns.categorical or _holds_text(file, column)
     }
@@ -142,11 +142,11 @@ def as_text(file: TableFile, column: int, cells: pa.Array) -> pa.Array:
 
 
 def _holds_text(file: TableFile, column: int) -> bool:
-    """Return whether a column's first rows have no numbers, and text other than bools and missing-value markers."""
+    """Return whether a column's first rows hold text but no numbers. Bools and markers like `NA` are not text."""
     cells = file.cells(column)
     if not file.may_hold_text(column) or any(map(_is_finite_number, cells)):
         return False
-    if any(map(is_currency_amount, cells)):  # `are_prices` later decides between prices and categories, from all rows
+    if any(map(is_currency_amount, cells)):  # values like `$5` may be categories; `are_prices` checks all rows later
         return True
     return any(
         cell and normalize_name(cell) not in (*BOOLEAN_VALUES, *MISSING_MARKERS) and not is_number(cell)
@@ -160,7 +160,7 @@ def _is_finite_number(cell: str) -> bool:
 
 
 def _dictionary_encode(cells: pa.Array) -> tuple[list[str], npt.NDArray[np.int32]]:
-    """Dictionary-encode the cells as (values, indices), normalizing the case of `yes` and `no`."""
+    """Return (distinct values, each cell's index into them), normalizing the case of `yes` and `no`."""
     dictionary_array = cells.fill_null("").dictionary_encode()
     values = [cell.rstrip("\0").strip() for cell in dictionary_array.dictionary.to_pylist()]
     values = [value.capitalize() if value.lower() in _YES_NO else value for value in values]

@@ -33,20 +33,20 @@ from gosgd.trainers.data.tables.currencies import Currencies
 from gosgd.utils.errors import UserError, clip
 
 _MIN_ROWS_FOR_TOTALS_CHECK = 10
-"""Minimum row count for detecting a totals row. With fewer rows, the last target could equal the sum by chance."""
+"""Minimum row count for warning that the last row is a spreadsheet total. With fewer, sums can match by chance."""
 _DECIMAL_BY_DELIMITER: dict[str, DecimalSeparator] = {",": "point", ";": "comma"}
-"""Spreadsheets use a semicolon delimiter in locales that have a decimal comma."""
+"""The decimal separator that a CSV delimiter suggests: spreadsheets use `;` in locales with a decimal comma."""
 
 
 class CellReader:
     """Converts the cells of one table file to feature and target arrays.
 
     Args:
-        fallback_decimal: fallback decimal separator if it cannot be inferred from this file.
-        currencies: the training file's currencies, keyed by column index in this file.
+        fallback_decimal: decimal separator to assume if it cannot be inferred from this file.
+        currencies: the currency symbol that each price column had in training, by column index in this file.
 
     Attributes:
-        unknown_categories: the first unknown value of each categorical column that has one.
+        unknown_categories: maps a column index to the first value read that is not among that column's categories.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class CellReader:
         return names
 
     def layout(self) -> TableLayout:
-        """Return the column layout, so that other files can be encoded in the same way."""
+        """Return this file's column roles and categories, so that test and inference files get the same features."""
         return TableLayout(
             path=str(self.file.path),
             format=self.file.format,
@@ -118,7 +118,7 @@ class CellReader:
 
         Args:
             x: output features, [N, F].
-            y: output regression targets, or label indices from `values`, [N].
+            y: output regression targets or label indices, [N].
             values: maps each distinct label to its index. New labels are added in place.
         """
         features, empty_columns = self.columns.features, self.columns.empty
@@ -161,7 +161,7 @@ class CellReader:
     def _infer_decimal_separator(
         self, numeric: list[int], fallback: DecimalSeparator | None
     ) -> DecimalSeparator | None:
-        if not isinstance(self.file, CsvTable):  # in typed formats, only price columns hold numbers as text
+        if not isinstance(self.file, CsvTable):  # Parquet and Arrow store numbers natively, except prices like "$1.50"
             numeric = [col for col in numeric if col in self._currencies.by_column and self.file.may_hold_text(col)]
             if not numeric:
                 return None
@@ -187,7 +187,7 @@ class CellReader:
         return fallback
 
     def _encode_features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
-        """Return the features of a block, [rows, F], in the order of their columns."""
+        """Convert one Arrow array per column to a feature matrix [rows, F], one-hot encoding categorical columns."""
         if not self.categories:
             return self._parse_numeric_columns(arrays)
         cells = dict(zip(self.columns.features, arrays, strict=True))
@@ -318,7 +318,8 @@ def _to_numbers(cells: pa.Array, decimal: DecimalSeparator | None) -> npt.NDArra
     cells = pc.utf8_trim_whitespace(cells)
     clean_cells = cells = pc.if_else(pc.equal(cells, ""), None, cells)
     if decimal == "comma":
-        # A point is a thousands separator here. Double it, so that the cast below fails instead of misreading it.
+        # With a decimal comma, `1.234` means 1234. Doubling the point makes the fast cast below fail instead of
+        # returning 1.234, so that the cells are parsed one by one.
         clean_cells = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
     try:
         return np.asarray(clean_cells.cast(pa.float64()))

@@ -12,7 +12,7 @@ from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.files.numbers import MISSING_MARKERS, DecimalSeparator, parse_number
 from gosgd.utils.errors import UserError
 
-# Warn about a single-row class only if the median class has at least this many rows.
+# A class with only one sample triggers a warning, but only if the median class has at least this many samples.
 _MIN_MEDIAN_CLASS_SIZE = 4
 _MIN_CLASSES_TO_WARN = 10
 
@@ -24,10 +24,10 @@ class FractionalTargetError(UserError):
 def assign_class_indices(
     values: Sequence[str], decimal: DecimalSeparator | None, origin: str, fix: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Return each distinct label's class index, and the sorted class names. `origin` and `fix` are for errors."""
+    """Return (class index of each label, sorted class names). Errors cite the file `origin` and the advice `fix`."""
     numbers = [parse_number(value, decimal) for value in values]
     if None in numbers:
-        # macOS stores an accent as a character of its own, so equal names can have different spellings.
+        # Compare labels in Unicode NFC form, because macOS stores `é` as `e` followed by a combining accent.
         spellings: dict[str, str] = {}
         sort_keys = np.array([spellings.setdefault(unicodedata.normalize("NFC", value), value) for value in values])
     else:
@@ -44,7 +44,7 @@ def assign_class_indices(
 
 
 def describe_similar_spellings(names: Sequence[str]) -> str | None:
-    """Describe the first two names that look like spellings of the same label, or return None."""
+    """Return warning text if two labels differ only trivially, such as `Cat` and `cat`; otherwise None."""
     first_spelling: dict[str, str] = {}
     for name in names:
         earlier_name = first_spelling.setdefault(normalize_name(name).rstrip("."), name)
@@ -57,7 +57,7 @@ def describe_similar_spellings(names: Sequence[str]) -> str | None:
 def class_label_warnings(
     names: Sequence[str], rows: npt.NDArray[np.int64], train_counts: npt.NDArray[np.int64]
 ) -> list[str]:
-    """Return warnings about suspicious class labels, at most one per kind of problem.
+    """Return warnings about likely labelling mistakes, such as inconsistent spelling or a class with only one row.
 
     Args:
         rows: the number of rows of each class, [C].

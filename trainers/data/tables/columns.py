@@ -45,7 +45,7 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
             f"{file.path}: has one column, expected features and a target; set data.delimiter if the cells of"
             f" {clip(file.preview[0][0], 40)!r} are separated by another character"
         )
-    # pandas appends its index to Parquet files as a hidden column, which negative column numbers must skip.
+    # pandas saves its row index as the last Parquet column. Exclude it, so that column -1 is the last data column.
     visible_cols = [column for column in nonempty_cols if column not in file.index_columns]
     target = _resolve_column(file, "data.target", config.target, visible_cols)
     ignored_cols = [_resolve_column(file, "data.ignore", name, visible_cols) for name in config.ignore]
@@ -75,7 +75,7 @@ def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> C
 
 
 def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
-    """Choose the columns of a resumed run's training file, in the order of the model's inputs."""
+    """On resume, match the file's columns to those the model was trained on. They may be reordered but not changed."""
     old_names: Sequence[str | int] = range(train.width)
     new_names: Sequence[str | int] = range(file.width)
     if file.names is not None and train.names is not None and file.names != train.names:
@@ -107,7 +107,7 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
 
 
 def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) -> Columns:
-    """Like `match_columns`, but for unlabelled rows. The `target` of the result is meaningless."""
+    """Find the model's feature columns in an unlabelled file for inference. The result's `target` is a dummy -1."""
     if file.names is not None and train.names is not None:
         features = _match_by_name(file, train, train.features, needs_same_names)
     elif file.width == len(train.features):
@@ -187,7 +187,7 @@ def _columns_with_name(file: TableFile, name: str) -> list[int]:
 
 
 def _resolve_column(file: TableFile, config_key: str, name_or_index: str | int, visible_cols: list[int]) -> int:
-    """Resolve a configured column name or number to an index. Negative numbers count from the last visible column."""
+    """Convert a configured column name or number to an index. Negative numbers index into `visible_cols`."""
     if isinstance(name_or_index, int):
         if not -len(visible_cols) <= name_or_index <= visible_cols[-1]:
             raise UserError(
@@ -222,7 +222,7 @@ def _index_columns(file: TableFile, has_index: bool | None) -> list[int]:
         cells = file.cells(column)
         if _are_identifiers(cells):
             is_index = _is_unnamed(name) or normalize_name(name) in _INDEX_NAMES
-        else:  # the index of concatenated DataFrames has duplicates
+        else:  # a row index may still have duplicates, for example after `pd.concat`
             is_index = _is_unnamed(name) and all(is_integer_literal(cell) or not is_number(cell) for cell in cells)
         if not is_index:
             break
@@ -231,7 +231,7 @@ def _index_columns(file: TableFile, has_index: bool | None) -> list[int]:
 
 
 def _are_identifiers(cells: list[str]) -> bool:
-    """Return whether the cells are unique strings or integers. `1.0` counts, as pandas casts columns with NaNs."""
+    """Return whether the cells could be row IDs: all distinct, and no fractions (pandas may write 1 as `1.0`)."""
     has_fractions = any(is_number(cell) and parse_integer(cell) is None for cell in cells)
     return not has_fractions and len(set(cells)) == len(cells)
 
@@ -243,7 +243,7 @@ def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
 
 
 def likely_target(file: TableFile, columns: Columns) -> str | None:
-    """Return the name of a feature column that is named like a target, such as `label`, unless the target is too."""
+    """Return the name of a feature column like `label` that is probably the intended target, or None."""
     if file.names is None or normalize_name(file.names[columns.target]) in TARGET_NAMES:
         return None
     return next(
@@ -295,7 +295,7 @@ def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig)
 
 
 def _describe_id_column(file: TableFile, column: int) -> str | None:
-    """Return a phrase for a warning if a column looks like a row counter or a unique ID such as `userId`."""
+    """If a column looks like a row number or an ID, return the verb for the warning "column X ... the rows"."""
     cells = file.cells(column)
     if is_row_counter(cells):
         return "counts"

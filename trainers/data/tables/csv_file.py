@@ -1,4 +1,4 @@
-"""CSV tables. pyarrow does the bulk parsing; Python's `csv` reads the preview and finds line numbers for errors."""
+"""Reads CSV tables with pyarrow. Python's `csv` is used only to detect the layout and to locate malformed rows."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ pa.enable_signal_handlers(False)
 _ROWS_FOR_DELIMITER = 50
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
-# Lines with only these characters and delimiters count as empty. This covers Markdown fences and the DOS EOF marker.
+# Lines with only these characters and delimiters are skipped, such as a pasted ``` or the DOS end-of-file byte.
 _BLANK_CHARACTERS = ' \t\n\xa0"`\x1a\0'
 
 
 class CsvTable(TableFile):
-    """A CSV table whose encoding, delimiter and header are auto-detected. `expected` lists likely column names."""
+    """A CSV table with auto-detected encoding, delimiter and header. `expected` holds the likely header names."""
 
     format = "csv"
 
@@ -65,10 +65,10 @@ class CsvTable(TableFile):
         self._report_layout(config, records, layout)
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Return the columns as text.
+        """Yield the requested columns as string arrays, one block of rows at a time.
 
-        pyarrow's own streaming reader is not used: it reads far ahead, and its threads would call Python to decode the
-        text and to skip empty rows, which can abort the interpreter when it exits after an error.
+        This avoids pyarrow's streaming reader, which reads far ahead. Its background threads would also call into
+        Python to decode the file, which can crash the interpreter during exit.
         """
         names = [str(column) for column in range(self.width)]
         selected_names = [names[column] for column in columns]
@@ -108,7 +108,7 @@ class CsvTable(TableFile):
         return super().place(row) if record is None else f"{self.path}:{record.line}"
 
     def _text_blocks(self) -> Iterator[str]:
-        """Return the rows of data in blocks, without empty rows."""
+        """Yield the CSV text below the header in chunks of whole rows, leaving out empty rows."""
         block_chars = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
         blank_chars = _BLANK_CHARACTERS + self.delimiter
         num_empty_rows = 0
@@ -117,7 +117,8 @@ class CsvTable(TableFile):
                 file.readline()
             while lines := file.readlines(block_chars):
                 in_quotes = "".join(lines).count('"') % 2
-                # Do not end a block inside a quoted cell. Limit the search, as an inch mark (5") has no closing quote.
+                # If the block ends inside a quoted cell, read on to the closing quote. Give up eventually, because a
+                # literal quote, as in 5" for inches, is never closed.
                 for line in islice(file, block_chars // 64 if in_quotes else 0):
                     lines.append(line)
                     if line.count('"') % 2:
@@ -127,7 +128,7 @@ class CsvTable(TableFile):
                 if nonempty_lines:
                     yield "".join(nonempty_lines)
         note = pluralize(num_empty_rows, "empty row")
-        if num_empty_rows and note not in self.skipped:  # a file with categories is read twice
+        if num_empty_rows and note not in self.skipped:  # report once, even if the file is read twice
             self.skipped.append(note)
 
     def _iter_records(self, delimiter: str, skip_lines: int) -> Iterator[CsvRow]:
@@ -140,7 +141,7 @@ class CsvTable(TableFile):
         return list(islice(self._iter_records(delimiter, skip_lines), max_rows))
 
     def _column_names(self, layout: CsvLayout) -> list[str] | None:
-        """Return the column names, adding an empty name if the header omits an index or trailing empty column."""
+        """Return the header's names. If it is one name short, add "" for a row-index column or an empty last column."""
         if layout.header is None:
             return None
         names = [layout.header.cells[0].removeprefix("# "), *layout.header.cells[1:]]  # np.savetxt adds "# "

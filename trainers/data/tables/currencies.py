@@ -12,7 +12,7 @@ from gosgd.utils.errors import UserError, clip
 
 
 class Currencies:
-    """Tracks the currency of each price column, from the training file (`expected`) or else this file's first rows."""
+    """Strips currency symbols from price columns. `expected` maps column indices to the symbols seen in training."""
 
     def __init__(self, file: TableFile, columns: Iterable[int], expected: Mapping[int, str]) -> None:
         self._file = file

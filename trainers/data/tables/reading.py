@@ -43,7 +43,7 @@ _FORMAT_DESCRIPTIONS = {"parquet": PARQUET_DESCRIPTION, "json": "JSON"}
 
 @dataclass
 class Table:
-    """The rows of the training file, followed by those of the test file if there is one."""
+    """A tabular dataset in memory: `num_train_rows` rows from the training file, then any rows from the test file."""
 
     x: npt.NDArray[np.float64]  # features, [rows, features]
     y: npt.NDArray[Any]  # int64 class indices or float64 regression targets, [rows]
@@ -74,7 +74,7 @@ def read_table(
     """Read `config.path` and `config.test_path` into one `Table`.
 
     Args:
-        layout, class_names: saved from a trained model; by default they are inferred from the files.
+        layout, class_names: the column roles and classes that a model was trained with; by default they are inferred.
         is_resumed: whether training resumes on `config.path`, which must then have no new columns or categories.
 
     Raises:
@@ -168,7 +168,7 @@ def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_sam
     elif Path(rows).suffix.lower() == ".npz":
         file = NpzTable(Path(rows).expanduser(), needs_target=False)
     else:
-        # Detect the header by a feature name, because the target column may be absent.
+        # The header row is recognized by the column name in `target`. Unlabelled files lack it, so pass a feature name.
         name = layout.names[layout.features[0]] if layout.names else None
         file = _open_table(
             config.model_copy(update={"target": name or -1}), "the argument", str(rows), layout.names or []

@@ -22,14 +22,14 @@ _CELLS_PER_CHUNK = 2**14
 
 @DATA.register(TableConfig)
 def table(config: TableConfig) -> RawData:
-    """Read a table; the classes are the values of the target in ascending order."""
+    """Load a tabular dataset. Class indices follow the sorted values of the target column."""
     return split_table(config, None, ())
 
 
 def split_table(
     config: TableConfig, layout: TableLayout | None, class_names: Sequence[str], is_resumed: bool = False
 ) -> RawData:
-    """Read the training rows and the test rows; see `read_table` for the arguments."""
+    """Load a table's training and test sets, reusing a trained model's column `layout` and `class_names` if given."""
     require_pyarrow(config.path)
     try:
         return _read_and_split(config, layout, class_names, is_resumed)

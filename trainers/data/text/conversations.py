@@ -1,4 +1,4 @@
-"""Batches of conversations, in which only the tokens of the answers are targets."""
+"""Batches chat data for fine-tuning, with the loss restricted to the assistant's answers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Conversations:
 
     @classmethod
     def of(cls, arrays: Arrays) -> Conversations:
-        """Wrap the arrays of a cached, tokenized corpus."""
+        """Build from the flat `tokens`, `answers` and `index` arrays that tokenization stores on disk."""
         return cls(arrays["tokens"], arrays["answers"], arrays["index"].reshape(-1, 3))
 
     def __len__(self) -> int:
@@ -53,7 +53,7 @@ class Conversations:
         return self if has_answer.all() else self[has_answer]
 
     def split(self, test_fraction: float, context: int) -> tuple[Conversations, Conversations]:
-        """Hold out the last conversations, making sure that both splits have an answer within `context` tokens."""
+        """Split off the last conversations as a test set. Both sets get an answer that starts within `context`."""
         usable_ids = np.flatnonzero(self.index[:, 2] <= context)
         if len(usable_ids) < 2:
             raise UserError(
@@ -76,8 +76,8 @@ class ConversationData(Data):
     Padding is on the right, so a causal model needs no attention mask.
 
     Args:
-        test_tokens: largest number of tokens in an evaluation.
-        is_chat: whether a chat template has formatted the samples. Otherwise each is a prompt and its continuation.
+        test_tokens: approximate maximum number of tokens per evaluation.
+        is_chat: True if the samples were rendered with a chat template, False for plain prompt-completion pairs.
 
     Attributes:
         sizes: the numbers of training and held-out conversations that are used.
@@ -165,7 +165,7 @@ class ConversationData(Data):
             yield self._make_batch(samples, indices[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
-        """Yield the first conversations as unpadded, unshifted `input_ids` and `labels`, including the last token."""
+        """Yield the first `count` conversations for display, as unpadded `input_ids` and unshifted `labels`."""
         for start, length in self._train.index[:count, :2]:
             token_slice = slice(start, start + min(length, self.shape[0] + 1))
             tokens = self._train.tokens[token_slice].astype(np.int64)

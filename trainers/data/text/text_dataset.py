@@ -1,4 +1,4 @@
-"""Corpora of text or conversations: local files, a data set on the Hub, or Python's standard library."""
+"""Language modelling datasets from local files or the Hugging Face Hub. The default is Python's stdlib source."""
 
 from __future__ import annotations
 
@@ -116,12 +116,12 @@ class _Corpus(NamedTuple):
 
 @DATA.register(TextConfig)
 def text(config: TextConfig) -> Data:
-    """Load a corpus from the token cache, tokenizing it first on a cache miss."""
+    """Load a text or chat dataset. It is tokenized on first use, and the tokens are cached on disk."""
     return _build_data(config, is_partial=False)
 
 
 def text_preview(config: TextConfig) -> Data:
-    """Like `text`, but read only the start of a large uncached corpus. For inspection only, not for training."""
+    """Load a corpus for `gosgd preview`, not for training: only its start is read, unless its tokens are cached."""
     return _build_data(config, is_partial=True)
 
 
@@ -280,7 +280,7 @@ def _context_length(config: TextConfig, tokenizer: Tokenizer | None, default_len
 def _text_data(config: TextConfig, corpus: _Corpus, test_corpus: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
     train = corpus.arrays["tokens"]
     if test_corpus is None and corpus.account.is_partial:
-        test = train  # a preview never reaches the held-out end of the corpus
+        test = train  # placeholder: the test split is the end of the corpus, but only the start was read
     elif test_corpus is None:
         split_index = len(train) - round(config.test_fraction * len(train))
         train, test = train[:split_index], train[split_index:]
@@ -312,7 +312,7 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, test_corpus: _Corpus
         train, test = train.split(config.test_fraction, context)
     if config.held_out == "validation":
         train, test = train.split(config.validation_fraction, context)
-    if INSTRUCTION_TEMPLATE in corpus.account.templates:  # save the template with the model, for inference
+    if INSTRUCTION_TEMPLATE in corpus.account.templates:  # store the fallback template, so that inference uses it too
         tokenizer.chat_template = tokenizers.instruction_template(tokenizer)
     data = ConversationData(
         train,

@@ -13,10 +13,10 @@ from gosgd.trainers.data.text.token_sequences import NextTokenData, TokenArray
 
 
 class TextData(NextTokenData):
-    """`NextTokenData` for a corpus that gosgd tokenized. The held-out split may be shorter than one sequence."""
+    """Next-token prediction dataset built from raw text. Its test split may be shorter than the context length."""
 
     def _check_split(self, tokens: TokenArray, name: str) -> None:
-        # Skip the range check: tokenizer output is always valid, and scanning it would page in the whole corpus.
+        # Do not check ids against the vocabulary size: the tokenizer made them, and a scan would read the whole corpus.
         may_be_short = tokens is self._test and tokens.dtype != np.uint8 and len(tokens) > 1
         if not may_be_short:
             self._check_length(tokens, name)

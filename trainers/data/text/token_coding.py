@@ -19,7 +19,11 @@ class TokenCodec(NamedTuple):
 
 
 def choose_codec(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> TokenCodec:
-    """Pick the first available codec: `own` (a `module:name`), `tokenizer`, bytes, or numeric ids."""
+    """Return functions that convert between text and token ids.
+
+    In order of preference, they use the user's tokenizer at the import path `own`, then `tokenizer`, then UTF-8 bytes
+    if `is_bytes`. Otherwise the text is the space-separated ids.
+    """
     if own is not None:
         return _custom_codec(own)
     if tokenizer is not None:

@@ -105,7 +105,7 @@ def _sibling_val_files(path: Path) -> list[Path]:
 
 
 def _group_by_split(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
-    """Group files into (train, validation, test) by the words in their paths, ignoring words that all paths share."""
+    """Group files into (train, validation, test) by path words such as `val`, ignoring words that all paths share."""
     folder = os.path.commonpath(files)
     words_per_file = [set(split_names.split_into_words(str(file.relative_to(folder)))) for file in files]
     common_words = set.intersection(*words_per_file)

@@ -113,14 +113,14 @@ def _detect_dtype(path: Path) -> str:
 
 
 def _is_text(path: Path) -> bool:
-    """Guess whether a file is text: text has no byte below 9 (tab), whereas the high byte of a small token id is."""
+    """Guess whether a file is text. Bytes 0 to 8 are common in binary token ids, but do not occur in UTF-8 text."""
     first_bytes = np.fromfile(path, np.uint8, _NUM_BYTES_TO_SNIFF)
     has_utf16_bom = first_bytes[:2].tobytes() == b"\xff\xfe"
     return has_utf16_bom or bool((first_bytes >= ord("\t")).all())
 
 
 class ConcatenatedTokens:
-    """A `TokenArray` that concatenates several token files without loading them into memory."""
+    """Presents several memory-mapped token files as one flat array, without loading them into memory."""
 
     dtype = np.dtype(np.int64)
 

@@ -24,11 +24,12 @@ from gosgd.utils.errors import UserError
 Tokens = npt.NDArray[Any]
 """Token ids, unsigned integers [N]."""
 
-# Token arrays up to this size are fully range-checked at startup, which takes about 0.1 s.
+# Token arrays up to this size are scanned at startup for ids outside the vocabulary, which takes about 0.1 s.
 MAX_BYTES_CHECKED = 2**30
 # Maximum number of sequences shuffled at once, because the permutation takes 8 bytes per sequence.
 _MAX_SHUFFLE_SIZE = 2**20
-# Sequence boundaries shift by this fraction of the context each epoch. The golden ratio spreads the offsets evenly.
+# Each epoch, the points at which the corpus is cut into sequences move by this fraction of the context length.
+# The golden ratio spreads these offsets evenly over the epochs.
 _EPOCH_SHIFT = (5**0.5 - 1) / 2
 
 
@@ -70,7 +71,7 @@ class NextTokenConfig(SplitConfig):
 class NextTokenData(Data):
     """Next-token prediction dataset with shuffled training sequences and fixed held-out sequences.
 
-    Sequence boundaries shift every epoch, so that the same sequence rarely occurs twice.
+    The token array is cut into sequences at different offsets in each epoch, so the same sequence rarely occurs twice.
 
     Args:
         train: training token ids. A uint8 array is treated as raw text bytes.
@@ -106,7 +107,7 @@ class NextTokenData(Data):
         return (len(self._train) - 1) // self.shape[0] if self._subset_indices is None else len(self._subset_indices)
 
     def subset(self, indices: npt.NDArray[np.int64]) -> NextTokenData:
-        """Return a copy with only the given sequences. Their boundaries never shift, so that shards cannot overlap."""
+        """Return a copy with only the given sequences, cut at fixed offsets so that workers' shards never overlap."""
         data = copy.copy(self)
         data._subset_indices = indices if self._subset_indices is None else self._subset_indices[indices]
         return data
@@ -116,15 +117,16 @@ class NextTokenData(Data):
         return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size)
 
     def _chunked_order(self, sampler_spec: SamplerSpec) -> tuple[SampleOrder, int]:
-        """Split a large epoch into separately shuffled chunks, and return (order within a chunk, number of chunks)."""
+        """Return (sample order within a chunk, chunk count). A large corpus is shuffled in chunks to save memory."""
         num_sequences = self.train_size()
         num_chunks = -(-num_sequences // _MAX_SHUFFLE_SIZE)
         return SampleOrder(num_sequences // num_chunks, self.batch_size, sampler_spec), num_chunks
 
     def _iter_training_batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
-        """Yield training batches forever. Each epoch consists of interleaved chunks that are shuffled separately."""
+        """Yield training batches forever. An epoch reads n separately shuffled chunks, each of every n-th sequence."""
         order, num_chunks = self._chunked_order(reader)
-        # A worker's shard rotates with `shuffle_id` below. A stride coprime to the world size makes it visit them all.
+        # With sharded sampling, a worker reads shard (rank + epoch * stride + chunk) % world_size of each chunk.
+        # A stride coprime to the world size makes the worker cycle through all shards over the epochs.
         stride = next(stride for stride in count(num_chunks) if math.gcd(stride, reader.world_size) == 1)
         (context,), batch_size, epoch_steps = self.shape, self.batch_size, order.steps * num_chunks
         current_shuffle_id = -1
@@ -153,7 +155,7 @@ class NextTokenData(Data):
             yield self._make_batch(tokens, starts[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
-        """Yield the first `count` training sequences, using the sequence boundaries of epoch 0."""
+        """Yield the first `count` consecutive sequences of the training tokens, as batches of size 1."""
         (context,) = self.shape
         for start in range(0, len(self._train) - context, context)[:count]:
             yield self._make_batch(self._train, np.array([start]))
@@ -175,7 +177,7 @@ class NextTokenData(Data):
 
 
 def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:
-    """Map a file into memory; it must not be empty."""
+    """Memory-map a non-empty file as a read-only array."""
     with path.open("rb") as file:
         memory_map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     if len(memory_map) > MAX_BYTES_CHECKED:

@@ -8,11 +8,11 @@ from gosgd.trainers.data.text.corpus.document_types import Document, ReadStats, 
 
 _MAX_CHARACTERS = 2_000_000
 _MAX_CONVERSATIONS = 5000
-"""Conversations are also limited by count, because rendering a chat template is slow even for short chats."""
+"""Maximum number of conversations in a data preview, because rendering a chat template is slow even for short chats."""
 
 
 def preview_documents(documents: Iterable[Document], stats: ReadStats) -> Iterator[Document]:
-    """Yield documents up to the preview limits, and set `stats.is_partial` if the corpus was truncated."""
+    """Yield only the start of a corpus, for a quick preview. Set `stats.is_partial` if anything is left out."""
     num_chars = 0
 
     def truncated_blocks(text: Text) -> Iterator[str]:

@@ -1,7 +1,7 @@
-"""The cache of tokenized corpora: one process writes an entry, and all workers map its files.
+"""On-disk cache of tokenized corpora. One process tokenizes a corpus, and all workers memory-map the result.
 
-An entry is a folder that is named after the corpus and the options. Its `about.json` is written last, and holds a hash
-of the files' sizes and times and of the tokenizer. If these change, the entry is replaced.
+Each cache entry is a folder named by a hash of the corpus path and options. Its `about.json`, written last, holds a
+hash of the tokenizer and of the source files' sizes and timestamps. If that hash changes, the entry is rebuilt.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from gosgd.utils.errors import UserError
 
 CACHE_DIR_ENV_VAR = "GOSGD_CACHE_DIR"
 CACHE_TAG = "CACHEDIR.TAG"
-"""Marker file that tells backup programs and corpus file discovery to skip the cache directory."""
+"""Marker file that keeps the cache directory from being backed up or read as training text."""
 _VERSION = 4
 """Cache format version. Increment it whenever the same input files would produce different arrays or warnings."""
 _METADATA_FILE = "about.json"
 
 Arrays = dict[str, npt.NDArray[Any]]
-"""One-dimensional arrays by name."""
+"""The flat arrays of a tokenized corpus by name: `tokens`, and for chats also `answers` (loss mask) and `index`."""
 Tokenize = Callable[[ReadStats], Iterable[Arrays]]
 """A function that tokenizes a corpus and yields chunks to append to the cached arrays."""
 
@@ -66,7 +66,7 @@ def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
 
 
 def tokenize_uncached(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
-    """Tokenize into temporary files, which stay mapped after their removal."""
+    """Tokenize without the cache, into temporary files that are memory-mapped and then unlinked."""
     with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
         return _write_entry(Path(folder), "", tokenize)
 
@@ -134,7 +134,7 @@ def _write_entry(entry_dir: Path, version_hash: str, tokenize: Tokenize) -> tupl
 
 
 def _clear_entry(entry_dir: Path) -> None:
-    """Remove the files of an entry. They are never overwritten, because a running job may have mapped them."""
+    """Unlink a cache entry's files. Overwriting them instead would corrupt a running job that memory-maps them."""
     (entry_dir / _METADATA_FILE).unlink(missing_ok=True)
     for path in entry_dir.iterdir():
         if path.name != "lock":

@@ -48,11 +48,18 @@ AUXILIARY_COLUMNS = (
     *RATING_COLUMNS,
     *CHOSEN_COLUMNS,
 )
-"""Auxiliary columns that are read along with a conversation's messages."""
+"""Optional columns, such as a system prompt, tools or a rating, that are read along with a conversation's messages."""
 _SIGNIFICANT_COLUMNS = (
     *AUXILIARY_COLUMNS,
     *("rejected", "rejected_response", "score", "rating", "reward", "labels"),
-    *("documents", "a", "b", "c", "d", "e"),  # multiple-choice options matter even if they are numeric
+    *(
+        "documents",
+        "a",
+        "b",
+        "c",
+        "d",
+        "e",
+    ),  # columns `a` to `e` usually hold the options of a multiple-choice question
 )
 _SIGNIFICANT_WORD = re.compile(
     r"(?<![a-z])(system|tool|function|reasoning|think|thought|cot(?![a-z])|weight|loss|mask|image|audio|video"
@@ -73,7 +80,7 @@ _MESSAGE_METADATA_FIELDS = (
 
 
 class Columns(NamedTuple):
-    """Names of the columns that a document is read from, as spelled in the file."""
+    """Names of the dataset columns that hold the training text, as spelled in the file."""
 
     main: str  # the column with the text, the conversation or the answer
     prompt: str | None = None
@@ -85,7 +92,7 @@ class Columns(NamedTuple):
 
     @property
     def pair(self) -> tuple[str, ...]:
-        """The normalized column names, for comparison with the known (prompt, answer) pairs."""
+        """The lowercased column names, for comparison with known pairs such as ("instruction", "output")."""
         return tuple(map(normalize_name, self.names))
 
     @property
@@ -111,7 +118,7 @@ class MissingColumnError(UserError):
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
         missing_name = next((name for name in wanted_names if not match_names(names, [name])), "text")
-        # Exclude auxiliary columns, so that `context` is not suggested as a misspelling of `text`.
+        # Keep columns with a known purpose out of the "did you mean" hint, or `context` would be suggested for `text`.
         candidates = [name for name in names if wanted_names or normalize_name(name) not in AUXILIARY_COLUMNS]
         super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing_name, candidates)}")
 
@@ -122,7 +129,7 @@ def is_significant_field(name: str, value: Any) -> bool:
 
 
 def is_significant_column(name: str) -> bool:
-    """Return whether an extra column of a chat dataset could matter for training even if it holds no text."""
+    """Return whether a column's name, such as `reward`, suggests that the user should be warned if it is ignored."""
     return normalize_name(name) in _SIGNIFICANT_COLUMNS or _has_significant_word(name)
 
 
@@ -131,7 +138,7 @@ def _has_significant_word(name: str) -> bool:
 
 
 def match_names(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
-    """Return the `names` that match `wanted`, in the order of `wanted`. Exact matches win over normalized ones."""
+    """Return the `names` that occur in `wanted`, in its order. Case is ignored if there is no exact match."""
     names = list(names)
     matches = []
     for wanted_name in wanted:
@@ -141,7 +148,7 @@ def match_names(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
 
 
 def matching_columns(names: Iterable[str], options: ReadOptions) -> list[Columns]:
-    """Return the candidate document columns, best match first."""
+    """Return the columns or (prompt, answer) column pairs that could hold the training text, in order of preference."""
     names = list(names)
     if options.prompt_column is not None:
         answers = [answer for _, answer in _PROMPT_ANSWER_PAIRS] if options.column is None else [options.column]

@@ -1,4 +1,4 @@
-"""Classifies a corpus file as text, records or binary data, and decodes its text."""
+"""Detects whether a corpus file is plain text, structured rows (JSON, CSV, Parquet) or binary, and decodes its text."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BINARY_SNIFF_BYTES = 8000
 
 
 class CorpusFile(DataFile):
-    """One file of a corpus. Warnings about the file are recorded in the corpus's `ReadStats`."""
+    """One possibly compressed file of a text dataset. Warnings about its content or encoding are added to `stats`."""
 
     def __init__(self, path: Path, options: ReadOptions, stats: ReadStats) -> None:
         super().__init__(path)

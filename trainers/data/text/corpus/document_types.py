@@ -24,7 +24,7 @@ ConversationFormat = Literal["chat", "instruction", "completion"]
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _MAX_CHAT_WARNINGS = 20
 _MAX_UNUSED_COLUMNS = 200
-"""Cap on the unused columns that are tracked, because every JSON row may have different keys."""
+"""Maximum number of column names kept for the "column is not used" warning, as every JSON row may have new keys."""
 _UNUSED_COLUMN_ADVICE = (
     "add what the model should see to a column that is used, or set data.prompt_column and data.column"
 )
@@ -66,21 +66,23 @@ class ReadOptions:
     format: Format | None
     as_bytes: bool  # whether each byte is a token; files then keep their line endings and need not be UTF-8
     prompt_column: str | None = None
-    is_data_set: bool = True  # False for plain-text collections, in which prompt/answer columns are not detected
+    is_data_set: bool = True  # whether to detect prompt/answer columns; False for folders of mostly plain text
     is_partial: bool = False  # whether only the start of the corpus is read
 
 
 @dataclass
 class ReadStats:
-    """Statistics and warnings collected while reading a corpus. They are cached along with the tokens."""
+    """Counts and warnings from reading a corpus. They are cached with the tokens, so later runs can print them too."""
 
     files: int = 0  # number of files read
     documents: int = 0  # number of documents read
     columns: list[str] = field(default_factory=list)  # names of the columns used for training
-    unused: dict[str, tuple[str, str]] = field(default_factory=dict)  # unused column -> (first location, advice)
-    skipped: dict[str, tuple[int, str]] = field(default_factory=dict)  # skip reason -> (count, first location)
+    # Maps each column that training ignores to (file and line of its first occurrence, hint on how to use it).
+    unused: dict[str, tuple[str, str]] = field(default_factory=dict)
+    skipped: dict[str, tuple[int, str]] = field(default_factory=dict)  # skip reason -> (count, first file and line)
     warnings: dict[str, str] = field(default_factory=dict)
-    doubts: dict[str, tuple[int, str]] = field(default_factory=dict)  # chat warning -> (count, first location)
+    # Maps each warning text to (number of conversations affected, file and line of the first).
+    doubts: dict[str, tuple[int, str]] = field(default_factory=dict)
     templates: list[str] = field(default_factory=list)  # descriptions of the chat templates used
     splits: list[str] = field(default_factory=list)  # split names of a Hugging Face Hub dataset
     is_partial: bool = False  # whether only the start of the corpus was read
@@ -99,29 +101,29 @@ class ReadStats:
             self.templates.append(description)
 
     def skip(self, reason: str, place: str) -> None:
-        """Count a skipped item. `reason` must start with a singular noun, as in `row without text`."""
+        """Count a skipped row or file. The first word of `reason` (`row without text`) is pluralized when printed."""
         count, first_location = self.skipped.get(reason, (0, place))
         self.skipped[reason] = (count + 1, first_location)
 
     def warn(self, kind: str, warning: str) -> None:
-        """Keep the first warning of each kind."""
+        """Record `warning`, unless a warning of the same `kind`, such as "encoding", is already recorded."""
         self.warnings.setdefault(kind, warning)
 
     def add_chat_warning(self, warning: str, place: str) -> None:
-        """Count a warning about a conversation. Distinct warnings are capped, because they may quote the data."""
+        """Count one occurrence of `warning`. Texts may vary per row, so only `_MAX_CHAT_WARNINGS` of them are kept."""
         if warning in self.doubts or len(self.doubts) < _MAX_CHAT_WARNINGS:
             count, first_location = self.doubts.get(warning, (0, place))
             self.doubts[warning] = (count + 1, first_location)
 
     def describe_chat_warnings(self) -> list[str]:
-        """Format each conversation warning with its count and first location."""
+        """Return the warnings as messages such as `in 3 conversations (first: a.jsonl, line 7), ...`."""
         return [
             f"in {pluralize(count, 'conversation')} ({_format_first_location(count, first_location)}), {warning}"
             for warning, (count, first_location) in self.doubts.items()
         ]
 
     def describe_skipped(self) -> str:
-        """Return a `; skipped ...` suffix for the summary, or an empty string if nothing was skipped."""
+        """Return log text such as `; skipped 2 rows without text (...)`, or "" if nothing was skipped."""
         descriptions = []
         for reason, (count, first_location) in self.skipped.items():
             noun, _, cause = reason.partition(" ")
@@ -130,7 +132,7 @@ class ReadStats:
 
 
 def describe_unused(*all_stats: ReadStats) -> list[str]:
-    """Return warnings about unused columns, grouping the columns that have the same advice."""
+    """Return warnings about dataset columns that training ignores. Columns with the same suggested fix share one."""
     unused_columns: dict[str, tuple[str, str]] = {}
     for stats in all_stats:
         for name, location_and_advice in stats.unused.items():

@@ -34,7 +34,7 @@ _MAX_ROWS_WITHOUT_COLUMN = 100
 
 
 def rows_to_documents(rows: Iterable[Row], where: object, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
-    """Yield one document per row. The first row with recognized columns determines which columns are used.
+    """Yield a text or conversation per row. The first row with a column like `text` fixes the columns for all rows.
 
     Raises:
         MissingColumnError: the first rows have no usable column. This is raised before any document is yielded.
@@ -65,7 +65,7 @@ def rows_to_documents(rows: Iterable[Row], where: object, options: ReadOptions, 
 
 
 class _RowReader:
-    """Converts the rows of one file to documents, and records unused text columns in the `ReadStats`."""
+    """Converts one file's rows to texts or conversations, and records ignored text columns in `stats` for a warning."""
 
     def __init__(self, names: list[str], options: ReadOptions, stats: ReadStats) -> None:
         self._columns = matching_columns(names, options)[0]
@@ -77,7 +77,7 @@ class _RowReader:
             stats.record_used_column(name)
 
     def read(self, values: dict[str, Any], place: str) -> Document | None:
-        """Return the document of a row, or None if the row is skipped."""
+        """Convert a row to a text or a conversation, or return None if it has nothing to train on."""
         extras = {name: cell for name, cell in values.items() if name not in self._columns.names and not is_empty(cell)}
         document = self._build_document(values, extras, place)
         for name, value in extras.items():
@@ -110,7 +110,7 @@ class _RowReader:
 
 
 def _advice_on_other_columns(names: list[str], options: ReadOptions) -> dict[str, str]:
-    """For each alternative training column, return a hint with the config options that would select it."""
+    """Map each unused column that could also be trained on to a hint such as `data.column=NAME selects it`."""
     used_columns, *alternatives = matching_columns(names, options)
     advice = {other.main: f"data.column={other.main} selects it" for other in alternatives if other.prompt is None}
     for pair in known_pairs(names) if used_columns.prompt is None else []:
@@ -133,7 +133,7 @@ def _decode_if_bytes(value: Any, column: str, location: str) -> Any:
 
 
 def _has_chats(value: Any, columns: Columns, location: str, options: ReadOptions) -> bool:
-    """Decide whether a file holds chats from its first row only, as later text rows may merely resemble chats."""
+    """Return whether a file holds chats, judged by its first `value` only, as later texts may just look like chats."""
     name = normalize_name(columns.main)
     if columns.prompt is not None or name in CHAT_COLUMNS or (options.column is None and name != "text"):
         return True

@@ -29,11 +29,11 @@ class HubSplit:
         return f"{self.path} ({self.split})"
 
     def identity(self) -> Any:
-        """Return the key that identifies this corpus in the token cache."""
+        """Return the key under which this dataset's tokens are cached on disk."""
         return [self.path, self.subset, self.split]
 
     def version(self) -> Any:
-        """Return None, so that the token cache never expires and can be reused without network access."""
+        """Return a constant cache version, so that tokens cached on disk stay valid and need no network access."""
         return None
 
     def documents(self, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:

@@ -26,7 +26,7 @@ from gosgd.utils.errors import UserError
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out splits, in order of preference."""
 _RUN_MARKER_FILE = "config.resolved.yaml"
-"""Identifies the output directories of training runs, which are excluded from a corpus."""
+"""A folder that contains this file is the output of a training run, and is not read as training text."""
 _METADATA_FILE_PATTERN = re.compile(
     r"(readme|licen[sc]e|citation|changelog|notice)(\.(md|txt|rst|cff))?"
     r"|(dataset_infos?|dataset_dict|state)\.json|cache-\w+\.arrow",
@@ -41,9 +41,9 @@ class LocalFiles:
     """The files of a corpus, in the order in which they are read.
 
     Attributes:
-        kind: `file` if the user named one file. Several files are `records` if most of their bytes are in formats with
-            columns, and otherwise `texts`, such as a repository of source code.
-        skipped: maps each file that was excluded by name to the reason.
+        kind: `file` for a single file, `records` for files that are mostly (by size) JSON, CSV, Parquet or Arrow, and
+            `texts` for mostly plain text, such as a source code repository.
+        skipped: maps each excluded file, such as a README, to the reason for excluding it.
     """
 
     name: str
@@ -52,7 +52,7 @@ class LocalFiles:
     skipped: dict[Path, str] = field(default_factory=dict)
 
     def identity(self) -> Any:
-        """Return the key that identifies this corpus in the token cache."""
+        """Return the key under which the tokens of these files are cached on disk."""
         return [self.name, str(Path.cwd()) if not Path(self.name).is_absolute() else None]
 
     def version(self) -> Any:
@@ -108,9 +108,9 @@ class LocalFiles:
         yield Text(file.blocks())
 
     def _can_ignore_error(self, file: CorpusFile, error: UserError, stats: ReadStats) -> bool:
-        """Return whether a parse error is harmless because the file is probably not a dataset, but e.g. a config."""
+        """Return whether a file that failed to parse as dataset rows is probably something else, such as a config."""
         if self.kind == "texts":
-            # A .json file may have comments, and a .csv file may have no header.
+            # In a source tree, JSON with comments or CSV without a header is normal, and is read as plain text.
             return isinstance(error, MissingColumnError) or (data_suffix(file.path) == ".json" and not stats.columns)
         has_other_formats = any(format_by_name(path) != "text" and data_suffix(path) != ".json" for path in self.paths)
         return isinstance(error, MissingColumnError) and data_suffix(file.path) == ".json" and has_other_formats
@@ -145,7 +145,7 @@ def _list_files(folder: Path) -> list[Path]:
 
 
 def _classify_files(name: str, paths: list[Path], options: ReadOptions) -> LocalFiles:
-    """Classify the files as records or plain texts. For records, skip metadata files and unrelated formats."""
+    """Classify the files as plain texts or a structured dataset (JSON, CSV, ...). For the latter, skip READMEs etc."""
     if options.format == "text":
         return LocalFiles(name, paths, "texts")
     data_files = [path for path in paths if not _METADATA_FILE_PATTERN.fullmatch(path.name)]
@@ -178,7 +178,7 @@ def find_held_out_siblings(files: LocalFiles, options: ReadOptions) -> LocalFile
 
 
 def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles, LocalFiles | None]:
-    """Separate the held-out files of a folder or pattern that has files such as train-0.parquet and test-0.parquet."""
+    """Split files into (training, held-out or None) by names such as train-0.parquet and test-0.parquet."""
     if len(files.paths) < 2 or not _detects_split_names(files, options):
         return files, None
     root = os.path.commonpath([path.parent.absolute() for path in files.paths])
@@ -198,7 +198,10 @@ def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles,
 
 
 def _detects_split_names(files: LocalFiles, options: ReadOptions) -> bool:
-    """Return whether file names such as `test` mark splits. Not for byte-level plain text, to keep old runs' splits."""
+    """Return whether files named like `test` are held out automatically.
+
+    This is off for plain text with the byte tokenizer, so that runs from earlier releases keep their train/test split.
+    """
     return not options.as_bytes or (files.kind != "texts" and format_by_name(files.paths[0]) != "text")
 
 

@@ -42,7 +42,7 @@ def _json_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iter
     first_records = list(islice(records, 1))
     if first_records and options.is_data_set and _row_list_keys(first_records[0][1], options):
         first_records += islice(records, 1)
-        if len(first_records) == 1:  # only a file with a single top-level object can be a wrapper around the rows
+        if len(first_records) == 1:  # the whole file is one object such as {"data": [...]}, so extract its rows
             first_records = [_unwrap_rows(*first_records[0], options, stats)]
     for location, value in chain(first_records, records):
         yield from _flatten_json_rows(value, location, options)
@@ -57,7 +57,7 @@ def _row_list_keys(value: Any, options: ReadOptions) -> list[str]:
 
 
 def _unwrap_rows(location: str, document: dict[str, Any], options: ReadOptions, stats: ReadStats) -> tuple[str, Any]:
-    """Extract (location, rows) from a JSON wrapper object. If no list of rows is found, return the object itself."""
+    """Return (location for errors, rows) from an object like `{"data": [...]}`, or the object if it has no rows."""
     list_keys = _row_list_keys(document, options)
     matching_keys = [
         key
@@ -66,7 +66,7 @@ def _unwrap_rows(location: str, document: dict[str, Any], options: ReadOptions, 
     ]
     if len(matching_keys) > 1:
         raise MissingColumnError(location, options, document, fix="save each list of rows in a file of its own")
-    if not matching_keys:  # unwrap anyway, so that the missing-column error lists the rows' keys
+    if not matching_keys:  # no list has a text column; pass the rows on, so that the error names their keys
         return (location, document[list_keys[0]]) if len(list_keys) == 1 else (location, document)
     (key,) = matching_keys
     for name, value in document.items():
@@ -76,7 +76,7 @@ def _unwrap_rows(location: str, document: dict[str, Any], options: ReadOptions, 
 
 
 def _flatten_json_rows(value: Any, location: str, options: ReadOptions) -> Iterator[Row]:
-    """Return the rows in a JSON value: an object, a text, or an array of them."""
+    """Yield the dataset rows in a JSON value. Arrays are flattened, and a bare string becomes a one-column row."""
     if isinstance(value, list):
         for entry_number, entry in enumerate(value, start=1):
             yield from _flatten_json_rows(entry, f"{location}, entry {entry_number}", options)
@@ -116,7 +116,7 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
                 "put quotes around cells that contain the delimiter or line breaks",
             )
         quote_detector.check(row)
-        if options.is_partial and len(header) > 1:  # warn now, because a preview may stop before the end of the file
+        if options.is_partial and len(header) > 1:  # warn now, as the caller may not read to the end of the file
             _warn_about_stray_quotes(quote_detector, file, stats)
         yield f"{file.path}, line {row.line}", dict(zip(names, row.cells, strict=False))
     _warn_about_stray_quotes(quote_detector, file, stats)
@@ -155,12 +155,12 @@ def _columnar_rows(file: CorpusFile, options: ReadOptions) -> Iterator[Row]:
 
 
 def arrow_row(values: dict[str, Any], unread: dict[str, UnreadValue | None]) -> dict[str, Any]:
-    """Convert an Arrow row to JSON-like values, using the placeholders in `unread` for unloaded columns."""
+    """Convert an Arrow row to JSON types. Columns that were not loaded get their placeholder value from `unread`."""
     return unread | {name: _arrow_to_json_value(value) for name, value in values.items()}
 
 
 def column_placeholders(schema: pa.Schema) -> dict[str, UnreadValue | None]:
-    """Return a placeholder for each column that tells whether its Arrow type can contain text."""
+    """Mark each column as text or non-text by its type, to warn about ignored text columns without loading them."""
     return {
         column.name: None if str(column.type) == "null" else _placeholder_for_type(column.type) for column in schema
     }

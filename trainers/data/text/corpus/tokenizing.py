@@ -30,7 +30,8 @@ _BATCH_CHARS = 1 << 19
 _LAST_SPACE_BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
 _LAST_LINE_BREAK = re.compile(r".*\w(?=\n)", re.DOTALL)
 _DUMMY_PREFIX = "a"
-"""Dummy word prepended to a mid-document piece, because many tokenizers treat the start of a text specially."""
+"""Prepended to a chunk from the middle of a document, and removed again after tokenization.
+Many tokenizers treat the start of a text specially, so the chunk would otherwise get different tokens."""
 
 
 def tokenize_documents(
@@ -40,12 +41,12 @@ def tokenize_documents(
     has_custom_template: bool,
     stats: ReadStats,
 ) -> Iterator[Arrays]:
-    """Tokenize a corpus in chunks. Each chunk has a `tokens` array, and for conversations `answers` and `index`.
+    """Tokenize a corpus in chunks. Each holds `tokens`, and for chats a loss mask (`answers`) and offsets (`index`).
 
     Args:
         tokenizer: None if each byte is a token.
-        separator: see `data.separator`.
-        has_custom_template: whether `data.chat_template` is set.
+        separator: text between documents; None for the EOS token, or a line feed if there is no such token.
+        has_custom_template: whether the user supplied a chat template. If not, prompt-completion pairs use no template.
 
     Raises:
         UserError: the corpus has both texts and conversations, or the tokenizer cannot format conversations.
@@ -111,7 +112,7 @@ def _encode_with_tokenizer(texts: Iterable[Text], tokenizer: Tokenizer, separato
         end_markers = eos_token_strings(tokenizer)
     else:
         end_markers = (separator,) if separator in added_tokens(tokenizer) else ()
-    if bos_ids == eos_ids:  # one token both ends a document and begins the next
+    if bos_ids == eos_ids:  # BOS and EOS are the same token, so write it only once between documents
         bos_ids = []
     last_id: list[int] = []
     all_pieces = (piece for text in texts for piece in _split_text(text))

@@ -61,7 +61,7 @@ class _AnswerSpanFinder:
         spans = (
             [] if self._template.mask_includes_prompt else self._include_end_tokens(self._trained_generation_spans())
         )
-        if self._find_wrongly_masked(spans) is not None:  # the template's `generation` blocks are missing or wrong
+        if self._find_wrongly_masked(spans) is not None:  # the template's {% generation %} tags are missing or wrong
             spans = self._include_end_tokens(map(self._infer_answer_span, self._answer_passages))
         if (passage := self._find_wrongly_masked(spans)) is not None:
             where = "excluded from" if passage.message in self._answer_passages else "included in"
@@ -122,7 +122,7 @@ class _AnswerSpanFinder:
         return len("".join(self._text[start:end].split())) < len("".join(passage.text.split()))
 
     def _trained_generation_spans(self) -> list[Span]:
-        """Return the spans of the template's `generation` blocks, except for answers excluded from the loss."""
+        """Return the character spans inside the template's `{% generation %}` tags, minus answers not trained on."""
         spans = _merge_spans(self._generation_spans)
         untrained_answers = {index for index, message in enumerate(self._messages) if message["role"] == "assistant"}
         untrained_answers -= self._answer_passages.keys()
@@ -141,10 +141,11 @@ class _AnswerSpanFinder:
         return trained_spans
 
     def _infer_answer_span(self, index: int) -> Span:
-        """Locate an answer by comparing the rendered conversation with the generation prompt for that answer.
+        """Return the character span of assistant message `index`, without relying on `{% generation %}` tags.
 
-        Templates may rewrite earlier turns when a turn is added, so only the text after the last message is compared.
-        Earlier turns therefore need not be rendered, which keeps the total time linear.
+        The chat is rendered once up to the prompt for this answer, and once including the answer. The markup at the end
+        of each rendering is matched against the full text, which gives the span's start and end. Turns before the last
+        user message are left out, which keeps the total time linear in the conversation length.
         """
         messages = self._tagged_chat.messages
         question_index = next((turn for turn in range(index, 0, -1) if messages[turn]["role"] == "user"), 0)
@@ -160,7 +161,7 @@ class _AnswerSpanFinder:
         text_with_answer = self._template.render([*prompt_messages, messages[index]], self._conversation.tools).text
         position, suffix = self._tagged_chat.after_last_passage(text_with_answer)
         if position >= end:
-            for stop_token in self._template.stops:  # cut at the stop token, as some templates add a prompt after it
+            for stop_token in self._template.stops:  # drop text after EOS, where some templates begin the next turn
                 suffix = "".join(suffix.partition(stop_token)[:2])
             end = self._template.common_prefix_end(suffix, self._text, position)
         return start, end

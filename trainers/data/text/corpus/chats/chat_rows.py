@@ -1,4 +1,4 @@
-"""Builds a conversation from a dataset row's messages or prompt/answer pair, plus its auxiliary columns."""
+"""Builds a conversation from a dataset row: its messages or prompt/answer pair, and any system prompt or tools."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def row_to_conversation(
 
     Args:
         main_cell: the cell that holds the message list or the answer.
-        others: the row's other non-empty values by column. Consumed columns are removed in place.
+        others: the row's remaining non-empty cells by column name. Those used, such as `system`, are popped from it.
     """
     builder = _ConversationBuilder(others, place, stats)
     if builder.is_rejected():
@@ -87,7 +87,7 @@ def _parse_weight(value: Any) -> float | None:
 
 
 class _ConversationBuilder:
-    """Builds a conversation from one dataset row, and removes each column that it consumes from the `unused` dict."""
+    """Builds a conversation from a dataset row. Columns it reads are popped from `unused`; the rest can be reported."""
 
     def __init__(self, unused: dict[str, Any], place: str, stats: ReadStats) -> None:
         self._unused_columns = unused
@@ -95,7 +95,7 @@ class _ConversationBuilder:
         self._stats = stats
 
     def _find_column(self, names: Sequence[str]) -> str | None:
-        """Return the first non-empty, unconsumed column that matches `names`, as spelled in the file."""
+        """Return the name of the first not yet used column that matches one of `names`, ignoring case; else None."""
         return next(iter(known.match_names(self._unused_columns, names)), None)
 
     def _pop_column(self, names: Sequence[str]) -> Any:
@@ -106,7 +106,7 @@ class _ConversationBuilder:
         return self._unused_columns.pop(name)
 
     def is_rejected(self) -> bool:
-        """Return whether the row is rated as bad. A `label` of `false` counts, but 0 does not: it may be a class."""
+        """Return whether a rating column marks the answer as bad: `weight` is 0, or `label` or `kto_tag` is false."""
         has_bad_rating = False
         for name in known.match_names(self._unused_columns, known.RATING_COLUMNS):
             value = self._unused_columns[name]
@@ -167,7 +167,7 @@ class _ConversationBuilder:
             return message_list([value] if isinstance(value, dict) else value, self._location)
         if columns.pair[1] in known.CHOSEN_COLUMNS and value.lstrip().startswith("{"):
             value = f"[{value}]"  # wrap a single JSON-encoded message from a CSV cell in a list
-        # Strings may be JSON-encoded messages, as in CSV. In instruction data, however, JSON is kept as literal text.
+        # A string may hold JSON-encoded messages, except in Alpaca-style `instruction` rows, where JSON is just text.
         entries = None if columns.pair[0] == "instruction" else message_list(value, self._location)
         return entries if entries and get_role(entries[0]) in (*ROLES, *ROLE_FALLBACKS) else None
 
@@ -189,7 +189,7 @@ class _ConversationBuilder:
         return [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
 
     def chat(self, entries: list[Any], trained: int, form: ConversationFormat = "chat") -> Conversation:
-        """Build a conversation from raw messages. Only answers in the last `trained` entries can enter the loss."""
+        """Build a conversation from raw messages. The loss covers only answers among the last `trained` messages."""
         location = self._location
         if len(entries) > MAX_MESSAGES:
             raise UserError(

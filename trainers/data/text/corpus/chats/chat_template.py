@@ -1,4 +1,4 @@
-"""Renders Jinja chat templates, and probes them for their stop tokens and the message format they expect."""
+"""Renders Jinja chat templates, and infers their stop tokens and expected message format by rendering dummy chats."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _SPECIAL_TOKEN_PATTERN = r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]"
 """Matches text that looks like a special token, even if the tokenizer does not have it as a single token."""
 _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 
-# Probe messages, which are rendered to discover how a template behaves.
+# Dummy messages. Searching for them in a chat template's output shows which fields and stop tokens it writes.
 _PROBE_QUESTION = {"role": "user", "content": "Probe-question"}
 _PROBE_REPLY_TEXT = "Probe-reply"
 _PROBE_ANSWER = {"role": "assistant", "content": _PROBE_REPLY_TEXT}
@@ -46,7 +46,7 @@ class TemplateError(Exception):
 
 
 class Rendering(NamedTuple):
-    """Rendered chat text, with the character spans of the template's `generation` blocks."""
+    """Rendered chat text, and the character spans that the template marks as answers with `{% generation %}` tags."""
 
     text: str
     generation_spans: list[Span]
@@ -59,9 +59,9 @@ class _ToolCallFormat(NamedTuple):
 
 class _AnswerStart(NamedTuple):
     follows_prompt: bool
-    """Whether the rendered conversation starts with the complete generation prompt used at inference."""
+    """Whether a chat rendered for training starts with exactly the prompt that the model gets at inference."""
     generation_offset: int
-    """Offset of the first `generation` block relative to the end of the generation prompt."""
+    """Characters from the end of the inference prompt to the start of the `{% generation %}` text; ideally 0."""
 
 
 class ChatTemplate:
@@ -71,7 +71,7 @@ class ChatTemplate:
         self._jinja_source = source
         self._tokenizer = tokenizer
         self._variables = tokenizer.special_tokens_map | options
-        # Bypass `apply_chat_template`, which returns only a token mask, because character spans are needed.
+        # Call the renderer directly to get the answers' character spans. `apply_chat_template` gives only a token mask.
         self._render_jinja = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
         self._has_generation_blocks = _GENERATION_BLOCK.search(source) is not None
         self.special_tokens = added_tokens(tokenizer)
@@ -82,7 +82,7 @@ class ChatTemplate:
         self.marker = re.compile("|".join([*map(re.escape, reversed(irregular_tokens)), _SPECIAL_TOKEN_PATTERN]))
 
     def render(self, messages: list[Message], tools: list[Any] | None = None, *, asks: bool = False) -> Rendering:
-        """Render messages as text. With `asks`, append the prompt for the assistant's next turn."""
+        """Render messages as text. `asks` is Hugging Face's `add_generation_prompt`: it opens an assistant turn."""
         try:
             texts, generation_spans = self._render_jinja(
                 conversations=[[_with_all_reasoning_keys(message) for message in messages]],
@@ -103,7 +103,7 @@ class ChatTemplate:
             return ""
 
     def common_prefix_end(self, expected: str, text: str, start: int = 0) -> int:
-        """Return the offset at which `text`, from `start`, stops matching `expected`, never inside a special token."""
+        """Return the offset in `text` where `text[start:]` stops matching `expected`, not splitting special tokens."""
         if text.startswith(expected, start):
             return start + len(expected)
         matched_length = 0
@@ -127,11 +127,15 @@ class ChatTemplate:
 
     @property
     def mask_includes_prompt(self) -> bool:
-        """Whether the `generation` blocks wrongly include prompt text, such as the assistant turn's header."""
+        """Whether the template's `{% generation %}` tags would put prompt text, such as a role header, in the loss."""
         return self._start.generation_offset < 0
 
     def can_be_replaced_by(self, other: ChatTemplate) -> bool:
-        """Return whether `other` renders and masks simple chats identically, or better matches the inference prompt."""
+        """Return whether it is safe to train with the template `other` instead.
+
+        It must render a plain chat identically and start the loss right after the prompt, or else fix this template's
+        mismatch between the training text and the inference prompt.
+        """
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
         return self.probe_chat_text == other.probe_chat_text and other._start.generation_offset == 0
@@ -187,7 +191,7 @@ class ChatTemplate:
 
     @cached_property
     def _needs_reasoning_key(self) -> bool:
-        """Whether inline `<think>` text must move to `reasoning_content` to avoid lost reasoning or duplicate tags."""
+        """Whether the template mishandles `<think>` text in `content`, but renders the `reasoning_content` field."""
         text_with_key = self._text_with_reasoning_key
         inline_text = self._render_probe(
             _PROBE_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_PROBE_REPLY_TEXT}"}
@@ -226,7 +230,7 @@ class ChatTemplate:
 
     @property
     def generation_stop_tokens(self) -> list[str]:
-        """Stop tokens for generation."""
+        """The tokens that end an assistant turn in this template, at which text generation should stop."""
         end_tokens = self._markers_after_replies(self._render_probe(_PROBE_ANSWER))
         return list(filter(None, dict.fromkeys([*end_tokens, *self._next_turn_markers])))
 
@@ -234,7 +238,7 @@ class ChatTemplate:
         return re.findall(rf"{_PROBE_REPLY_TEXT}\s*({self.marker.pattern})", text)
 
     def missing_stop_token(self, *, has_calls: bool) -> str:
-        """Return the stop token to append to the last answer, for templates that emit it only with the next turn."""
+        """Return the stop token to append to the last answer, if the template writes it only when a turn follows."""
         return self._next_turn_markers[has_calls]
 
     @cached_property
@@ -265,7 +269,7 @@ def stop_markers(tokenizer: Tokenizer) -> list[str]:
 
 
 def _with_all_reasoning_keys(message: Message) -> Message:
-    """Copy the reasoning to every known reasoning key, because templates disagree on the key's name."""
+    """Copy `reasoning_content` to the `thinking` and `reasoning` fields, as each template reads a different one."""
     reasoning = message.get("reasoning_content")
     return message if reasoning is None else message | dict.fromkeys(REASONING_KEYS, reasoning)
 

@@ -33,7 +33,7 @@ def conversation_arrays(
     """Tokenize conversations.
 
     Args:
-        has_custom_template: whether `data.chat_template` is set, which then also applies to prompt-completion pairs.
+        has_custom_template: whether the user supplied a chat template. If not, prompt-completion pairs use no template.
 
     Returns:
         Chunks of three arrays: `tokens`, the concatenated token ids; `answers`, the loss mask; and `index`, which holds
@@ -52,7 +52,7 @@ def conversation_arrays(
     dtype = tokenizers.token_dtype(tokenizer)
     token_offset = 0
     samples = map(formatter.sample, conversations)
-    # Add the length of the file location to each sample's size, so that empty samples also fill up a batch.
+    # Count the `place` string ("file, line N") too, or a long run of empty samples would make a batch grow unbounded.
     for batch in batch_by_size(samples, lambda item: len(item.formatted.text) + len(item.place), _BATCH_CHARS):
         texts = [without_surrogates(sample.formatted.text) for sample in batch]
         for sample, encoding in zip(batch, backend.encode_batch(texts, add_special_tokens=False), strict=True):
@@ -80,7 +80,7 @@ class _Sample(NamedTuple):
 
 
 class _ConversationFormatter:
-    """Renders each conversation with the appropriate template, and records the choice in the `ReadStats`."""
+    """Renders conversations as training text, and records in `stats` which chat templates were used."""
 
     def __init__(self, tokenizer: Tokenizer, has_custom_template: bool, stats: ReadStats) -> None:
         self._tokenizer = tokenizer
@@ -120,7 +120,8 @@ class _ConversationFormatter:
         model_template = self._get_template(source, options_json)
         if (training_source := self._get_trl_source(source)) is not None:
             trl_template = self._get_template(training_source, options_json)
-            # Use the TRL library's training version of the template, unless it would change how a simple chat renders.
+            # Prefer the TRL library's variant of the template, which marks the answers for the loss mask. For a chat
+            # without tools or reasoning, first check that the variant is compatible with the model's template.
             if not _is_simple_chat(conversation) or model_template.can_be_replaced_by(trl_template):
                 renders_same_text = (
                     _is_simple_chat(conversation) and model_template.probe_chat_text == trl_template.probe_chat_text
@@ -143,7 +144,7 @@ def _is_simple_chat(conversation: Conversation) -> bool:
 
 
 def _spans_to_token_mask(offsets: list[Span], spans: list[Span]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the tokens that overlap any span, allowing for whitespace tokens with zero-width offsets."""
+    """Convert character `spans` to a token mask, given each token's character range (which may be empty)."""
     starts, ends = np.array(offsets, np.int64).reshape(-1, 2).T
     mask = np.zeros(len(ends), bool)
     for start, end in spans:

@@ -52,8 +52,9 @@ def parse_nested(value: Any, place: str) -> Any:
         with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # arbitrary text may trigger invalid-escape warnings
-                literal = ast.literal_eval(value.strip().replace("}\n {", "}, {"))  # NumPy prints no commas
-            value = json.loads(json.dumps(literal))  # the round trip leaves only JSON types
+                # Printed NumPy arrays have no commas between their dicts, so insert them.
+                literal = ast.literal_eval(value.strip().replace("}\n {", "}, {"))
+            value = json.loads(json.dumps(literal))  # turns tuples into lists, and rejects non-JSON types
     if is_too_deep(value):
         raise nesting_too_deep_error(place)
     return value
@@ -146,7 +147,7 @@ def _convert_message(entry: dict[str, Any], location: str) -> Message:
 
 
 def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
-    """Pop the first of `keys` that is present, preferring non-empty values, as merged datasets have empty fields."""
+    """Pop and return the first non-empty field among `keys`, else the first empty one; None if none is present."""
     present_keys = [key for key in keys if key in message]
     nonempty_keys = [key for key in present_keys if not is_empty(message[key])]
     return message.pop((nonempty_keys or present_keys)[0]) if present_keys else None
@@ -170,7 +171,7 @@ def _is_tool_call(part: Any) -> bool:
 
 
 def _extract_tool_call(part: dict[str, Any]) -> Any:
-    """Extract the tool call from a content part, which either is the call or wraps it."""
+    """Return the tool call in one item of a message's `content` list, unwrapping a key such as `functionCall`."""
     fields = {key: value for key, value in part.items() if key != "type"}
     if fields.get("name") or fields.get("function"):
         return fields
@@ -184,7 +185,7 @@ def _is_tool_result(part: Any) -> bool:
 
 
 def _tool_result_message(part: dict[str, Any], location: str) -> dict[str, Any]:
-    """Convert a tool-result content part to a raw message with the role `tool`."""
+    """Convert an Anthropic `tool_result` or Gemini `functionResponse` block to a message with the role `tool`."""
     fields = {key: value for key, value in (part.get("functionResponse") or part).items() if key != "type"}
     call_id = _pop_first(fields, ("tool_use_id", "id", "tool_call_id"))
     content = _pop_first(fields, (*_CONTENT_KEYS, "response"))
@@ -228,7 +229,7 @@ def _text_of_part(part: Any, location: str) -> str:
 
 
 def _convert_tool_call(entry: Any, location: str) -> dict[str, Any]:
-    """Normalize a tool call. Its arguments stay a dict or a JSON string, because templates differ in what they need."""
+    """Convert a tool call to OpenAI's format, leaving its arguments as they are: a dict or a JSON string."""
     call = parse_nested(entry, location)
     if isinstance(call, dict) and "function" not in call:
         call = {"function": call, **({"id": call["id"]} if "id" in call else {})}

@@ -17,17 +17,17 @@ from gosgd.trainers.data.text.corpus.document_types import Message
 
 PassageKind = Literal["content", "reasoning", "tool call", "argument"]
 
-# Tags consist of digits, which survive Jinja filters such as `tojson` and `upper`. The prefix's first digit occurs
-# only once in it, so adjacent digits in a message cannot shift a match.
+# Start of the markers that are put around message text to find it in a chat template's output. Digits pass unchanged
+# through Jinja filters such as `tojson`. The 8 occurs only once, so digits next to a marker cannot shift the match.
 _TAG_PREFIX = "80319742650713"
 _TAG_PATTERN = re.compile(_TAG_PREFIX + r"(\d{8})([01])")
 _TEMPLATE_DELIMITERS = re.compile(r"(</?think>|</?tool_response>)")
-"""Delimiters that templates split on or test for, so they must stay outside the tagged passages."""
+"""Markup that chat templates split messages on. The text on each side of it is therefore located separately."""
 
 
 @dataclass
 class Passage:
-    """A piece of message text that chat templates render without splitting it. For a tool call, it is the tool name."""
+    """A piece of a message to locate in the rendered chat: content, reasoning, or a tool call's name or argument."""
 
     message: int  # index of the message that contains this text
     kind: PassageKind
@@ -36,7 +36,7 @@ class Passage:
 
 
 class TaggedMessages:
-    """Copies of chat messages in which every passage of text is wrapped in numbered tags."""
+    """Copies of chat messages with numbered markers (tags) around their text, to find it in a template's output."""
 
     def __init__(self, messages: list[Message]) -> None:
         self.passages: list[Passage] = []
@@ -82,9 +82,9 @@ class TaggedMessages:
         return f"{text[:start]}{tag}0{stripped_text}{tag}1{text[start + len(stripped_text) :]}"
 
     def locate(self, text: str, tagged_text: str) -> None:
-        """Record each passage's spans in `text`, using `tagged_text`, the rendering of the tagged messages."""
+        """Record each message's position in the rendered chat `text`, given the same chat rendered with markers."""
         untagged_text = _TAG_PATTERN.sub("", tagged_text)
-        # The two renderings can differ if the template prints the time or branches on message content.
+        # Removing the markers may not reproduce `text`, if the template prints the time or branches on message content.
         prefix_length = len(text) if untagged_text == text else _common_prefix_length(text, untagged_text)
         suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged_text[prefix_length:][::-1])
         length_delta = len(text) - len(untagged_text)
@@ -99,7 +99,7 @@ class TaggedMessages:
                 passage.places.append((match_start, search_start))
 
     def _iter_tagged_spans(self, tagged_text: str) -> Iterator[tuple[Passage, int, int]]:
-        """Yield (passage, start, end) for each complete pair of tags, with offsets into the untagged text."""
+        """Yield each piece of message text between two markers, with its start and end once all markers are removed."""
         removed_chars = 0
         open_index = None
         start = 0
@@ -112,9 +112,9 @@ class TaggedMessages:
                 yield self.passages[passage_index], start, position
 
     def after_last_passage(self, tagged_text: str) -> tuple[int, str]:
-        """Find the last passage in `tagged_text`. Return its end offset in the full rendering, and the text after it.
+        """Find the last message text in `tagged_text`, a part of the chat that was rendered with position markers.
 
-        Return (0, tagged_text) if there is no such passage.
+        Return (its end offset in the whole rendered chat, the template markup after it), or (0, tagged_text) if absent.
         """
         tag = _TAG_PATTERN.match(tagged_text, max(0, tagged_text.rfind(_TAG_PREFIX)))
         if tag is None or int(tag[1]) >= len(self.passages):
@@ -125,4 +125,4 @@ class TaggedMessages:
 
 
 def _common_prefix_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are no paths)
+    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (compares plain strings, not paths)
