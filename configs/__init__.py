@@ -1,4 +1,4 @@
-"""Configuration: schema base class, component registries, YAML loader and recipes."""
+"""YAML configuration: loading, validation, lookup of components by name, and bundled example configs (recipes)."""
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.loader import LoadedConfig, dump, load, recipe_path, recipes

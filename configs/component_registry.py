@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError, suggestion
 
 Component = TypeVar("Component")
 
-# Union tag for all custom components. It contains a colon, so it cannot clash with a registered component's name.
+# pydantic union tag for classes that users select by import path. The colon prevents a clash with built-in names.
 CUSTOM_TAG = "package.module:name"
 
 
@@ -35,17 +35,17 @@ class Custom(BaseModel):
         return getattr(self, self.key)  # type: ignore[no-any-return]
 
     def options(self) -> dict[str, Any]:
-        """Options that are passed to the component."""
+        """Return the YAML keys that this class does not declare, as keyword arguments for the user's component."""
         return {name: value for name, value in (self.model_extra or {}).items() if name != self.key}
 
 
 class Registry(Generic[Component]):
-    """Registered components of one kind, each with its implementation and `Config`.
+    """Maps the names of one kind of component, such as models or optimizers, to implementations and `Config` classes.
 
     Args:
         kind: name of the kind in error messages, for example `"model"`.
-        key: YAML key of the component's name: `name`, or `method` for exchange methods.
-        custom: options that custom components share with registered ones.
+        key: YAML key that selects the component, such as `name` in `optimizer: {name: sgd}`.
+        custom: config class for user-defined components, which are selected by import path instead of by name.
     """
 
     def __init__(self, kind: str, key: str = "name", custom: type[Custom] = Custom) -> None:
@@ -78,7 +78,7 @@ class Registry(Generic[Component]):
         return self._entry(name)[1]
 
     def option_names(self, name: str) -> set[str]:
-        """Return a component's option names, taken from its `Options` class or signature for a custom component.
+        """Return the YAML keys that a component accepts. For user code, inspect its `Options` class or signature.
 
         Raises `ValueError` if the component is unknown or its signature cannot be inspected.
         """
@@ -97,7 +97,7 @@ class Registry(Generic[Component]):
         return self._entries[name]
 
     def create(self, config: Custom, *arguments: Any, **offered: Any) -> Any:
-        """Create a custom component by calling its class or function.
+        """Import the user's class or function that `config` names, and call it with the options in `config`.
 
         Args:
             offered: keyword arguments that are passed only if the signature declares them.

@@ -14,7 +14,7 @@ from gosgd.utils.errors import InvalidKeyError, KeyPath, describe, dotted, one_l
 
 MISSING_TEXT = "got nothing"
 MAX_HINTS = 50
-"""Maximum number of problems that get a "did you mean" hint. Hints are slow, and only the first problems are shown."""
+"""Only this many validation errors get a "did you mean" hint. Hints are slow, and only the first errors are shown."""
 
 # Describes the expected value for each pydantic error type. Placeholders are filled from the error's `ctx`.
 EXPECTED_TEXTS = {
@@ -45,7 +45,7 @@ class Problem(NamedTuple):
     """A validation error for one key: the actual value, the expected value and an optional hint."""
 
     path: KeyPath
-    got: str  # describes the actual value
+    got: str  # start of the error message, such as "got an unknown key"
     expected: str = ""
     hint: str = ""
 
@@ -57,7 +57,7 @@ class Problem(NamedTuple):
 
 
 def collect_problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
-    """Convert a validation error of `schema` to one problem for each key."""
+    """Convert a pydantic validation error to a list with one `Problem` per invalid configuration key."""
     problems_by_path: dict[KeyPath, Problem] = {}
     for details in error.errors(include_url=False):
         problem = _to_problem(details, schema, with_hint=len(problems_by_path) < MAX_HINTS)
@@ -119,7 +119,7 @@ def _suggest_section(path: KeyPath, schema: type[BaseModel]) -> str:
     name = str(path[-1])
     all_keys = [tuple(key.split(".")) for key in key_paths(schema)]
     sections = {key[: key.index(name)] for key in all_keys if name in key}
-    if path[:-1] in sections or any(isinstance(part, int) for part in path):  # only the component is wrong
+    if path[:-1] in sections or any(isinstance(part, int) for part in path):  # already in that section, or in a list
         return ""
     shallowest = sorted(section for section in sections if len(section) == min(map(len, sections)))
     names = [repr(".".join([*section, name])) if section else "the key at the top level" for section in shallowest]
@@ -140,7 +140,7 @@ def key_paths(schema: type[BaseModel], prefix: str = "") -> Iterator[str]:
 
 
 def _component_problem(path: KeyPath, value: Any, registry: Registry[Any]) -> Problem:
-    """Describe the error for a section whose component name is missing or unknown."""
+    """Describe the error for a section, such as `optimizer`, whose implementation name is missing or unknown."""
     key, names = registry.key, registry.names()
     if not isinstance(value, dict):
         name = value if value in names else names[0]
@@ -158,7 +158,7 @@ def _component_problem(path: KeyPath, value: Any, registry: Registry[Any]) -> Pr
 
 
 def _resolve_loc(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Registry[Any] | None]:
-    """Resolve a pydantic error `loc` to (key path, annotation, component registry or None), dropping union tags."""
+    """Convert a pydantic error location to (YAML key path, that key's type, its `Registry` or None)."""
     path: KeyPath = ()
     annotation, registry = _unwrap(schema)
     for part in loc:
@@ -175,7 +175,7 @@ def _resolve_loc(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, R
 
 
 def child_annotation(annotation: Any, key: str | int) -> tuple[Any, Registry[Any] | None]:
-    """Return the type annotation of the child `key`, and its registry if the child is a component."""
+    """Return the type of the field or item `key`, and its `Registry` if it selects an implementation by name."""
     if is_section(annotation):
         field = annotation.model_fields.get(str(key))
         return _unwrap(field.annotation, field.metadata) if field else (Any, None)
@@ -189,7 +189,7 @@ def is_section(annotation: Any) -> TypeGuard[type[BaseModel]]:
 
 
 def component_registries(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
-    """Return the registry of each top-level section that selects a component, by section name."""
+    """Map each top-level section that selects an implementation by name, such as `optimizer`, to its `Registry`."""
     registries = {name: child_annotation(schema, name)[1] for name in schema.model_fields}
     return {name: registry for name, registry in registries.items() if registry}
 

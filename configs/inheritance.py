@@ -1,4 +1,4 @@
-"""Merges a configuration into its base, for `extends` and for the variants of a sweep."""
+"""Merges one configuration over another, for the YAML key `extends` and for the runs of a hyperparameter sweep."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _COMPONENT_KEYS = ("name", "method")
 
 
 def merge_settings(base: Settings, overrides: Settings) -> Settings:
-    """Recursively merge overrides into `base`. A section that selects a different component is replaced entirely."""
+    """Recursively merge overrides into `base`. A section whose `name` or `method` changes is replaced, not merged."""
     result = dict(base)
     for duration_key, conflicting_key in (("steps", "epochs"), ("epochs", "steps")):
         if overrides.get(duration_key) is not None:

@@ -31,25 +31,25 @@ _RESOLVED_HEADER = "# References are resolved: while this is the first line, ${.
 
 @dataclass(frozen=True)
 class LoadedConfig(Generic[Schema]):
-    """Configuration with its source.
+    """A validated configuration, with the path and text of the YAML file that it was loaded from.
 
     Attributes:
         data: the file's content with overrides applied, but without defaults.
-        places: source locations for error messages: the `file:line` or override that selected each section's component,
-            and the override that set each overridden key.
-        warnings: messages about ambiguous `${...}` text.
+        places: maps each top-level section and overridden key to the `file:line` or command-line override that set it,
+            for error messages.
+        warnings: messages about `${...}` text that could be meant either literally or as a reference to another key.
     """
 
     config: Schema
     path: Path
     text: str
     data: dict[str, Any]
-    places: dict[str, str]  # source location of each section and overridden key
+    places: dict[str, str]  # key -> the `file:line` or command-line override that set it
     warnings: Sequence[str] = field(default=(), kw_only=True)
 
 
 def recipes() -> list[str]:
-    """Sorted names of the recipes in this package."""
+    """Return the sorted names of the recipes, the ready-made YAML configurations bundled with this package."""
     return sorted(path.stem for path in RECIPES.glob("*.yaml"))
 
 
@@ -70,13 +70,13 @@ def recipe_path(name: str) -> Path:
 def load(
     source: str | Path, overrides: Sequence[str], schema: type[Schema], *, known: Mapping[str, Any] | None = None
 ) -> LoadedConfig[Schema]:
-    """Read a configuration, apply the overrides, resolve its references, and validate it.
+    """Read a configuration, apply the overrides, resolve `${a.b}` references to other keys, and validate it.
 
     Args:
-        source: a YAML file; if it does not exist, the name of a recipe.
-        overrides: `a.b.c=value` each, applied in this order.
-        schema: `Config` class of the document.
-        known: values that the caller will set after loading, by dotted key. `${...}` references resolve to them.
+        source: path of a YAML file, or the name of a bundled configuration (recipe) if no such file exists.
+        overrides: strings of the form `a.b.c=value`, applied in order.
+        schema: the `Config` class to validate against.
+        known: values for `${...}` references to keys that the caller sets after loading, such as the worker count.
 
     Raises:
         ConfigError: the file cannot be read, is not plain YAML, or does not match the schema.
@@ -133,7 +133,7 @@ def _merge_with_base(path: Path, document: Document, schema: type[Config], exten
 def validate(
     path: Path, text: str, document: Document, schema: type[Schema], known: Mapping[str, Any] | None = None
 ) -> LoadedConfig[Schema]:
-    """Resolve a document's references and validate it. Raises `ConfigError` if it does not match the schema."""
+    """Substitute `${a.b}` references and validate the result. Raises `ConfigError` if it does not match the schema."""
     references = References(document.data, schema, known or {})
     problems_by_path = {problem.path: problem for problem in references.problems}
     try:
@@ -222,7 +222,7 @@ def _decode_utf8(path: Path, raw_bytes: bytes) -> str:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes text that YAML 1.1 or the loader would read as another type; never writes anchors."""
+    """YAML dumper that quotes strings that could be parsed as another type, such as `on` or `1e-4`. Uses no anchors."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True

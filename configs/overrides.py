@@ -73,7 +73,7 @@ def apply_override(document: Document, text: str, schema: type[BaseModel]) -> No
 
 
 def options_class(annotation: Any, registry: Registry[Any] | None, section: Any) -> Any:
-    """Return the config class of the component that a section selects, or `annotation` for an ordinary section."""
+    """Return the config class for a section: looked up by its name in `registry`, or `annotation` if that is None."""
     if registry is None:
         return annotation
     name = section.get(registry.key) if isinstance(section, dict) else None
@@ -81,11 +81,11 @@ def options_class(annotation: Any, registry: Registry[Any] | None, section: Any)
 
 
 def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], new_name: Any) -> list[str]:
-    """Return the options to drop from a section when it switches to the component `new_name`."""
+    """Return the keys that no longer apply when an override switches, say, the optimizer to `new_name`."""
     old_name = section.get(registry.key)
     try:
         old_options, new_options = (registry.option_names(str(name)) for name in (old_name, new_name))
-    except ValueError:  # an unknown component, which is reported later
+    except ValueError:  # validation reports the unknown name later
         return []
     if new_name != old_name and new_name in registry.names():
         new_options -= set(getattr(registry.config(new_name), "not_inherited", ()))

@@ -22,7 +22,7 @@ from gosgd.utils.errors import KeyPath, describe, dotted, suggestion
 
 _REFERENCE_PATTERN = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
 _NON_TEMPLATE_KEYS = (("name",), ("run", "dir"))
-"""Keys that never hold templates, so an unresolvable `${...}` in them is an error rather than a warning."""
+"""Keys in which a literal `${...}` is never intended, so an unresolvable reference is an error instead of a warning."""
 
 
 def escape_references(value: Any) -> Any:
@@ -46,7 +46,7 @@ class References:
 
     Attributes:
         problems: errors for invalid references. The affected keys keep their original text.
-        warnings: messages about ambiguous `${...}` text.
+        warnings: messages about `${...}` text that could be meant either literally or as a reference to another key.
     """
 
     def __init__(self, data: dict[str, Any], schema: type[BaseModel], known: Mapping[str, Any]) -> None:
@@ -102,7 +102,7 @@ class References:
             return self._keep_as_text(
                 match, path, "refers to an unknown key", suggestion(match["key"], self._schema.model_fields)
             )
-        # In a custom component's option, ${name} may be meant as that component's own template placeholder.
+        # In an option passed to user code, ${name} may be a placeholder for that code to fill, as in a prompt template.
         may_be_placeholder = len(_key_parts(match)) == 1 and self._annotation_at(path) is Any
         if len(_key_parts(match)) == 1 and not isinstance(self._look_up_key(match)[0], str | int | float):
             return self._keep_as_text(match, path, "refers to a whole section")
@@ -141,7 +141,7 @@ class References:
         annotation: Any = self._schema
         path: KeyPath = ()
         for part in _key_parts(match):
-            if isinstance(value, str):  # the section is a reference itself
+            if isinstance(value, str):  # a parent key may itself be a `${...}` reference, so resolve it first
                 value = escape_references(self._resolve(value, path))
             entries = _children_with_defaults(value, annotation)
             if part not in entries:

@@ -23,7 +23,7 @@ class Config(BaseModel):
     alternatives: ClassVar[tuple[str, ...]] = ()
     """Mutually exclusive options, exactly one of which must be set."""
     not_inherited: ClassVar[tuple[str, ...]] = ()
-    """Options that are reset when a command-line override switches from another component to this one."""
+    """Options whose YAML values are dropped when an override such as `exchange.method=...` switches to this class."""
 
     @model_validator(mode="after")
     def _check_alternatives(self) -> Self:
@@ -36,7 +36,7 @@ class Config(BaseModel):
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
-        """Hook that expands a shorthand value of `key` to a full section. By default, the value is unchanged."""
+        """Hook that expands the YAML shorthand for `key` to a mapping, so that overrides can set its nested keys."""
         return value
 
     @classmethod

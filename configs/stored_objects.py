@@ -27,11 +27,11 @@ PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
 _REFERENCE_PATTERN = re.compile(rf"{re.escape(MODULE_NAME)}:(\w+)")
 
 search_path: list[Path] = []
-"""Directories whose objects/ subfolder is searched. Later entries take precedence."""
+"""Directories whose objects/ subfolder is searched for pickled user objects. Later entries take precedence."""
 
 
 def add_to_search_path(directory: Path) -> None:
-    """Give `directory`/objects the highest priority in the search path for stored objects."""
+    """Search `directory`/objects first when loading the pickled objects that a configuration refers to."""
     if (directory / OBJECTS_DIR).is_dir():
         directory = directory.absolute()
         search_path[:] = [*(other for other in search_path if other != directory), directory]
@@ -39,7 +39,7 @@ def add_to_search_path(directory: Path) -> None:
 
 @functools.cache
 def load(name: str) -> Any:
-    """Load a stored object. Like an import, this can run arbitrary code.
+    """Load an object or array that `gosgd.train` saved for its workers. Unpickling can run arbitrary code.
 
     Raises:
         UserError: its file is missing or damaged, or is for another version of Python.
@@ -65,7 +65,7 @@ def load(name: str) -> Any:
 
 
 def copy_into(directory: Path, config: str) -> None:
-    """Copy the stored objects that a configuration refers to into `directory`, making the run self-contained."""
+    """Copy the files of every `gosgd.objects:NAME` in the text `config` to `directory`, to make it self-contained."""
     for name in set(_REFERENCE_PATTERN.findall(config)):
         for file in _find_files(name):
             if not (destination := directory / OBJECTS_DIR / file.name).exists():

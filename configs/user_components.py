@@ -1,4 +1,4 @@
-"""Import of custom components by `package.module:name`."""
+"""Imports the user-defined classes and functions that a configuration names as `package.module:name`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def import_object(path: str) -> Any:
         for part in attribute.split("."):
             imported_object = getattr(imported_object, part)
     except AttributeError as error:
-        file = getattr(sys.modules.get(module_name), "__file__", None)  # shows if the wrong module was imported
+        file = getattr(sys.modules.get(module_name), "__file__", None)  # the path reveals a module name clash
         raise UserError(f"module {module_name!r} has no {attribute!r}" + f" ({file})" * bool(file)) from error
     except Exception as error:  # attributes of a module may be imported lazily
         raise UserError(f"cannot get {path!r}: {type(error).__name__}: {format_user_error(error)}") from error

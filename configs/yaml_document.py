@@ -58,23 +58,23 @@ class Document:
     _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
 
     def set_location(self, path: KeyPath, place: str) -> None:
-        """Record a key's source location. New keys sort after all existing keys."""
+        """Record where a key was set, such as `run.yaml:3`, and its position, so that errors are listed in order."""
         if path not in self.places:
             self._sort_indices[path] = next(self._counter)
         self.places[path] = place
 
     def place(self, path: KeyPath) -> tuple[int, str]:
-        """Return the sort index and source location of a key, falling back to its nearest known parent."""
+        """Return a key's position in the document and its `file:line`. A missing key uses its nearest parent's."""
         known_path = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
         return self._sort_indices[known_path], self.places[known_path]
 
 
 def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
-    """Parse `text`; the data of an empty document is None.
+    """Parse YAML text into a `Document`, whose `data` is None if the text is empty.
 
     Args:
         place: formats a one-based line number as a source location for error messages.
-        at: key path of the data within a larger document.
+        at: keys under which the result will be inserted, such as `("optimizer", "lr")` for a command-line override.
 
     Raises:
         ConfigError: invalid or unsupported YAML, or a text of more than `MAX_BYTES`.

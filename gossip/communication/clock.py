@@ -1,4 +1,4 @@
-"""The interface through which exchange methods report their communication, so that its duration can be simulated."""
+"""Clock interface. Training code reports each step and transfer to it, so that simulations can model their duration."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Clock:
         return time.monotonic()
 
     def times(self) -> list[float]:
-        """Return the simulated times to checkpoint (none in real time). The latest is the consensus model's time."""
+        """Return the virtual clocks' readings in seconds, for checkpoints and metrics. Empty without simulation."""
         return []
 
     def same_node(self, rank: int, other: int) -> bool:
@@ -30,7 +30,7 @@ class Clock:
         return True
 
     def simulated_bytes(self, nbytes: int) -> int:
-        """Return a message's simulated size. Simulations scale it to `simulate.model_size`; this default does not."""
+        """Return `nbytes` unchanged. Simulated clocks scale this message size to emulate a model of another size."""
         return nbytes
 
     # ---- worker life cycle
@@ -39,7 +39,7 @@ class Clock:
         """Hook called before the worker computes local step `step`, counted from 0."""
 
     def wait_for_turn(self) -> None:
-        """Hook called before accessing shared state. Simulations block here until the step's compute time is over."""
+        """Hook called before touching shared memory. Simulations block here to run workers in virtual-time order."""
 
     def finish(self) -> None:
         """Hook called after the worker's last step, before the workers merge their weights into the final model."""
@@ -67,7 +67,7 @@ class Clock:
         time.sleep(seconds)
 
     def polling_time(self) -> float:
-        """Return the time in seconds for polling timeouts that must be reproducible in simulations; see `idle`."""
+        """Return the time in seconds for timeouts in polling loops. Simulations override this to be deterministic."""
         return time.monotonic()
 
     # ---- synchronous methods, in which all workers make the same calls
@@ -84,7 +84,10 @@ class Clock:
         """Hook that simulates the duration of one round of blocking point-to-point messages. A no-op in real time."""
 
     def in_background(self, report: Callable[[], None]) -> list[float]:
-        """Simulate the hooks that `report` calls as overlapping computation. Returns per-worker end times, if any."""
+        """Call `report`, which reports communication to this clock, and simulate it as overlapping with computation.
+
+        Returns the simulated time at which each worker's communication ends, or an empty list in real time.
+        """
         report()
         return []
 
@@ -95,14 +98,14 @@ class Clock:
         """Hook that simulates the latency of an all-gather of a few bytes. A no-op in real time."""
 
     def compute_seconds(self, samples: int, measured: float) -> float:
-        """Return the compute time that load balancing should assume for `samples`: `measured`, unless simulated."""
+        """Return the time spent computing `samples` samples: the `measured` seconds, unless time is simulated."""
         return measured
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
-        """Hook that simulates a load-balanced step, given its start time and each rank's compute time."""
+        """Hook that simulates a step with unequal local batches, given its start time and each rank's compute time."""
 
     def step_began(self) -> float:
-        """Return the current step's simulated start time (0 in real time), which peers pass to a restarted worker."""
+        """Return the simulated time at which the current training step started, or 0 without simulation."""
         return 0.0
 
 

@@ -1,1 +1,1 @@
-"""Job membership: the shared-memory directory, control blocks, failure detection and published weights."""
+"""Tracks which workers belong to a job and are alive, and shares their status and weights through shared memory."""

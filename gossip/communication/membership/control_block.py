@@ -6,7 +6,8 @@ Only the owning worker writes its control block, and all peers read it. Every st
     announcements     [mailboxes, ANNOUNCEMENT_SIZE]     per receiver: the announcement and two sets of message details
     acknowledgements  [mailboxes, ACKNOWLEDGEMENT_SIZE]  per sender: the acknowledgement and two running mass totals
 
-Large models are exchanged in blocks, each with its own messages, so there is one mailbox per rank and weight block.
+An announcement tells a peer that a message is ready to read, and mass is the push-sum weight. Large models are sent in
+contiguous blocks, so there is one mailbox (a one-message queue) per peer rank and block.
 
 The message details and running totals are double-buffered. The inactive copy is written first, and storing the
 announcement or acknowledgement activates it. Readers therefore never see a partial update, even if the writer crashes.
@@ -40,62 +41,63 @@ MAGIC_INDEX = 0  # set to MAGIC once the model's size and fingerprint are writte
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
 PROCESS_STEPS = 3  # local steps taken by this process
-INITIAL_MASS = 4  # initial push-sum weight, in mass units
+INITIAL_MASS = 4  # initial push-sum weight, as a fixed-point integer
 MINTED_MASS = 5  # push-sum weight that the worker added to the job because its own had almost reached zero
 NUMEL = 6  # number of elements in the flat weight vector
 FINGERPRINT = 7  # hash that identifies the model
-PUBLISH_STARTED = 8  # number of weight blocks that the worker has started to publish
-PUBLISH_COUNT = 9  # number of weight blocks that the worker has finished publishing
-FINAL_MODEL = 10  # a `FinalModel` value
-STEP_NS = 11  # for `rho: auto`: duration of a local step
-MESSAGE_NS = 12  # for `rho: auto`: time to send one message and merge one message
-LINK_INTERVAL_NS = 13  # for `rho: auto`: shortest message interval per worker pair that the network sustains
+PUBLISH_STARTED = 8  # number of weight blocks whose copy to shared memory (for evaluation) has started
+PUBLISH_COUNT = 9  # number of weight blocks whose copy to shared memory has finished
+FINAL_MODEL = 10  # whether the worker holds or is waiting for the job's final model (a `FinalModel` value)
+STEP_NS = 11  # duration of a local step, used to tune the gossip rate
+MESSAGE_NS = 12  # time to send one message and merge one message, used to tune the gossip rate
+LINK_INTERVAL_NS = 13  # shortest interval between a remote peer's messages that the network can sustain
 STOP_REASON = 14  # a `StopReason` value
-HELD_MASS = 15  # current push-sum weight (of the first weight block); only a hint for peers
+HELD_MASS = 15  # current push-sum weight of the model's first block; peers treat it as an estimate
 DRIFT = 16  # estimated distance from the mean weights (see adaptive_peers.py), in units of 1 / DRIFT_SCALE
 STEPS_BEFORE_RESUME = 17  # total steps of all workers before the job was resumed, as known to this worker
 JOB_PHASE = 18  # a `JobPhase` value
-READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; fixed once the worker is visible
+READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; constant after start-up
 LOST_STEPS = 20  # steps lost because all workers failed; set by the worker that restarted training
-PUBLISHED_STEP = 21  # global step at which the weights were last published
+PUBLISHED_STEP = 21  # global step at which the worker last shared its weights for evaluation
 BOOTSTRAP_PEER = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
-UPDATE_WEIGHT = 23  # sum of the worker's relative push-sum weight over its steps, scaled by `WEIGHT_SCALE`
-MASS_CLAIM = 24  # push-sum weight held + sent - received, modulo 2^64 (see compensation.py)
-MASS_CLAIM_CHECKSUM = 25  # `MASS_CLAIM` plus a checksum of the peers included in it, modulo 2^64
-NOTE_COUNT = 26  # number of membership messages posted (see balanced_sync/quorum.py)
+UPDATE_WEIGHT = 23  # running sum over steps of (push-sum weight / mean over workers), times `WEIGHT_SCALE`
+MASS_CLAIM = 24  # push-sum weight held + sent - received (mod 2^64); peers add these up to get the job's total
+MASS_CLAIM_CHECKSUM = 25  # `MASS_CLAIM` + CRC of the worker list (mod 2^64), to detect peers with a different list
+NOTE_COUNT = 26  # incremented when the worker posts a new process-group status, so that peers reread it
 HEARTBEAT = 27  # heartbeat counter (see failure_detector.py)
 LOCAL_BATCH_SIZE = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
-SNAPSHOT_METADATA = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # start of the (step, mass) pairs of published blocks
+SNAPSHOT_METADATA = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # start of each snapshot block's (step, push-sum weight)
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16
 
 ANNOUNCEMENT_SIZE = 16
-LOST_MASS = 1  # offset of the total mass of lost messages to this rank
+LOST_MASS = 1  # offset of the total push-sum weight of messages that were lost on the way to this peer
 DETAILS_OFFSET = 2
 DETAILS_SIZE = 4
 SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
 TRANSFER_NS = DETAILS_OFFSET + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 
 SLOT_INDEX_MASK = (1 << 32) - 1
-"""Mask that extracts the buffer index from a message's packed slot descriptor (see vector_layout.py)."""
+"""Extracts the buffer index from the 64-bit word that encodes a message's location and format."""
 ON_GPU = 1 << 40
-"""Flag in a message's packed slot descriptor: the buffer is in the sender's GPU memory."""
+"""Bit that is set in a message's location word if the message is stored in the sender's GPU memory."""
 
 ACKNOWLEDGEMENT_SIZE = 4
-RECEIVED_MASS = 1  # offset of the double-buffered running total of received mass
+RECEIVED_MASS = 1  # offset of the total push-sum weight received from this peer (two words, written alternately)
 
 _SEQUENCE_BITS = 40
 _SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
 _GENERATION_MASK = (1 << 22) - 1
 RECLAIM_OR_PARITY_BIT = 1 << 62
-"""Set in an announcement if the sender reclaimed the message. In an acknowledgement, it is the double-buffer index."""
+"""Flag stored with a message's sequence number. The sender sets it to take back an unread message. The receiver uses
+it in acknowledgements to say which of the two `RECEIVED_MASS` words is current."""
 LOST_BIT = 1 << 63
-"""Announcement flag: the receiver has exited, and the sender cannot tell whether it read the message."""
+"""Set by a message's sender if the receiver has exited and it is unknown whether the message was read."""
 
 
 class MailboxLayout(NamedTuple):
-    """Indexing of a worker's mailboxes. There is one mailbox per peer rank and weight block."""
+    """Maps (peer rank, block of the model's weights) to the index of a mailbox, which is a one-message queue."""
 
     capacity: int  # maximum number of ranks
     blocks: int  # number of blocks that the weights are split into
@@ -110,32 +112,32 @@ class MailboxLayout(NamedTuple):
 
 
 def word_count(num_mailboxes: int) -> int:
-    """Return the size of a control block in 64-bit words."""
+    """Return the number of 64-bit words in a worker's shared state array (its control block)."""
     return HEADER_SIZE + num_mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def infer_block_count(words: int, capacity: int) -> int:
-    """Infer the number of weight blocks from a control block's size. Returns 0 if the size is too small."""
+    """Infer how many blocks the model is split into by inverting `word_count`. Returns 0 if `words` is too small."""
     return max(0, words - HEADER_SIZE) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
 
 def announcement_index(mailbox: int) -> int:
-    """Return the word index of a mailbox's announcement, which is followed by the message details."""
+    """Return the index of the word that a sender sets to tell the receiver that a new message is ready."""
     return HEADER_SIZE + mailbox * ANNOUNCEMENT_SIZE
 
 
 def details_index(mailbox: int, sequence: int) -> int:
-    """Return the word index of the details of message number `sequence`."""
+    """Return the index of a message's metadata. Odd and even sequence numbers alternate between two locations."""
     return announcement_index(mailbox) + DETAILS_OFFSET + DETAILS_SIZE * (sequence & 1)
 
 
 def acknowledgement_index(num_mailboxes: int, mailbox: int) -> int:
-    """Return the word index of a mailbox's acknowledgement, which is followed by the running mass totals."""
+    """Return the index of the word that a receiver sets to tell the sender that a message has been read."""
     return HEADER_SIZE + num_mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
 def pack_sequence(sequence: int, generation: int) -> int:
-    """Pack a message sequence number and the peer's generation into one word."""
+    """Pack a message sequence number and the peer's restart count (`generation`) into one 64-bit word."""
     assert 0 <= sequence <= _SEQUENCE_MASK and 0 <= generation <= _GENERATION_MASK
     return generation << _SEQUENCE_BITS | sequence
 

@@ -81,7 +81,8 @@ class FailureDetector(Generic[Process]):
 
     Args:
         silence_s: heartbeat timeout after which a process counts as frozen or unreachable.
-        max_check_gap_s: the gap between two checks contributes at most this much to the timeout.
+        max_check_gap_s: cap on the silence counted between two checks, so that peers do not time out merely because
+            this process was paused.
 
     Attributes:
         address: host and port at which remote peers probe this process, if it is listening.
@@ -159,7 +160,7 @@ class FailureDetector(Generic[Process]):
             threading.Thread(target=self._connect, args=(address, state), daemon=True).start()
 
     def _connect(self, address: Address, state: _HeartbeatState) -> None:
-        result = Liveness.UNREACHABLE  # also if the peer answers: it is running, but its heartbeats do not reach us
+        result = Liveness.UNREACHABLE  # stays the result if the peer replies, since its heartbeats still do not arrive
         try:
             with socket.create_connection(address, self.silence_s / 2) as connection:
                 try:

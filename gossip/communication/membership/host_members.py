@@ -1,7 +1,7 @@
-"""Tracks the workers on one host, their liveness and their control blocks.
+"""Tracks the workers on one host through their files in shared memory.
 
-A worker with rank R and generation G owns the files `R-G.lock` (locked while the process is alive), `R-G.words` (its
-control block), `R-G.slot-K` and `R-G.published`.
+A worker with rank R and restart count G owns `R-G.lock` (locked while the process is alive), `R-G.words` (its status
+array, called the control block), `R-G.slot-K` (message buffers) and `R-G.published` (weights for evaluation).
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def enable_partition_simulation(directory: ShmDirectory) -> memoryview:
 
 
 class JobMembers(MemberTable):
-    """Read access to the workers on this host, for any process of the same user. Not thread-safe.
+    """Lets any process of the same user read the status of the workers on this host. Not thread-safe.
 
     Args:
-        blocks: number of weight blocks. By default it is inferred from the size of the control blocks.
+        blocks: number of blocks that the model's weights are split into. If 0, it is inferred from the workers' files.
     """
 
     def __init__(self, directory: ShmDirectory, blocks: int = 0) -> None:
@@ -84,7 +84,7 @@ class JobMembers(MemberTable):
         return self._generation_counts
 
     def _track_new_processes(self, rank: int, generation_count: int) -> None:
-        """Register a rank's new processes. A process always creates its lock file before it becomes visible."""
+        """Start tracking a rank's newly started processes, whose lock files must already exist."""
         newest_id = WorkerId(rank, generation_count - 1)
         if not self.file(newest_id, "lock").exists():
             if self.directory.path.is_dir():  # otherwise the job has ended
@@ -123,7 +123,7 @@ class JobMembers(MemberTable):
         self._words.pop(worker_id, None)
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control blocks of all past and present workers, faster than calling `open` on each."""
+        """Return the shared status arrays of all past and present workers, faster than calling `open` on each."""
         self.generations()
         return [*self._words.values()]
 
@@ -131,7 +131,7 @@ class JobMembers(MemberTable):
         return self.directory.file(member, kind)
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a worker's control block, or zeros if the file is invalid or was never completely created."""
+        """Map a worker's shared status array. Returns all zeros if its file is invalid or incomplete."""
         if member not in self._words:
             self._words[member] = self._map_control_block(member)
             if member in self._lock_probes and self._lock_probes[member] is None:
@@ -187,7 +187,7 @@ class JobMembers(MemberTable):
                 del self._lock_probes[worker_id]
 
     def _release_files(self, worker_id: WorkerId) -> None:
-        """Replace an exited worker's mapped control block with a copy, to free the mapping's file descriptor."""
+        """Free the file descriptors held for an exited worker, keeping an in-memory copy of its last status."""
         probe = self._lock_probes.get(worker_id)
         if probe is not None:
             probe.close()

@@ -1,8 +1,8 @@
 """Replicated record of a multi-host job's phase and step counts, including the steps of exited workers.
 
-Control blocks are lost with their host, and hosts that join later never see them. So every worker keeps a history and
-gossips it. All values are monotonic and are merged by taking the maximum, so no step is counted twice, however often
-and in whatever order histories are merged. The size grows with the number of ranks, not with the number of restarts.
+A worker's counters are lost if its host fails, and hosts that join later never see them. So every worker keeps a
+history and gossips it. Values only grow and are merged by taking the maximum, so no step is counted twice, however
+often and in whatever order histories are merged. The size grows with the number of ranks, not of restarts.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from gosgd.utils.atomic_files import write_shm_text
 
 _HISTORY_FILE = "history.json"
 _MAX_TRACKED_GENERATIONS = 4
-"""Number of recent generations per rank whose steps are counted separately, because late updates may still arrive."""
+"""A rank's newest processes keep individual step counts, as updates may arrive late. Older counts are summed."""
 
 
 @dataclass
 class _RankHistory:
-    """Step counts of all processes (generations) that have held one rank."""
+    """Step counts of one rank across restarts. Each process is identified by its restart count, called generation."""
 
-    first: int = 0  # oldest generation whose steps may be counted separately
-    compacted_steps: int = 0  # total steps of all older generations
-    ended: int = 0  # all generations below this number have exited
-    steps: dict[int, int] = field(default_factory=dict)  # step count of each recent generation
+    first: int = 0  # processes with a lower restart count are summed in `compacted_steps`
+    compacted_steps: int = 0  # total steps of the processes before `first`
+    ended: int = 0  # all processes with a lower restart count have exited
+    steps: dict[int, int] = field(default_factory=dict)  # restart count -> steps taken by that process
 
     @property
     def total(self) -> int:
@@ -78,7 +78,7 @@ class JobHistory:
         return self.steps + self.earlier_steps - self.lost_steps
 
     def worker_steps(self, worker_id: WorkerId) -> int | None:
-        """Return a worker's step count, or None if the worker is unknown or no longer counted separately."""
+        """Return a process's step count, or None if it is unknown or so old that only its rank's total is kept."""
         history = self._rank_histories.get(worker_id.rank)
         return None if history is None else history.steps.get(worker_id.generation)
 
@@ -92,7 +92,7 @@ class JobHistory:
         return history is not None and worker_id.generation < history.ended
 
     def generations(self) -> dict[int, int]:
-        """Map each rank that has been used to its latest generation plus one."""
+        """Return the number of processes started so far for each rank that has been used."""
         with self._lock:
             return {rank: max(history.steps) + 1 for rank, history in self._rank_histories.items() if history.steps}
 

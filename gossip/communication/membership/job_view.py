@@ -16,7 +16,7 @@ class JobView:
     """Read-only view of a job. The state of a remote worker is as recent as its last message.
 
     Args:
-        table: the job's membership table. A worker passes its transport.
+        table: source of the workers' ids and statuses. Inside a worker, this is its `Transport`.
         directory: the job's shared-memory directory on this host.
     """
 
@@ -78,7 +78,7 @@ class JobView:
     # ---- progress
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the total local steps of all past and present workers; see `MemberTable.total_steps`."""
+        """Return the sum of all workers' steps. `earlier` adds steps before a resume and subtracts lost steps."""
         return self._table.total_steps(earlier)
 
     def common_step(self) -> int | None:
@@ -91,7 +91,7 @@ class JobView:
         return JobHistory.read(self._directory).steps_in_weights
 
     def position(self) -> int:
-        """Return the job's progress in local steps, summed over workers (global step * initial workers if in sync)."""
+        """Return the job's progress in steps summed over workers. A synchronous step counts once per initial worker."""
         if (step := self.common_step()) is not None:
             return step * self._directory.founders
         return max(self.total_steps(earlier=True), self.steps_on_all_hosts())
@@ -101,7 +101,7 @@ class JobView:
         return self._table.lost_steps()
 
     def phase(self) -> int:
-        """Return the `JobPhase` of a gossip job."""
+        """Return whether the job has not begun, is training, is stopping early or is over, as a `JobPhase` value."""
         return self._table.phase()
 
     def has_begun(self) -> bool:
@@ -123,7 +123,7 @@ class JobView:
         return [worker_id for worker_id in self.members() if self._table.evaluated_here(worker_id)]
 
     def evaluates(self, member: WorkerId, among: Container[int] | None = None) -> bool:
-        """Return whether a worker must evaluate the consensus model, because no lower rank is still training.
+        """Return whether a worker must evaluate the averaged model, which is the task of the lowest training rank.
 
         Args:
             among: the ranks that are able to evaluate; all by default.
@@ -143,7 +143,7 @@ class JobView:
         return remaining_ids or members
 
     def all_published(self, job_step: int, on_host_of: WorkerId | None = None) -> bool:
-        """Return whether every worker that is still training has published its weights at or after a global step.
+        """Return whether all training workers have shared weights for evaluation from global step `job_step` or later.
 
         Args:
             on_host_of: if given, only workers on the same host as this worker are checked.

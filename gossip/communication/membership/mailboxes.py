@@ -1,7 +1,7 @@
-"""Mailboxes: the message announcements and acknowledgements in a worker's control block.
+"""Mailboxes: shared-memory fields through which senders announce messages and receivers acknowledge them.
 
-A mailbox is a one-message queue between a worker and one peer rank, for one weight block. The message protocol, the
-mass audit and the network thread all read mailboxes through `MailboxReader`. Only the protocol writes them.
+A mailbox is a one-message queue between a worker and one peer rank, for one block of the model's weights. It holds only
+metadata, including the message's push-sum weight (mass). The model weights are in a separate buffer.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from gosgd.gossip.communication.membership.memory_fence import load as load_fenc
 
 
 class Announcement(NamedTuple):
-    """A sender's notification about the latest message in a mailbox."""
+    """A sender's notification that its latest message to a peer is ready to be read."""
 
     sequence: int  # 1-based message number within the mailbox, or 0 if the mailbox has never been used
     generation: int  # restart count of the intended receiver
@@ -38,7 +38,7 @@ class Announcement(NamedTuple):
 
     @property
     def outstanding(self) -> bool:
-        """Whether a message has been sent and has been neither reclaimed nor written off as lost."""
+        """Whether a message has been sent, and the sender has neither taken it back nor declared it lost."""
         return self.sequence > 0 and not self.is_reclaimed and not self.given_up
 
 
@@ -51,7 +51,7 @@ class MessageDetails(NamedTuple):
 
 
 class MailboxReader:
-    """Reads the mailboxes in one worker's control block. In every method, `rank` is the peer's rank."""
+    """Reads one worker's shared record of sent and received messages. In every method, `rank` is the peer's rank."""
 
     __slots__ = ("_control_block", "_mailboxes")
 
@@ -79,7 +79,7 @@ class MailboxReader:
         )
 
     def details(self, rank: int, block: int, sequence: int) -> MessageDetails:
-        """Return the details of an announced message. They stay valid until the message is acknowledged."""
+        """Return a sent message's metadata, which the sender may overwrite once the message is acknowledged."""
         offset = control_block.details_index(self._mailboxes.of(rank, block), sequence)
         mass_units = self._control_block[offset + control_block.MASS]
         step = self._control_block[offset + control_block.SENDER_STEP]
@@ -102,13 +102,13 @@ class MailboxReader:
         return word & ~RECLAIM_OR_PARITY_BIT >= control_block.pack_sequence(sequence, sender.generation)
 
     def sent_mass(self, rank: int, block: int, sequence: int) -> int:
-        """Return the total mass sent to a rank, up to and including message number `sequence`."""
+        """Return the total push-sum weight sent to a rank, up to and including message number `sequence`."""
         return self._control_block[
             control_block.details_index(self._mailboxes.of(rank, block), sequence) + control_block.SENT_MASS
         ]
 
     def received_mass(self, rank: int, block: int) -> int:
-        """Return the total mass of all acknowledged messages from a rank."""
+        """Return the total push-sum weight of all acknowledged messages from a rank."""
         index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
         word = self._control_block[index]
         if not word:
@@ -117,14 +117,14 @@ class MailboxReader:
         return self._control_block[index + control_block.RECEIVED_MASS + buffer_index]
 
     def total_lost_mass(self, rank: int, block: int) -> int:
-        """Return the total mass of the messages to a rank that were written off as lost."""
+        """Return the total push-sum weight of the messages to a rank that the sender has declared lost."""
         return self._control_block[
             control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOST_MASS
         ]
 
 
 class MailboxWriter:
-    """Writes the mailboxes in this worker's control block.
+    """Writes this worker's message notifications and acknowledgements to shared memory, where peers poll them.
 
     Each method commits its change with a single final store, so a crash before that store is harmless.
     """
@@ -135,7 +135,7 @@ class MailboxWriter:
         self._fence = load_fence()
 
     def announce(self, receiver: WorkerId, block: int, sequence: int, details: MessageDetails, sent_mass: int) -> None:
-        """Notify the receiver of a message. `sent_mass` is the mailbox's total sent mass, including this message."""
+        """Notify the receiver of a message. `sent_mass` is the cumulative push-sum weight, including this message."""
         mailbox = self._mailboxes.of(receiver.rank, block)
         offset = control_block.details_index(mailbox, sequence)
         self._control_block[offset + control_block.SLOT] = details.slot_descriptor
@@ -148,12 +148,12 @@ class MailboxWriter:
         )
 
     def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_mass: int, ack_count: int) -> None:
-        """Acknowledge a message.
+        """Tell the sender that its message has been read.
 
         Args:
-            received_mass: the mailbox's total received mass, including this message.
-            ack_count: the mailbox's acknowledgement count, including this one. Its parity selects which copy of the
-                double-buffered total to write, because readers still use the other copy.
+            received_mass: cumulative push-sum weight received from this rank for this block, including this message.
+            ack_count: number of messages in that total. Its parity selects which of two words stores `received_mass`,
+                so that the word that peers may be reading is not overwritten.
         """
         index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
         buffer_index = ack_count % 2

@@ -24,7 +24,7 @@ class State(IntEnum):
     """Life cycle of a worker. States only advance, except that a diverged worker returns from ACTIVE to JOINING."""
 
     ABSENT = 0
-    """The worker has not initialized its control block yet."""
+    """The worker has not written its status to shared memory yet."""
     STARTING = 1
     """The worker has claimed its rank and is preparing to train."""
     JOINING = 2
@@ -32,7 +32,7 @@ class State(IntEnum):
     ACTIVE = 3
     """The worker has weights and is exchanging messages."""
     LEAVING = 4
-    """The worker is handing its push-sum mass over to a remaining worker."""
+    """The worker is sending its model and all its push-sum weight to a remaining worker before it exits."""
     GONE = 5
     """The worker has left the job."""
 
@@ -65,4 +65,4 @@ class JobPhase(IntEnum):
     STOPPING = 2
     """A worker has triggered early stopping. This phase is used by all methods, not only gossip."""
     OVER = 3
-    """The last worker has left with the consensus model."""
+    """The last worker has finished, and its weights are the job's final model."""

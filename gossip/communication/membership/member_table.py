@@ -22,11 +22,11 @@ class MemberTable(ABC):
 
     @abstractmethod
     def generations(self) -> Sequence[int]:
-        """Return the number of processes that each rank has had. This is cheap enough to call on every step."""
+        """Return each rank's number of process starts, including restarts. Cheap enough to call on every step."""
 
     @abstractmethod
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a worker's control block. It outlives the worker, so that mass conservation can be checked."""
+        """Return the shared array with a worker's status and message counters. It stays readable after an exit."""
 
     @abstractmethod
     def dead(self, member: WorkerId) -> bool:
@@ -37,19 +37,19 @@ class MemberTable(ABC):
         return True
 
     def same_host(self, one: WorkerId, other: WorkerId) -> bool:
-        """Return whether two workers share a host (default: True), so that their messages survive either's exit."""
+        """Return whether two workers run on the same host. This default assumes a single-host job."""
         return True
 
     def evaluated_here(self, member: WorkerId) -> bool:
-        """Return whether this host's evaluations include a worker (default: True). Elastic jobs evaluate per host."""
+        """Return whether a worker's weights are part of the average that this host evaluates. True by default."""
         return True
 
     def words_known(self, member: WorkerId) -> bool:
-        """Return whether a worker's whole control block is available here (default: True; not if its host is lost)."""
+        """Return whether this host has a full copy of a worker's shared state. Always True in a single-host job."""
         return True
 
     def ranks_with_unknown_words(self) -> set[int]:
-        """Return the ranks with a past or present worker whose control block is unavailable. Empty on one host."""
+        """Return the ranks with a past or present process whose shared state this host lacks. Empty on one host."""
         return set()
 
     def status_of(self, member: WorkerId) -> WorkerStatus:
@@ -60,14 +60,11 @@ class MemberTable(ABC):
         return [WorkerId(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        """Return a rank's worker ids with a generation below `count`, oldest first.
-
-        A multi-host job keeps only recent generations. `JobHistory` summarizes the older generations.
-        """
+        """Return the ids of a rank's first `count` processes, oldest first. Multi-host jobs omit old processes."""
         return [WorkerId(rank, generation) for generation in range(count)]
 
     def all_members(self) -> list[WorkerId]:
-        """Return the ids of all workers so far, including exited workers; see `members_of`."""
+        """Return the ids of all tracked worker processes, including those that have exited."""
         generation_counts = [*self.generations()]
         return [
             worker_id
@@ -77,7 +74,7 @@ class MemberTable(ABC):
         ]
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control blocks of all past and present workers."""
+        """Return the shared status arrays of all past and present workers."""
         return [self.open(worker_id) for worker_id in self.all_members()]
 
     def all_statuses(self) -> list[WorkerStatus]:
@@ -87,7 +84,7 @@ class MemberTable(ABC):
         return max((status.lost_steps for status in self.all_statuses()), default=0)
 
     def phase(self) -> int:
-        """Return the `JobPhase` of a gossip job."""
+        """Return the most advanced `JobPhase` that any worker has reported."""
         return max(
             (self.status_of(worker_id).job_phase for worker_id in self.all_members()), default=JobPhase.NOT_BEGUN
         )

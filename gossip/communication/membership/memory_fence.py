@@ -1,6 +1,6 @@
 """Memory fence between processes that share memory.
 
-A message must be visible before the word that announces it. x86 keeps stores in order, but other CPUs such as ARM
+A message's data must be visible before its ready flag. x86 keeps stores in order, but other CPUs such as ARM
 reorder them and need a fence instruction, which libatomic provides.
 """
 

@@ -13,7 +13,7 @@ _MAX_OPEN_FILES = 65536
 _BASE_FILE_COUNT = 24
 """File descriptors that a worker needs regardless of its peers: stdio, logs, metrics, shared memory and data."""
 _FILES_PER_PEER = 3
-"""File descriptors per peer, excluding message slots: control block, lock file and published weights."""
+"""File descriptors per peer, excluding message buffers: its status file, lock file and weight snapshot."""
 _FIX_HINT = "raise the hard limit (ulimit -Hn, docker run --ulimit nofile=65536) or use fewer workers"
 _FILE_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
 
@@ -35,7 +35,7 @@ def raise_soft_limit() -> None:
 
 
 def check_hard_limit(workers: int, slots: int) -> None:
-    """Raise `UserError` if the hard open-file limit is too low for `workers` local workers with `slots` slots each."""
+    """Raise `UserError` if the open-file limit is too low for `workers` workers with `slots` message buffers each."""
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     required_files = _BASE_FILE_COUNT + slots + (workers - 1) * (_FILES_PER_PEER + slots)
     if hard_limit != resource.RLIM_INFINITY and hard_limit < required_files:

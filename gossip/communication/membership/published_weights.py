@@ -40,19 +40,19 @@ class SnapshotStorage(Protocol):
     words: ControlBlock
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a worker's control block."""
+        """Return a worker's shared status array, which includes the counters of its weight snapshots."""
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Return the ring buffer of a worker's published weights, shape [blocks + 1, block_size]."""
 
 
 def latest_sequence(published: int, block: int, blocks: int) -> int:
-    """Return the 1-based sequence number of a block's latest version after `published` writes, or <= 0 if none."""
+    """Return the number (from 1) of the last write to `block` among `published` round-robin writes; <= 0 if none."""
     return published - (published - 1 - block) % blocks
 
 
 class PublicationReader:
-    """Reads the published weights of any worker, without allocating shared memory."""
+    """Reads the weight snapshots that workers share for evaluation, without allocating shared memory."""
 
     def __init__(self, transport: SnapshotStorage) -> None:
         self._transport = transport
@@ -106,7 +106,7 @@ class PublicationReader:
 
 
 class Publisher(PublicationReader):
-    """Publishes this worker's weights. Allocates shared memory for one copy of the weights plus one block."""
+    """Copies this worker's weights to shared memory for evaluation. Allocates the model's size plus one spare block."""
 
     def __init__(self, transport: SnapshotStorage) -> None:
         super().__init__(transport)
@@ -115,7 +115,7 @@ class Publisher(PublicationReader):
         self._block_size = self._ring_buffer.shape[1]
 
     def publish(self, vector: Tensor, step: int, masses: Sequence[int] = ()) -> None:
-        """Publish a copy of `vector` [D], the weights after `step`, with the mass of every block."""
+        """Copy the flat weights `vector` to shared memory, along with `step` and each block's push-sum weight."""
         control_words = self._transport.words
         for block, mass in enumerate(masses or [0] * self.blocks):
             start = block * self._block_size
@@ -149,7 +149,7 @@ def try_create_publisher(transport: SnapshotStorage) -> Publisher | None:
 
 
 def consensus_of(published: Sequence[PublishedWeights]) -> Tensor:
-    """Return the mass-weighted mean of one or more snapshots, shape [D], or the plain mean if all masses are 0.
+    """Average one or more snapshots in proportion to their push-sum weights, or uniformly if those are all 0.
 
     16-bit weights are accumulated in float32, so that averaging identical weights leaves them unchanged.
     """

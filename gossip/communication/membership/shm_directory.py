@@ -47,7 +47,7 @@ _RESERVED_RANK_PREFIX = "kept-"
 _ABANDONED_RANK_PREFIX = "without-"
 _SHARD_PREFIX = "shard-"
 _TENSOR_LOCATION_FILE = "tensors"
-"""File that stores the path of the on-disk spill directory. It is empty if the tensors are in shared memory."""
+"""File with the path of the on-disk directory for tensors that do not fit in shared memory. Empty if they fit."""
 _TENSOR_FILE_SUFFIXES = ("slot-", "published", "initial", "fetched")
 _CREATION_GRACE_S = 60  # grace period before cleanup may remove a directory that is still being created
 
@@ -162,7 +162,7 @@ class ShmDirectory:
 
     @property
     def tensors(self) -> Path:
-        """The folder for messages, published weights and other tensors; see `set_tensor_location`."""
+        """Directory of the memory-mapped tensor files: `path`, or a directory on disk if shared memory is too small."""
         top_dir = self.top_level_directory().path
         spill_dir = _spill_directory(top_dir)
         if spill_dir is None:
@@ -174,13 +174,13 @@ class ShmDirectory:
         return folder
 
     def has_tensor_location(self) -> bool:
-        """Return whether a process has called `set_tensor_location`."""
+        """Return whether any process has already decided if the job's tensors go to shared memory or to disk."""
         return (self.top_level_directory().path / _TENSOR_LOCATION_FILE).exists()
 
     def set_tensor_location(self, where: Path) -> bool:
         """Store the job's tensors under `where`, unless a location is already set. Returns whether this call set it.
 
-        Every process calls this before mapping a tensor. It also locks an on-disk location against `remove_stale`.
+        Every process must call this before mapping a tensor, so that other jobs do not delete the directory as unused.
         """
         top_dir = self.top_level_directory().path
         is_first = not self.has_tensor_location() and _propose_tensor_location(top_dir, where)
@@ -317,10 +317,10 @@ class ShmDirectory:
 
 
 def _propose_tensor_location(path: Path, parent_dir: Path) -> bool:
-    """Record `parent_dir` as the job's tensor location unless one is set. Returns whether it is now the location."""
+    """Try to store the job's tensor files under `parent_dir`. Returns False if another directory was chosen first."""
     spill_dir = ""
     if parent_dir != path.parent:
-        spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # hidden, so that cleanup waits for it
+        spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # cleanup skips new dot-directories
     write_shm_text(path / _TENSOR_LOCATION_FILE, spill_dir, replace=False)
     is_first = (path / _TENSOR_LOCATION_FILE).read_text() == spill_dir
     if spill_dir and not is_first:

@@ -1,6 +1,6 @@
 """Worker status: `WorkerStatus` reads any worker's status, and `OwnStatus` writes this process's status.
 
-Both are views of the control block's header. They cache nothing that another process can change.
+Both are views of an array in shared memory (the control block). They cache nothing that another process can change.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class ModelIdentity(NamedTuple):
 
 
 class WorkerStatus:
-    """Read-only view of the status in a worker's control block. It remains valid after the worker exits."""
+    """Read-only view of a worker's state and counters in shared memory. It remains valid after the worker exits."""
 
     __slots__ = ("_control_block",)
 
@@ -86,7 +86,7 @@ class WorkerStatus:
 
     @property
     def final_model(self) -> int:
-        """The worker's role in distributing the final model, as a `FinalModel` value."""
+        """Whether the worker holds the job's final model, is waiting for it, or neither, as a `FinalModel` value."""
         return self._control_block[control_block.FINAL_MODEL]
 
     @property
@@ -110,7 +110,7 @@ class WorkerStatus:
 
     @property
     def notes(self) -> int:
-        """Number of membership messages that the worker has posted with `Transport.post_note`."""
+        """Number of times that the worker has called `Transport.post_note`. A change tells peers to reread the text."""
         return self._control_block[control_block.NOTE_COUNT]
 
     @property
@@ -122,7 +122,7 @@ class WorkerStatus:
 
     @property
     def step(self) -> int:
-        """Number of local steps reflected in the worker's weights."""
+        """Number of training steps behind the worker's current weights, including steps before this process started."""
         return self._control_block[STEP]
 
     @property
@@ -148,18 +148,18 @@ class WorkerStatus:
 
     @property
     def published_at(self) -> int:
-        """Global step at which the worker last published its weights."""
+        """Global step at which the worker last shared a snapshot of its weights for evaluation."""
         return self._control_block[control_block.PUBLISHED_STEP]
 
     def has_published(self, job_step: int) -> bool:
         """Return whether the worker last published its weights at exactly this global step."""
         return job_step > 0 and self.published_at == job_step
 
-    # ---- mass (push-sum weight), in integer mass units
+    # ---- push-sum weight (called mass), stored as a fixed-point integer
 
     @property
     def initial_mass(self) -> int:
-        """The worker's mass at start-up, which is 0 for workers that join later."""
+        """The worker's push-sum weight at start-up, which is 0 for workers that join a running job."""
         return self._control_block[control_block.INITIAL_MASS]
 
     @property
@@ -169,7 +169,7 @@ class WorkerStatus:
 
     @property
     def held_mass(self) -> int:
-        """Current push-sum weight of the worker's first weight block. Only a hint, not used for exact accounting."""
+        """Current push-sum weight of the first block of the worker's model. Peers treat it as an estimate."""
         return self._control_block[HELD_MASS]
 
     @property
@@ -181,11 +181,14 @@ class WorkerStatus:
 
     @property
     def update_weight(self) -> float:
-        """Sum over all local steps of the worker's push-sum weight, divided by an even share of the total weight."""
+        """Running sum over steps of (this worker's push-sum weight / mean over workers), to scale the learning rate."""
         return self._control_block[control_block.UPDATE_WEIGHT] / control_block.WEIGHT_SCALE
 
     def claim(self, checksum: int) -> int | None:
-        """Return the mass held + sent - received, modulo 2^64, or None on a checksum mismatch or a torn read."""
+        """Return the worker's push-sum weight held + sent - received (mod 2^64). Peers sum these to get the total.
+
+        Returns None during a concurrent write, or if the worker's list of training workers does not hash to `checksum`.
+        """
         claim = self._control_block[control_block.MASS_CLAIM]
         return (
             claim
@@ -211,7 +214,7 @@ class WorkerStatus:
         return self._control_block[control_block.LINK_INTERVAL_NS] / _NS_PER_SECOND
 
 
-# The functions below run after every step, so they index the control block directly. Properties would be slower.
+# The functions below run after every training step. For speed, they bypass the properties of `WorkerStatus`.
 
 
 def steps_in_weights(control_blocks: Iterable[ControlBlock]) -> int:
@@ -260,7 +263,7 @@ class OwnStatus(WorkerStatus):
     # ---- transitions
 
     def become_starting(self, model: ModelIdentity) -> None:
-        """Write the model's size and fingerprint, and mark the control block as valid."""
+        """Enter the STARTING state, and share the model's size and hash so that peers can detect a different model."""
         self._transition_to(State.STARTING)
         self._control_block[control_block.NUMEL] = model.dimension
         self._control_block[control_block.FINGERPRINT] = model.fingerprint
@@ -304,7 +307,7 @@ class OwnStatus(WorkerStatus):
         return self.state == State.JOINING and block in self._missing_blocks
 
     def join_again(self) -> None:
-        """Return to JOINING to replace diverged weights with a peer's weights. The worker keeps its mass."""
+        """Return to JOINING to replace a diverged model with a peer's model. The push-sum weight is kept."""
         if self.state != State.ACTIVE:
             raise IllegalTransitionError(f"a worker in state {State(self.state).name} cannot join again")
         self._missing_blocks = set(range(self._blocks))
@@ -317,7 +320,7 @@ class OwnStatus(WorkerStatus):
             self.become_active()
 
     def activate_with_local_weights(self) -> None:
-        """Become active with weights provided by the caller, for example because no live peer has any."""
+        """Enter the ACTIVE state without waiting for a peer's weights, for example because no live peer has any."""
         self._missing_blocks.clear()
         self.become_active()
 
@@ -341,7 +344,7 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.READS_GPU] = reads
 
     def add_note(self) -> None:
-        """Increment the membership message counter. Call this after the message has been written."""
+        """Signal peers to reread the text from `Transport.post_note`. Call this after the text has been written."""
         self._control_block[control_block.NOTE_COUNT] += 1
 
     def advance_heartbeat(self) -> None:
@@ -354,7 +357,7 @@ class OwnStatus(WorkerStatus):
         header[PROCESS_STEPS] = process_steps
 
     def set_local_batch_size(self, samples: int) -> None:
-        """Record the local batch size, plus 1 because 0 means unset. Once it is set, `step` is the global step."""
+        """Record this worker's share of the global batch. It is stored plus 1, because 0 means unset."""
         self._control_block[control_block.LOCAL_BATCH_SIZE] = samples + 1
 
     def set_earlier_steps(self, steps: int) -> None:
@@ -368,7 +371,7 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.PUBLISHED_STEP] = job_step
 
     def set_initial_mass(self, mass_units: int) -> None:
-        """Record the worker's starting mass. Call this before `Transport.appear`."""
+        """Record the initial push-sum weight. Call this before `Transport.appear` makes the worker visible to peers."""
         self._control_block[control_block.INITIAL_MASS] = mass_units
 
     def add_minted_mass(self, mass_units: int) -> None:
@@ -384,7 +387,10 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
 
     def set_mass_claim(self, mass_units: int, checksum: int) -> None:
-        """Publish this worker's mass held + sent - received, with a checksum of the peers included in that sum."""
+        """Share this worker's push-sum weight held + sent - received, from which peers compute the job's total.
+
+        `checksum` hashes the list of training workers, so that peers with a different list ignore the value.
+        """
         self._control_block[control_block.MASS_CLAIM] = mass_units & UINT64_MASK
         self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (mass_units + checksum) & UINT64_MASK
 

@@ -1,4 +1,4 @@
-"""The parameter server's central weights (w~ in formulas), stored in shared memory and updated atomically."""
+"""The parameter server's copy of the model (the central weights), kept in shared memory and updated atomically."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class Snapshot(NamedTuple):
 class CentralVariable:
     """The central weights, stored in a shared-memory file that outlives the server process.
 
-    The weights and the request record are double-buffered. An operation writes the inactive copies, then activates both
-    with one aligned store. If the server is killed during an operation, the previous state is therefore intact.
+    The weights and the table of applied requests are double-buffered. An update writes the inactive copies, then
+    activates both with one atomic store. If the server is killed during an update, the previous state is intact.
 
     The file starts with these 64-bit words:
 
@@ -100,7 +100,7 @@ class CentralVariable:
 
     @property
     def _next_vector(self) -> Tensor:
-        """Buffer for the next central weights, shape [D]."""
+        """The inactive half of the double buffer. Updates write the new weights here before committing them."""
         return self._vectors[1 - (self._header[_ACTIVE_BITS] >> 1)]
 
     @property
@@ -121,18 +121,19 @@ class CentralVariable:
         return Snapshot(self.vector.clone(), self.parameters, self.version, self.model[1])
 
     def last(self, rank: int) -> tuple[int, int]:
-        """Return the id of a rank's last applied request, and the sequence number of that operation."""
+        """Return the id of a rank's last applied request, and its position among the requests of all ranks."""
         return self._active_record[rank], self._active_record[self._num_ranks + rank]
 
     def elastic(self, buffer: Tensor, alpha: float, rank: int, request: int) -> int:
-        """EASGD update: buffer -= center; center += alpha * buffer. Returns the 1-based operation number."""
+        """EASGD update: buffer -= center; center += alpha * buffer. Returns the count of updates and fetches so far."""
         torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next_vector)
         return self._commit(rank, request, changed=True)
 
     def flush(self, buffer: Tensor, share: float, rank: int, request: int) -> int:
-        """Apply a Downpour update to the central weights, and return the operation number.
+        """Apply a worker's Downpour update, and return the count of updates and fetches so far.
 
-        Parameters are incremented by `buffer`. Module buffers are interpolated towards it with the weight `share`.
+        The parameter part of `buffer` is added to the server's parameters. The rest (BatchNorm statistics, for example)
+        is blended in with the interpolation weight `share`.
         """
         num_parameters, old_weights, new_weights = self.parameters, self.vector, self._next_vector
         torch.add(old_weights[:num_parameters], buffer[:num_parameters], out=new_weights[:num_parameters])
@@ -140,12 +141,12 @@ class CentralVariable:
         return self._commit(rank, request, changed=True)
 
     def fetch(self, buffer: Tensor, rank: int, request: int) -> int:
-        """Copy the central weights into `buffer`. This counts as an operation, whose number is returned."""
+        """Copy the server's weights into `buffer`, and return the count of updates and fetches so far."""
         buffer.copy_(self.vector)
         return self._commit(rank, request, changed=False)
 
     def _commit(self, rank: int, request_id: int, changed: bool) -> int:
-        """Atomically activate the new request record and, if `changed`, the new central weights."""
+        """Mark a request as applied and, if `changed`, switch to the updated weights, both in one atomic store."""
         active_bits, op_number = self._header[_ACTIVE_BITS], self.moves + 1
         record = self._request_records[1 - (active_bits & 1)]
         record[:] = self._active_record

@@ -27,14 +27,14 @@ _RETRY_DELAY_S = 0.01
 _LOG_INTERVAL_S = 5.0
 _CONNECT_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 10.0
-_SERVER_BYTES_PER_S = 4e8  # assumed server throughput under load, used to extend an interrupted worker's grace period
-_GENERATION_SHIFT = 40  # a request id stores the worker's generation above this many counter bits
+_SERVER_BYTES_PER_S = 4e8  # assumed server throughput; a stopping worker waits longer for a larger response
+_GENERATION_SHIFT = 40  # request ids start at restart count << 40, so they stay unique across restarts
 
 
 class LocalAddress:
-    """Address of a server on this host. `alive` returns whether the server is running or will be restarted."""
+    """Address of a server on this host. `is_alive` returns whether the server is running or will be restarted."""
 
-    grace_s = 0.5  # how long an interrupted worker keeps waiting for a response
+    grace_s = 0.5  # how long a worker that was asked to stop still waits for the server's response
 
     def __init__(self, transport: Transport, is_alive: Callable[[], bool] = lambda: True) -> None:
         self._shm_path, self._is_server_alive = transport.directory.path, is_alive
@@ -108,7 +108,7 @@ class _InterruptibleWait:
     """Tracks an interruptible wait, and periodically logs what the worker is waiting for.
 
     Args:
-        awaited: description of the awaited event, for the log.
+        description: what the worker is waiting for, for the log.
         interrupted: returns whether the worker should stop waiting.
         grace_s: how long to keep waiting after an interruption.
     """
@@ -135,8 +135,8 @@ class _InterruptibleWait:
 class CentralClient:
     """A worker's connection to the parameter server, which holds the central weights.
 
-    If the connection is lost, a request waits for the server to come back and is resent if necessary. Each mixing
-    operation is applied exactly once.
+    If the connection is lost, a request waits for the server to come back and is resent if necessary. Each weight
+    update is applied exactly once.
 
     Args:
         parameters: number of leading vector elements that are parameters rather than buffers.
@@ -144,10 +144,10 @@ class CentralClient:
         snapshot_s: seconds between the server's snapshots.
 
     Attributes:
-        buffer: the vector from the last response, shape [D].
-        version: version of the central weights at the last request.
-        before: set by `join` from this rank's previous processes: their last step, their local steps in this job, and
-            the total steps of all workers before the job was resumed.
+        buffer: flat tensor that holds the weights or weight difference from the last response.
+        version: number of updates and fetches that the server had handled at the last response.
+        before: counters that `join` restores after a worker restart: (this rank's last step, its steps in this job,
+            total steps of all workers before the job was resumed).
         job_step: set by `join` to the global step of the snapshot that the server resumed from, if any.
         requests, waited_s: number of requests, and their total duration.
     """
@@ -172,7 +172,7 @@ class CentralClient:
         self._is_leaving = False
         self._request_id = transport.me.generation << _GENERATION_SHIFT
         self._peer_steps = (0, 0, 0)
-        self.before = (0, 0, 0)  # step counters of this rank's previous processes
+        self.before = (0, 0, 0)  # step counters from before this worker was restarted; set by `join`
         path = transport.directory.tensors / protocol.buffer_file_name(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.version = 0
@@ -184,8 +184,8 @@ class CentralClient:
         """Join the job and fetch the central weights into `buffer`. Returns False if interrupted.
 
         Args:
-            vector: initial central weights, shape [D], used unless another worker offers a newer version.
-            version: version of `vector` from an earlier run, or 0 for freshly initialized weights.
+            vector: flat weights with which to initialize the server, unless weights with a higher `version` exist.
+            version: the server's update counter when `vector` was checkpointed, or 0 for freshly initialized weights.
             interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
@@ -198,20 +198,20 @@ class CentralClient:
     def elastic(self, vector: Tensor, alpha: float) -> int | None:
         """Request an EASGD update: buffer = vector - center; center += alpha * buffer.
 
-        Returns the 1-based operation number, or None if the worker was interrupted before the response.
+        Returns the server's count of updates and fetches, or None if the worker was interrupted before the response.
         """
         return self._move("elastic", vector, alpha=alpha)
 
     def flush(self, vector: Tensor, share: float) -> int | None:
-        """Send a Downpour update (see `CentralVariable.flush`). Returns the operation number, or None on interrupt."""
+        """Push a Downpour update. Returns the server's count of updates and fetches, or None if interrupted."""
         return self._move("flush", vector, share=share)
 
     def fetch(self) -> int | None:
-        """Fetch the central weights into `buffer`. Returns the operation number, or None if interrupted."""
+        """Pull the server's weights into `buffer`. Returns its count of updates and fetches, or None if interrupted."""
         return self._move("fetch")
 
     def peek(self) -> Tensor | None:
-        """Return the current central weights, shape [D], without advancing their version.
+        """Return the server's current flat weights. Unlike `fetch`, this does not increment its version counter.
 
         If interrupted, read the server's shared-memory file directly, or return None if it is not on this host.
         """

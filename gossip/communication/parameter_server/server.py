@@ -62,7 +62,7 @@ class Server:
     Args:
         directory: the job's shared-memory directory. A restarted server resumes from the state stored there.
         restarts: whether failed workers are restarted, in which case the server waits for them.
-        report: called with the version and the metrics every few seconds, and at the end.
+        report: called every few seconds and at exit, with the weights' version counter and the request statistics.
         start_s: timeout for all initial workers to join.
         folder: directory for on-disk snapshots, or None to disable them.
         listener: listening socket for remote workers.
@@ -291,7 +291,7 @@ class Server:
             self._snapshot_s = handshake["snapshot_s"]
             request, op_number = (0, 0) if self._central is None else self._central.last(rank)
             version = 0 if self._central is None else self._central.version
-        was_applied = 0 < request == handshake["request"]  # if so, resend the lost response, which is still buffered
+        was_applied = 0 < request == handshake["request"]  # if so, only the response was lost, and is sent again
         channel.send(
             {"request": request, "number": op_number, "version": version}, client.buffer if was_applied else None
         )
@@ -363,7 +363,7 @@ class Server:
                 buffer.copy_(variable.vector)
             case "leave":
                 response["last"] = all(map(self._gone, self._expected_ranks() - {rank}))
-                if not (response["last"] or message["only_last"]):  # the last worker leaves when it disconnects
+                if not (response["last"] or message["only_last"]):  # the last worker may still fetch the weights
                     variable.has_left[rank] = 1
             case "bye":
                 variable.has_left[rank] = 1
@@ -383,7 +383,7 @@ class Server:
         return [step, local_steps, resumed_steps]
 
     def _wait_for_initial_workers(self, client: _Client, message: dict[str, Any]) -> None:
-        """Wait for all initial workers or a timeout, then initialize the central weights from the newest version."""
+        """Wait for all initial workers or a timeout, then adopt the newest weights from any worker or disk snapshot."""
         client.proposal = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._central is None:
             proposals = {rank: other.proposal for rank, other in self._clients.items() if other.proposal is not None}

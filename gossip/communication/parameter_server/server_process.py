@@ -120,14 +120,14 @@ class ServerProcess:
         if self._process is None:
             if is_held(
                 self._shm_directory.path / _LOCK_FILE
-            ):  # a server from before this worker's restart still serves other hosts
+            ):  # the server survived this worker's restart, so do not start a second server
                 return True
             if self._hosts is not None:
                 self._listener = listen(self._hosts)
                 self._environment[_LISTENER_FD_ENV] = str(self._listener.fileno())
             (self._shm_directory.path / protocol.FINISHED_FILE).unlink(
                 missing_ok=True
-            )  # let restarted workers resume the same job
+            )  # a leftover marker would make the new server exit immediately
         elif (exit_code := self._process.poll()) is None:
             return True
         else:

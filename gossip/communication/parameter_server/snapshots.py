@@ -1,7 +1,7 @@
 """On-disk snapshots of the central weights, for resuming a job.
 
-A snapshot is a checksummed file, `version-V.safetensors`, where V counts mixing operations (it is not the format
-version). The newest two are kept. Format 1 splits the vector across one file per `part-I-of-N` directory.
+A snapshot is a checksummed file, `version-V.safetensors`, where V counts the server's updates and fetches. The newest
+two are kept. The legacy format 1, which is still readable, splits the weights across `part-I-of-N` directories.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def load_newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | No
         NewerFormatError: any snapshot has a newer format. Ignoring that file would let `write` delete it.
     """
     check_versions(folder)
-    if _list_snapshots(folder):  # prefer single-file snapshots, which were written after any in the old split format
+    if _list_snapshots(folder):  # single-file snapshots are always newer than those in the legacy multi-file format
         return _load_newest_file(folder, dimension, fingerprint)
     candidates = []
     for path in sorted(folder.glob("part-*")):
@@ -77,7 +77,7 @@ def load_newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | No
 
 
 def _concatenate_parts(folder: Path, num_parts: int, numel: int, fingerprint: int) -> Snapshot | None:
-    """Load a snapshot in the old split format from the newest file of each part, using the lowest part version."""
+    """Load a legacy snapshot by concatenating the newest file of each `part-I-of-N` directory, or return None."""
     parts = []
     for index in range(num_parts):
         part = _load_newest_file(folder / f"part-{index}-of-{num_parts}", numel, fingerprint)
@@ -111,7 +111,7 @@ def _load_newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | 
 
 
 def _read(path: Path) -> tuple[Snapshot, int]:
-    """Return a file's snapshot and the full model's element count, which is larger if the file holds one part."""
+    """Return a file's snapshot and the whole model's element count. A legacy file may hold only part of the model."""
     with safe_open(path, framework="pt") as file:
         metadata: dict[str, Any] = file.metadata() or {}
         format_version = SNAPSHOT.check_label(path, metadata.get("format"))

@@ -1,1 +1,1 @@
-"""Building blocks for asynchronous messaging: peer tracking, push-sum mass, weight copies and byte channels."""
+"""Building blocks for asynchronous messaging: peer tracking, push-sum weights, tensor copies and byte channels."""

@@ -1,8 +1,8 @@
 """Non-blocking channels that deliver variable-length records between workers, in order and exactly once.
 
-A channel uses the same mailboxes and slots as GoSGD's message queue. The byte stream is split into fragments of at most
-one slot, which are assigned to the mailboxes round-robin. Each mailbox holds one unread fragment. The receiver copies a
-fragment before acknowledging it, and reorders fragments that arrive out of order.
+The byte stream is split into fragments that each fit in one shared buffer (slot). Fragments are assigned round-robin to
+the peer's mailboxes, which are queues that hold one unread fragment each. The receiver copies a fragment before
+acknowledging it, and reorders fragments that arrive out of order.
 
 If the sender exits, the receiver gets a prefix of the records, and never a partial record.
 """
@@ -60,7 +60,10 @@ class Channel(KnownPeer):
         return all(fragment.number >= fragment_count for fragment in self.unread.values())
 
     def send(self, parts: Sequence[Bytes], ready: Event | None = None) -> None:
-        """Enqueue `parts` as one record. They are copied lazily, so they must not change after the `ready` event."""
+        """Queue the concatenation of `parts` as one record. They are read later, so the caller must not modify them.
+
+        If the GPU is still writing `parts`, sending waits for the event `ready`.
+        """
         self.unsent.append((_LENGTH_PREFIX.pack(sum(map(len, parts))), ready))
         self.unsent.extend((chunk, None) for chunk in parts)
 
@@ -91,7 +94,7 @@ class Channels(Peers[Channel]):
     # ---- sending
 
     def flush(self, peer: Channel) -> None:
-        """Send as many fragments to a peer as the free mailboxes and slots allow."""
+        """Send queued data to a peer without blocking, until buffers run out or too many fragments are unread."""
         while peer.unsent:
             previous_sequence, mailbox = divmod(peer.fragments_sent, self.transport.blocks)
             if mailbox in peer.unread or not _is_ready(peer.unsent[0][1]):
@@ -112,7 +115,7 @@ class Channels(Peers[Channel]):
             )
 
     def _find_free_slot(self) -> int | None:
-        """Return the index of a free slot. If all are in use, start allocating another slot and return None."""
+        """Return the index of a free send buffer. If all are in use, start allocating another and return None."""
         occupied_slots = {fragment.slot for peer in self.peers for fragment in peer.unread.values()}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
         if slot is None:
@@ -143,7 +146,7 @@ class Channels(Peers[Channel]):
     # ---- receiving
 
     def poll(self) -> None:
-        """Deliver received records and free the slots of acknowledged fragments, without blocking."""
+        """Deliver received records and free the send buffers that peers have read, without blocking."""
         for peer in self.peers:
             if peer.valid and self.transport.readable(peer.member):
                 self._receive(peer)
@@ -183,7 +186,7 @@ class Channels(Peers[Channel]):
         length = details.shares
         try:
             slot = self.transport.slot(peer.member, details.slot_descriptor)
-        except FileNotFoundError:  # the sender has exited, and another worker has freed its slots
+        except FileNotFoundError:  # the sender has exited, and another worker has deleted its message buffers
             return
         peer.early[(sequence - 1) * self.transport.blocks + mailbox] = self._read(slot, length)
         self.received_bytes += length

@@ -1,8 +1,8 @@
 """Callbacks that run in order once the GPU has completed the work before them.
 
-On a GPU, copies and merges are only enqueued, and the host does not wait for them. A callback updates the control block
-once the operation completes. Callbacks run in submission order, so the control block goes through the same states as on
-a CPU, only later. In particular, mass received in a merge is never forwarded before that message is acknowledged.
+On a GPU, copies and merges are only enqueued, and the host does not wait for them. A callback notifies the peers once
+the operation completes. Callbacks run in submission order, so peers see the same state changes as with a CPU, only
+later. In particular, a message's push-sum weight is never forwarded before that message is acknowledged.
 """
 
 from __future__ import annotations

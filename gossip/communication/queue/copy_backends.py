@@ -42,7 +42,7 @@ class CopyBackend:
     """Whether operations run asynchronously with respect to the host."""
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
-        """Copy the weights into a slot of the same length, after all previously enqueued work.
+        """Copy the flat weights `vector` into the message buffer `slot`, after all previously enqueued work.
 
         Args:
             parameters: number of leading elements that only the optimizer or a merge modifies. The rest are buffers,
@@ -55,7 +55,7 @@ class CopyBackend:
         return None
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
-        """Compute a message from the weights and store it in a slot, before later work can modify the weights.
+        """Fill the message buffer `slot` by calling `compute`, before later work can modify the weights.
 
         Args:
             compute: writes the message into a tensor that is shaped like the slot and is on the weights' device.
@@ -67,7 +67,7 @@ class CopyBackend:
         return None
 
     def fetch(self, slot: Tensor) -> Tensor:
-        """Return a slot's contents on the weights' device. The result is valid until the next call."""
+        """Return the message buffer `slot` as a tensor on the model's device, valid until the next call."""
         return slot
 
     def record(self) -> Event | None:
@@ -185,7 +185,7 @@ class GpuBackend(CopyBackend):
         return self._copy_done_event
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
-        """Build the message on the compute stream. If the slot is in host memory, transfer it on a side stream."""
+        """Build the message on the compute stream. If the buffer `slot` is on the CPU, copy to it on a side stream."""
         if slot.device == self._streams.device:
             compute(slot)
             return self._streams.record()
@@ -200,7 +200,7 @@ class GpuBackend(CopyBackend):
         return torch.empty(nbytes, dtype=torch.uint8, device=self._streams.device)
 
     def fetch(self, slot: Tensor) -> Tensor:
-        """Return the slot if it is on the GPU. Otherwise upload it on a side stream, overlapping earlier kernels."""
+        """Return the message buffer `slot` on the GPU, uploading it on a side stream if it is in host memory."""
         if slot.device == self._streams.device:
             return slot
         if self._receive_buffer is None or len(self._receive_buffer) < slot.nbytes:

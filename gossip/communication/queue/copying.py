@@ -1,4 +1,4 @@
-"""Copies weights into messages, and merges messages into weights."""
+"""Copies the model's weights into outgoing messages, and averages received weights into the model."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
 _ESTIMATE_INTERVAL_STEPS = 10
-"""Steps between consensus error estimates. Estimating on every merge would double a small model's merge time."""
+"""Steps between estimates of how far the workers' weights differ. An estimate doubles a small model's merge time."""
 _MIN_COMPILE_NUMEL = 1 << 22
-"""Below this many elements, the compiled copy's call overhead exceeds the cost of a second pass over the weights."""
+"""Smaller tensors are copied eagerly, because `torch.compile`'s call overhead would outweigh the gain from fusion."""
 _ROW_LENGTH = 1024
-"""Row length for the fused copy, which reads each row twice and should find it in the L1 cache the second time."""
+"""Weights are summed and then copied in rows of this length, so that the second read hits the L1 cache."""
 _FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
@@ -45,14 +45,14 @@ def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
 
 
 class WeightCopier:
-    """Writes the weights into slots and merges slots into the weights.
+    """Copies the model's weights into message buffers (slots), and averages received messages into the model.
 
     Args:
-        seed: random seed for consensus error sampling and for stochastic quantization.
+        seed: seeds stochastic quantization and the sampling of weights to estimate the distance between workers.
         backend: defaults to the copy backend for the weights' device.
-        parts: slice of the flat vector for each weight block. Defaults to a single block.
+        parts: slices of the flat weights (blocks) that are sent as separate messages. Defaults to a single block.
         worker: worker id that is mixed into the seed, so that quantization noise is independent across workers.
-        compile_after: see `CompiledWithFallback`.
+        compile_after: number of elements to process eagerly before switching to `torch.compile`.
 
     Attributes:
         timer: if set, times the writes and merges.
@@ -96,7 +96,7 @@ class WeightCopier:
         self._blocks_being_copied.clear()
 
     def write(self, slot: Tensor, block: int = 0) -> Event | None:
-        """Copy a weight block into a slot. Returns the completion event, or None if the copy is already done."""
+        """Copy a block of weights into the message buffer `slot`. Returns the GPU event, or None if already done."""
         if self.timer is None:
             return self._write(slot, block)
         return self.timer.run(Operation.WRITE, partial(self._write, slot, block))
@@ -112,7 +112,7 @@ class WeightCopier:
         return event
 
     def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
-        """Copy a block into a slot, and return the magnitude of its parameters without reading them a second time."""
+        """Copy a block of weights into the buffer `slot`, and return its parameters' RMS (a lower bound for int8)."""
         weights, param_count = self._blocks[block], self._parameters[block]
         if slot.dtype == torch.int8:
             self._quantize(block, slot)
@@ -141,7 +141,7 @@ class WeightCopier:
         message.tail.copy_(tail)
 
     def merge(self, slot: Tensor, weight: float, steps: int, block: int = 0, overwrite: bool = False) -> Event | None:
-        """Merge a received block into the local weights: w <- (1 - weight) * w + weight * slot.
+        """Average the received weights in `slot` into the local weights w: w <- (1 - weight) * w + weight * slot.
 
         Args:
             weight: mixing coefficient in (0, 1].
@@ -216,7 +216,7 @@ class WeightCopier:
         return upcast.clamp_(-_FLOAT16_MAX, _FLOAT16_MAX) if chunk.dtype == torch.float16 else upcast
 
     def consensus_error(self, workers: int) -> float | None:
-        """Return the estimated consensus error, or None until every weight block has an estimate."""
+        """Estimate the summed squared distance of the workers from their mean; None until all blocks are sampled."""
         errors = [estimate.error(workers) for estimate in self._error_estimates]
         return None if None in errors else sum(error for error in errors if error is not None)
 

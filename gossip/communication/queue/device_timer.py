@@ -25,7 +25,7 @@ class Operation(Enum):
 
 
 class StepTimes(NamedTuple):
-    """Durations to exclude when a step's time is split into communication and computation."""
+    """Per-step durations that a host-side timer would attribute wrongly, because GPU work is asynchronous."""
 
     waited_s: float  # host time spent waiting for earlier kernels before an operation could be timed
     merging_s: float  # GPU time spent merging messages
@@ -75,7 +75,7 @@ class DeviceTimer:
         return event
 
     def end_step(self) -> StepTimes:
-        """Return and reset this step's timings, and advance the measurement schedule."""
+        """Return and reset this step's timings, and decide which operations to time in the next step."""
         times = StepTimes(self._waited_s, self._merge_count * self._median_seconds(Operation.MERGE))
         self._waited_s = 0.0
         self._merge_count = 0

@@ -9,11 +9,11 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.peers import Peers
 
 WEIGHT_REQUEST_TIMEOUT_S = 10.0
-"""How long a diverged worker waits for a peer's weights. Bounded, as peers may be waiting for it in user code."""
+"""How long a diverged worker waits for a peer's weights. Waiting forever could deadlock with a barrier in user code."""
 
 
 class JobOverError(RuntimeError):
-    """A worker tried to join after the last worker had left with the consensus model."""
+    """A worker tried to join a job that had already produced its final model."""
 
 
 def weights_are_lost(queue: Peers[Any]) -> bool:
@@ -27,9 +27,10 @@ def weights_are_lost(queue: Peers[Any]) -> bool:
 
 
 def must_restart_training(queue: Peers[Any]) -> bool:
-    """Return whether this worker must restart training. Workers with initial mass come first, then the lowest rank.
+    """Return whether this worker is elected to restart training when all workers are waiting for weights.
 
-    A race with a new worker may elect two. This is harmless, because both resume from the same published weights.
+    Workers that started with a nonzero push-sum weight are preferred, then the lowest rank. A race may elect two
+    workers, which is harmless because both resume from the same weight snapshot.
     """
     priority = _restart_priority(queue.transport.me, queue.status)
     return all(priority < _restart_priority(peer.member, peer.status) for peer in queue.expected())

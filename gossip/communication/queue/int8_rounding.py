@@ -21,7 +21,7 @@ _QUANT_MAX = 126
 """Largest quantized magnitude. With 127, rounding error could overflow int8, and clamping would cost an extra pass."""
 _NOISE_PERIOD = 1 << 16
 _NOISE_GROUPS = 32
-"""The fused kernel reuses its noise after this many groups, so that the noise fits in the CPU's L1 cache."""
+"""Rounding noise repeats after this many quantization groups in the compiled kernel, to fit in the CPU's L1 cache."""
 _SMALL = 1 << 21
 """Below this many elements, a compiled function's call overhead cancels out its speed-up."""
 _SAME_WIDTH_INT = {torch.float32: torch.int32, torch.float64: torch.int64}
@@ -56,7 +56,7 @@ class Int8Quantizer:
     Args:
         vector: determines the device, the dtype and the maximum input length.
         seed: seed for stochastic rounding, which must differ between workers.
-        compile_after: see `CompiledWithFallback`.
+        compile_after: number of elements to process eagerly before switching to `torch.compile`.
     """
 
     def __init__(self, vector: Tensor, seed: int | str, compile_after: int = COMPILE_BREAK_EVEN_NUMEL) -> None:

@@ -1,6 +1,6 @@
-"""Checks that push-sum mass is conserved, using the control blocks of all workers.
+"""Checks that the total push-sum weight (mass) is conserved, using the counters that workers keep in shared memory.
 
-A worker's mass is derived as initial + created + received (from its acknowledgements) - sent (from its announcements).
+A worker's mass is derived as initial + created + received - sent.
 Each term changes with one atomic store, so the sum is correct at every instant. The audit covers all weight blocks.
 """
 
@@ -22,22 +22,22 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, MAX_MASS, MassLedger, initial_masses
 
 _MAX_UNTRACKED_TOP_UP = 1024 * MASS_TOP_UP
-"""Upper bound on the mass that workers with missing control blocks may have created and sent."""
+"""Largest surplus of push-sum weight that is tolerated, as workers with unavailable counters may have created it."""
 _Route = tuple[int, int, int]
 """(sender rank, receiver rank, weight block)."""
 
 
 class _SentMass(NamedTuple):
-    """Summary of the mass that a worker has sent through one mailbox."""
+    """Push-sum weight that a worker has sent to one peer rank, for one block of the model."""
 
-    shares: int  # total mass of all messages, except reclaimed messages
-    unread_mass: int  # mass of the last message if it is unacknowledged, otherwise 0
+    shares: int  # total push-sum weight sent, excluding messages that the sender took back
+    unread_mass: int  # push-sum weight of the last message if it is unacknowledged, otherwise 0
     receiver: WorkerId  # recipient of the last message
     given_up: bool = False  # whether the last message was marked as lost
 
 
 class _MassFields(NamedTuple):
-    """The control block fields that change whenever a worker's mass changes."""
+    """The shared-memory fields that change with a worker's push-sum weight, compared to detect concurrent updates."""
 
     initial: int
     minted: int
@@ -58,16 +58,15 @@ def compute_ledger(
     blocks: int = 1,
     unknown_ranks: Container[int] = (),
 ) -> MassLedger:
-    """Compute the mass ledger from a consistent snapshot of the control blocks.
+    """Break the job's push-sum weight (mass) down into held, in-flight, lost and newly created amounts.
 
     Args:
-        words: control blocks of all workers, including exited workers.
-        founders: number of initial workers. An initial worker's mass counts as lost if the worker has not recorded it,
-            because it has not started or died too early.
+        words: consistent snapshot of every worker's shared counters, including exited workers.
+        founders: number of initial workers. The mass of those that have not started or died at start-up counts as lost.
         same_host: returns whether two workers share a host. A message between hosts is lost if its sender dies, or if
             the receiver's host fails before the acknowledgement.
-        unknown_ranks: ranks with missing control blocks. The net mass sent to these ranks counts as lost. The ledger
-            does not balance if more mass came from these ranks than they could have held.
+        unknown_ranks: ranks whose counters are unavailable. The net mass sent to them counts as lost. The result is
+            unbalanced if they sent more mass than they could have held.
     """
     mailboxes = MailboxLayout(capacity, blocks)
     readers = {worker_id: MailboxReader(control_words, mailboxes) for worker_id, control_words in words.items()}
@@ -75,9 +74,9 @@ def compute_ledger(
     in_flight = 0
     minted_mass = 0
     lost_mass = 0
-    # Per route, mass that was sent but neither received nor still pending. Only lost messages can explain it.
+    # Push-sum weight that was sent but is neither received nor pending, by (sender, receiver, block).
     missing_mass: Counter[_Route] = Counter()
-    # Upper bound on the mass of lost messages. If more mass is missing, the audit must fail.
+    # The most push-sum weight that lost messages can explain. If more is missing, the conservation check must fail.
     max_lost_mass: Counter[_Route] = Counter()
     for worker_id, reader in readers.items():
         status = WorkerStatus(words[worker_id])
@@ -87,7 +86,7 @@ def compute_ledger(
             received_mass = reader.received_mass(rank, block)
             sent = _sent_mass(readers, worker_id, rank, block)
             if rank in unknown_ranks and sent.receiver not in readers:
-                sent = sent._replace(unread_mass=0)  # the unknown receiver may have read the message
+                sent = sent._replace(unread_mass=0)  # without the receiver's counters, assume that it was read
             worker_mass += received_mass - sent.shares
             route = (worker_id.rank, rank, block)
             missing_mass[rank, worker_id.rank, block] -= received_mass
@@ -120,7 +119,7 @@ def compute_ledger(
 
 
 def _unclaimed_mass(control_blocks: Mapping[WorkerId, ControlBlock], initial_workers: int) -> int:
-    """Return the mass assigned to initial workers that have not recorded it in their control blocks."""
+    """Return the push-sum weight reserved for initial workers that have not started, or that died at start-up."""
     unclaimed_mass = 0
     for rank, mass_units in enumerate(initial_masses(initial_workers)):
         control_words = control_blocks.get(WorkerId(rank, 0))
@@ -140,17 +139,17 @@ def _sent_mass(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, r
     if announcement.is_reclaimed:
         return _SentMass(total_mass - last_mass, 0, worker_id)
     receiver = WorkerId(rank, announcement.generation)
-    # An acknowledgement to the sender's restarted process implies this one, because older messages are read first.
+    # Messages are read in order, so acknowledging a later message, even from after a sender restart, counts too.
     was_read = receiver in readers and readers[receiver].has_acknowledged(worker_id, block, sequence)
     return _SentMass(total_mass, 0 if was_read else last_mass, receiver, announcement.given_up)
 
 
 def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> MassLedger:
-    """Compute the mass ledger of a running job from a consistent, lock-free snapshot.
+    """Report how much of a running job's push-sum weight is held, in flight or lost, without taking locks.
 
-    As with a seqlock, the announcements and acknowledgements are read before and after copying the control blocks, and
-    the copy is retried if they differ. Exited workers' control blocks are immutable and are not copied, because copying
-    hundreds of them would take so long that every attempt would fail.
+    As with a seqlock, the message counters are read before and after copying the workers' shared state, and the copy is
+    retried if they differ. The state of exited workers is immutable and is not copied, because copying it for hundreds
+    of workers would take so long that every attempt would fail.
 
     Raises:
         TimeoutError: no consistent snapshot was obtained within `attempts` tries or `timeout_s` seconds.
@@ -178,7 +177,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
                 if not WorkerStatus(control_words).gone and not job.dead(worker_id)
             }
             control_blocks |= exited_workers
-            # The worker with the final model counts as alive even after it exits, because its mass is not lost.
+            # Count the final model's owner as alive even after it exits, or its push-sum weight would appear lost.
             live_workers |= {
                 worker_id
                 for worker_id, control_words in control_blocks.items()
@@ -195,14 +194,14 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
 
 
 def _copy_words(control_words: ControlBlock, indices: range) -> ControlBlock:
-    """Copy part of a control block. A memoryview is copied in one call, to minimize races with mass transfers."""
+    """Copy the words at `indices`. A memoryview is copied in one call, to make concurrent writes less likely."""
     if isinstance(control_words, memoryview):
         return memoryview(control_words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
     return [control_words[index] for index in indices]
 
 
 def _copy_mass_fields(job: MemberTable, exited_workers: Container[WorkerId]) -> dict[WorkerId, _MassFields]:
-    """Copy the mass-related control block fields of every worker that is not in `exited_workers`."""
+    """Copy the shared fields that change with a worker's push-sum weight, for all workers not in `exited_workers`."""
     num_mailboxes = job.capacity * job.blocks
     first_acknowledgement = control_block.acknowledgement_index(num_mailboxes, 0)
     announcements = range(control_block.HEADER_SIZE, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)

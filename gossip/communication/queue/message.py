@@ -23,10 +23,10 @@ class MessageId(NamedTuple):
 
 
 WriteCallback = Callable[[Slot | None, MessageId], Event | None]
-"""Callback that copies the local weights into a slot. The slot is None if an earlier message's copy is reused.
+"""Callback that copies the local weights into a message buffer. It gets None if an already filled buffer is reused.
 Returns the completion event, or None if the copy is already done."""
 MergeCallback = Callable[[Slot, float, int, MessageId], Event | None]
-"""Callback (slot, mixing coefficient in (0, 1], sender's step, message id) that merges a message into the weights.
+"""Callback (buffer, mixing coefficient in (0, 1], sender's step, message id) that averages a message into the model.
 Returns the completion event, or None if the merge is already done."""
 
 
@@ -42,7 +42,7 @@ class PendingSend:
 
 
 ReusableSends = dict[int, PendingSend]
-"""Maps a weight block to a pending message whose slot still holds the current weights and can be reused."""
+"""Unacknowledged messages by block index. Their buffers hold the current weights, so more sends need no new copy."""
 
 
 @dataclass(slots=True, eq=False)
@@ -50,8 +50,8 @@ class Peer(KnownPeer):
     """Per-peer state of the message queue."""
 
     pending: dict[int, PendingSend] = field(default_factory=dict)  # unacknowledged messages to the peer, by block
-    slot_lost: bool = False  # whether the peer's last message buffer vanished while it was alive, as during shutdown
-    next_block: int = 0  # next weight block to send while the peer is joining (round-robin)
+    slot_lost: bool = False  # a message buffer of this peer could not be mapped; retry once the peer has exited
+    next_block: int = 0  # next block of the model to send if the peer has just joined and needs weights
     net_sent: int = 0  # push-sum weight sent to the peer minus the weight received from it
 
 
@@ -69,5 +69,5 @@ class Counters:
 
     @property
     def skipped(self) -> int:
-        """Number of sends skipped because the peer's mailbox or all slots still held unread messages."""
+        """Number of sends skipped because the peer had not read the previous message or no send buffer was free."""
         return self.skipped_unread + self.skipped_no_slot

@@ -28,8 +28,8 @@ class KnownPeer:
     words: ControlBlock  # the peer's shared state
     status: WorkerStatus
     mailboxes: MailboxReader
-    seen: list[int]  # the last processed announcement in each mailbox
-    valid: bool = field(default=True, kw_only=True)  # False after a model mismatch or a corrupt announcement
+    seen: list[int]  # last message notification handled for each block of the model, to detect new messages
+    valid: bool = field(default=True, kw_only=True)  # False if the peer has another model or sent a bad message
 
     def state(self) -> int:
         return self.status.state
@@ -55,11 +55,11 @@ class Peers(ABC, Generic[PeerType]):
     def discover(self) -> None:
         """Add the workers that joined since the last call, including dead workers, which may have sent messages.
 
-        A new process for a rank implies that its predecessor is dead. The predecessor is removed before anything is
-        sent to the new process, because both use the same mailbox.
+        When a rank restarts, its old process is removed before anything is sent to the new process, because messages to
+        both would use the same shared-memory fields.
 
         Raises:
-            UserError: a peer has a different model, and this worker is not active yet.
+            UserError: a peer has a different model, and this worker has not started training yet.
         """
         generation_counts = [*self.transport.generations()]
         if generation_counts == self._known_generations:
@@ -106,7 +106,7 @@ class Peers(ABC, Generic[PeerType]):
         return peer
 
     def reachable(self) -> list[PeerType]:
-        """Return the peers that are reachable and valid."""
+        """Return the reachable peers, except those ignored for having a different model or sending a bad message."""
         if self.transport.reaches_all:
             return [peer for peer in self.peers if peer.valid]
         is_reachable = self.transport.reachable
@@ -118,14 +118,14 @@ class Peers(ABC, Generic[PeerType]):
         return [peer.status for peer in self.reachable()]
 
     def expected(self) -> list[PeerType]:
-        """Return the peers that a leaving worker waits for, which excludes long-unreachable peers."""
+        """Return the peers worth waiting for: all except those that have been unreachable for a long time."""
         if self.transport.reaches_all:
             return [*self.peers]
         return [peer for peer in self.peers if not self.transport.long_unreachable(peer.member)]
 
     def check_members(self, now: float) -> None:
         """Periodically check that this worker still belongs to the job, and remove exited peers."""
-        # Simulated workers run one at a time, so scale the interval with their number to avoid a check on every step.
+        # Simulated workers take turns, so steps are far apart in real time. A longer interval avoids a check per step.
         interval_scale = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
         if now - self.checked_at > _LIVENESS_CHECK_INTERVAL_S * interval_scale:
             self.checked_at = now

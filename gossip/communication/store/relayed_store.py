@@ -1,4 +1,4 @@
-"""File-backed store for the workers of a multi-host job. Each host's supervisor relays the files to the other hosts.
+"""File-backed key-value store for workers. Each host's launcher process (supervisor) syncs it with the other hosts.
 
 Only supervisors connect to the `TCPStore`. As a result, workers never block on it, workers can restart while it is
 down, and its contents can be restored from the files.
@@ -43,11 +43,11 @@ class RelayedStore(Store):
     # ---- called by workers
 
     def set(self, key: str, value: str) -> None:
-        """Write a value, which the supervisor relays to the other hosts."""
+        """Write a value to a local file, which this host's launcher process forwards to the other hosts."""
         _write_record(self._local_dir, key, value)
 
     def get(self, key: str) -> bytes:
-        """Return a key's value, preferring local over relayed records. Returns empty bytes for a missing key."""
+        """Return a key's value, or empty bytes if missing. Values written on this host override other hosts' values."""
         for folder in (self._local_dir, self._remote_dir):
             with contextlib.suppress(FileNotFoundError):
                 return _record_path(folder, key).read_bytes()
@@ -74,7 +74,7 @@ class RelayedStore(Store):
         """Return `self`, because threads can share this store."""
         return self
 
-    # ---- called by the supervisor
+    # ---- called by this host's launcher process
 
     def local_records(self) -> dict[str, str]:
         """Return all records written by workers on this host."""
@@ -106,7 +106,7 @@ def _write_record(folder: Path, key: str, value: str) -> None:
 
 @dataclass(frozen=True)
 class HostFile:
-    """Host settings that a supervisor passes to its workers through a file in the shared-memory directory."""
+    """Settings that a host's launcher process passes to its workers through a file in shared memory."""
 
     key: str  # the job's signing key, hex-encoded
     ranks: Sequence[int]  # ranks of the workers on this host
@@ -120,7 +120,7 @@ class HostFile:
 
 
 def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | None:
-    """Return the hosts of a supervised worker's job, or None if the job runs on this host alone.
+    """Load the multi-host settings that the launcher wrote for this worker, or return None in a single-host job.
 
     Args:
         directory: the job's top-level shared-memory directory.

@@ -25,7 +25,7 @@ from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
 _RUNNING_JOB_KEY = "gosgd/open"
-"""Store key under which restarted workers find the running job's key prefix. Each exchange appends its index."""
+"""Store key under which restarted workers find the running job's key prefix. Each `Exchange` object has a subkey."""
 _SIOCGIFADDR = 0x8915  # ioctl request that returns an interface's IPv4 address
 _ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Unassigned addresses (reserved for documentation) that are used to look up the default route."""
@@ -68,7 +68,7 @@ class Hosts:
         return [min(ranks) for ranks in self.ranks]
 
     def next_generation(self, rank: int) -> int:
-        """Allocate this process's generation for `rank`, and mark the job as running so that restarts can rejoin."""
+        """Count a new process for `rank` and return its restart count. Also lets restarted workers find the job."""
         generation = int(self.store.add(f"{self.prefix}/lives/{rank}", 1)) - 1
         self.mark_running()
         return generation
@@ -78,7 +78,7 @@ class Hosts:
         Records(self.store, self.key).put(_running_job_key(self.prefix), self.prefix)
 
     def skip_generations(self, rank: int, first: int) -> None:
-        """Advance a rank's generation counter to at least `first`, skipping generations used on other hosts."""
+        """Raise a rank's restart counter to at least `first`, so that worker ids used on other hosts are not reused."""
         self.store.add(f"{self.prefix}/lives/{rank}", max(0, first - self.generation_count(rank)))
 
     def generation_count(self, rank: int) -> int:
@@ -93,7 +93,7 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     """Wait for all workers and group them by host.
 
     Args:
-        attempt: store key prefix for this launch attempt. Its last component is the exchange's index in the program.
+        attempt: store key prefix for this launch attempt. It ends in `/N` for the program's Nth `Exchange` object.
 
     Raises:
         TimeoutError: a worker is missing or uses a different secret.
@@ -108,7 +108,7 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     try:
         token = records.get(f"{prefix}/directory", RENDEZVOUS_TIMEOUT_S)
     except TimeoutError:
-        store.set(host_key, "")  # an invalid record makes the other workers stop waiting too
+        store.set(host_key, "")  # the empty value tells the other workers that this worker has timed out
         raise
     directory = ShmDirectory.find_or_create(token, workers, workers)
     records.put(host_key, directory.host())

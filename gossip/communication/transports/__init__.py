@@ -1,1 +1,1 @@
-"""Transports that share control blocks and message buffers through shared memory, CUDA IPC or the network."""
+"""Transports that share worker status and message buffers through shared memory, CUDA IPC or the network."""

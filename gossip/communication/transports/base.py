@@ -1,7 +1,7 @@
 """Interface between a worker and the memory that workers share.
 
-A transport provides control blocks, message buffers (slots), memory for published weights, and failure detection. It is
-independent of the gossip protocol. `SharedMemory` implements it for one host, and `MultiHost` for several hosts.
+A transport provides each worker's status array (control block), message buffers (slots) and weight snapshots, and
+detects failures. `SharedMemory` implements it for one host, and `MultiHost` for several hosts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 Slot = Any
-"""Message buffer for one weight block. It is a tensor in real transports, but is opaque to the protocol."""
+"""Buffer that holds one message. Real transports use a tensor, but the gossip protocol never looks inside it."""
 
 
 class SlotLostError(LookupError):
@@ -54,7 +54,7 @@ class Transport(MemberTable):
 
     @abstractmethod
     def appear(self) -> None:
-        """Make this worker visible to its peers. Its control block must be fully initialized."""
+        """Make this worker visible to its peers. Initialize `status` first, because peers read it immediately."""
 
     def ended_predecessors(self) -> list[WorkerId]:
         """Return this rank's previous processes whose message buffers this worker must free. Empty by default."""
@@ -90,21 +90,21 @@ class Transport(MemberTable):
         return True
 
     def auditable(self) -> bool:
-        """Return whether all control blocks are available for checking mass conservation. Always True on one host."""
+        """Return whether enough worker state has arrived to check push-sum weight conservation. True on one host."""
         return True
 
     def link_throughput(self) -> float | None:
         """Return the recent throughput from other hosts in bytes per second, or None (the default) if unmeasured."""
         return None
 
-    # ---- notes: short membership messages, one per worker. Optional for transports that only carry weights.
+    # ---- notes (optional): one short text per worker, which workers use to agree on the members of a process group
 
     def post_note(self, text: str) -> None:
-        """Publish a membership message to all peers, replacing this worker's previous message."""
+        """Share a short text with all peers, replacing this worker's previous text. Used to form process groups."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
     def note_of(self, member: WorkerId) -> str:
-        """Return the latest membership message from a worker or its restarted successor, or an empty string."""
+        """Return the text that a worker, or a newer process of its rank, last passed to `post_note`; "" if none."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
     # ---- slots (message buffers)
@@ -123,7 +123,7 @@ class Transport(MemberTable):
         return "shared memory" if device.type == "cpu" else "host memory"
 
     def leave_room(self, elements: int) -> None:
-        """Make `reserve` keep GPU memory free for `elements` more weight elements. A no-op by default."""
+        """Keep GPU memory for `elements` weights free when message buffers are allocated. A no-op by default."""
 
     def reserve(self) -> None:
         """Hook that allocates this worker's message buffers, if it has none, once all initial workers have joined."""
@@ -134,13 +134,13 @@ class Transport(MemberTable):
 
     @abstractmethod
     def grow(self) -> None:
-        """Allocate another slot in the background, unless an allocation is already in progress."""
+        """Allocate another message buffer in the background, unless an allocation is already in progress."""
 
     def map_slots(self, member: WorkerId) -> None:
         """Hook that maps a new peer's message buffers before its first message arrives. A no-op by default."""
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Pack a buffer index and wire format into a slot descriptor, or None if the receiver cannot read it yet.
+        """Encode the buffer index `slot` and the message dtype as an int, or None if `receiver` cannot read it yet.
 
         Args:
             exact: send the weights at full precision, without quantization.
@@ -149,7 +149,7 @@ class Transport(MemberTable):
 
     @abstractmethod
     def slot(self, member: WorkerId, word: int) -> Slot:
-        """Return the worker's message buffer that `word`, a descriptor from `slot_word`, refers to.
+        """Return a worker's message buffer. `word` encodes the buffer's index and dtype, as returned by `slot_word`.
 
         Raises:
             SlotLostError: the buffer was freed when its owner exited.
@@ -157,12 +157,12 @@ class Transport(MemberTable):
 
     @abstractmethod
     def discard(self, member: WorkerId) -> None:
-        """Free the slots of a worker whose messages have all been read. This is idempotent."""
+        """Free the message buffers of an exited worker whose messages have all been read. This is idempotent."""
 
-    # ---- published weights
+    # ---- weight snapshots for evaluation
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Return the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
+        """Return the ring buffer in which a worker shares its weights for evaluation, shape [blocks + 1, block_size].
 
         This is optional for transports that only carry messages.
 

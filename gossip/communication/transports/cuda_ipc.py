@@ -84,7 +84,7 @@ class CudaIpc:
 
 
 def use_host_memory() -> None:
-    """Disable CUDA IPC for all exchanges that this process creates from now on, overriding their options."""
+    """Disable CUDA IPC, so that transports created later in this process send weights through host memory."""
     global _is_allowed
     _is_allowed = False
 

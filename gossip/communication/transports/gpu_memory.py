@@ -24,7 +24,7 @@ from gosgd.utils.atomic_files import write_atomically
 
 _log = logging.getLogger("gosgd")
 _TEST_PATTERN_NUMEL = 1 << 19
-"""The test pattern fills 2 MiB, the granularity at which the driver maps memory."""
+"""Size of the tensor that checks GPU peer access: 2 MiB of float32, the granularity at which the driver maps memory."""
 
 _deferred_frees: list[tuple[Path, CudaIpc, list[Tensor]]] = []
 """GPU memory of closed transports. Freeing is deferred while other workers of the same job may have it mapped."""
@@ -39,7 +39,7 @@ class GpuSlots(SlotStorage):
         super().__init__(members, me, spec)
         self._ipc = ipc
         self._extra_allocations: list[Tensor] = []
-        self.spare_numel = 0  # GPU memory that `reserve` must keep free, in weight elements
+        self.spare_numel = 0  # number of weights that must still fit on the GPU after allocating the message buffers
         free_deferred_memory()
 
     def allocate(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
@@ -94,7 +94,7 @@ class GpuSlots(SlotStorage):
         return False
 
     def reserve(self, count: int) -> None:
-        """Allocate `count` slots. On out-of-memory errors, halve the count until it fits, possibly down to 0."""
+        """Allocate `count` message buffers. On out-of-memory errors, halve the count until they fit, possibly to 0."""
         try:
             headroom = self._ipc.make(self.spare_numel, self._spec.dtype)[0] if self.spare_numel else None
         except DriverError as error:
@@ -132,7 +132,7 @@ class GpuSlots(SlotStorage):
         self.count += 1
 
     def map_all(self, worker_id: WorkerId) -> None:
-        """Map all of a peer's slots eagerly, because a mapping survives the peer's exit but an IPC handle does not."""
+        """Map all of a peer's buffers now, because a mapping survives the peer's exit but an IPC handle does not."""
         for path in self._members.directory.path.glob(f"{worker_id.rank}-{worker_id.generation}.{self.suffix}-*"):
             with contextlib.suppress(OSError):  # the peer may have just exited
                 self.open(worker_id, int(path.name.rpartition("-")[2]))
@@ -148,7 +148,7 @@ class GpuSlots(SlotStorage):
             self._ipc.unmap(slot)
 
     def close(self) -> None:
-        """Unmap the peers' slots. This worker's memory is freed later, once no process can map it."""
+        """Unmap the peers' message buffers. This worker's buffers are freed later, once no process can map them."""
         local_slots = self.own()
         super().close()
         _deferred_frees.append((self._members.directory.path, self._ipc, [*local_slots, *self._extra_allocations]))

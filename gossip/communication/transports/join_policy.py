@@ -10,7 +10,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 
 
 class JoinPolicy:
-    """Single-host join policy: every worker sees all peers immediately and can read their memory."""
+    """Decides how a joining worker gets the model's weights. This base class handles single-host jobs."""
 
     def check_membership(self) -> None:
         """Check that this worker still belongs to the job. A no-op on a single host.

@@ -28,12 +28,12 @@ _log = logging.getLogger("gosgd")
 
 
 class SharedMemory(JobMembers, Transport):
-    """Owns a worker's control block, message buffers and published weights, and maps those of its local peers.
+    """Keeps a worker's status, message buffers and weight snapshot in shared memory, and maps its local peers' too.
 
     Messages are stored in GPU memory if peer access works between all local workers, and in host memory otherwise.
 
     Args:
-        generation: lower bound for this process's generation. The rank's next unused generation is claimed.
+        generation: lowest restart count to try for this process's id. It is incremented until the id is unused.
         ipc: allocates shareable GPU memory. If None, messages use host memory.
 
     Raises:
@@ -55,7 +55,7 @@ class SharedMemory(JobMembers, Transport):
         self._host_slots = HostSlots(self, self.me, spec)
         self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None
         self._allocator_thread: threading.Thread | None = None
-        self._allocation_lock = threading.Lock()  # the network thread of `MultiHost` adds slots, too
+        self._allocation_lock = threading.Lock()  # both the training thread and the network thread allocate buffers
         self._full_storages: set[SlotStorage] = set()
         self._note_cache: dict[int, tuple[tuple[int, int], str]] = {}
         try:
@@ -131,7 +131,7 @@ class SharedMemory(JobMembers, Transport):
         self.status.add_note()
 
     def note_of(self, member: WorkerId) -> str:
-        """Return a rank's latest membership message. The file is reread only if the message counter has changed."""
+        """Return the text that a rank last passed to `post_note`. The file is reread only after a new post."""
         version = member.generation, self.status_of(member).notes
         cached_version, text = self._note_cache.get(member.rank, (None, ""))
         if version != cached_version:
@@ -155,7 +155,7 @@ class SharedMemory(JobMembers, Transport):
         return None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message that the packed slot descriptor `word` refers to, shape [block_size].
+        """Return a worker's message buffer, shape [block_size]. `word` encodes the buffer's index, dtype and device.
 
         Raises:
             SlotLostError: the sender exited before its GPU memory was mapped.
@@ -177,7 +177,7 @@ class SharedMemory(JobMembers, Transport):
         self._add_slots(self._storage, self.slots() + 1, f"all {self.slots()} message buffers hold unread messages")
 
     def _add_slots(self, storage: SlotStorage, count: int, reason: str, planned: bool = False) -> None:
-        """Allocate slots in the background, because reserving and prefaulting memory takes far longer than a step."""
+        """Allocate message buffers in a thread, as reserving and prefaulting memory takes far longer than a step."""
         with self._allocation_lock:
             self._start_allocation(storage, count, reason, planned)
 
@@ -206,10 +206,10 @@ class SharedMemory(JobMembers, Transport):
         self._allocator_thread = threading.Thread(target=allocate_slots, name="gosgd-slots", daemon=True)
         self._allocator_thread.start()
         if self.clock.simulated:
-            self._allocator_thread.join()  # thread timing must not decide which sends a simulation skips
+            self._allocator_thread.join()  # wait, so that simulated runs do not depend on thread timing
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Map the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
+        """Map the ring buffer in which a worker shares its weights for evaluation, shape [blocks + 1, block_size].
 
         `create` also deletes the snapshots of the rank's previous processes. If this worker has no weights yet, the
         newest complete snapshot is kept, so that the job can recover even if all workers have failed.
@@ -233,7 +233,7 @@ class SharedMemory(JobMembers, Transport):
             self.file(member, "published").unlink(missing_ok=True)
 
     def discard(self, member: WorkerId) -> None:
-        """Delete a worker's slots. Existing mappings stay valid until they are released."""
+        """Delete a worker's message buffers. Existing mappings stay valid until they are released."""
         self._host_slots.discard(member)
         if self._gpu is not None:
             self._gpu.discard(member)

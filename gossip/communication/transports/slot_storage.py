@@ -34,26 +34,27 @@ class SlotStorage(ABC):
 
     @abstractmethod
     def add(self) -> None:
-        """Allocate one more slot. Peers never see a partially created slot.
+        """Allocate one more message buffer. Peers never see a partially created buffer.
 
         Raises:
             OSError, UserError: there is not enough memory.
         """
 
     def open(self, member: WorkerId, index: int) -> Tensor:
-        """Return a worker's slot, mapping it on first use. Raises `OSError` if the memory no longer exists."""
+        """Return a worker's message buffer, mapping it on first use. Raises `OSError` if it no longer exists."""
         key = (member, index)
         if key not in self._slots:
             self._slots[key] = self._map(self._file(member, index))
         return self._slots[key]
 
     def own(self) -> list[Tensor]:
-        """This worker's slots."""
+        """Return the message buffers that this worker has allocated."""
         return [self._slots[self._worker_id, index] for index in range(self.count)]
 
     def discard(self, worker_id: WorkerId) -> None:
-        """Delete an exited worker's slots. This is idempotent."""
-        # Try indices until one is missing, as listing is slow. Delete in reverse, so a crash leaves no index gap.
+        """Delete an exited worker's message buffers. This is idempotent."""
+        # Listing the directory is slow, so probe files 0, 1, ... until one is missing. Delete the highest index first,
+        # so that this search still finds the remaining files after a crash.
         files = (self._file(worker_id, index) for index in itertools.count())
         for path in reversed([*itertools.takewhile(Path.exists, files)]):
             path.unlink(missing_ok=True)
@@ -61,7 +62,7 @@ class SlotStorage(ABC):
             self._unmap(self._slots.pop(key))
 
     def close(self) -> None:
-        """Unmap the peers' slots."""
+        """Unmap the peers' message buffers."""
         for (worker_id, _), slot in self._slots.items():
             if worker_id != self._worker_id:
                 self._unmap(slot)
@@ -72,14 +73,14 @@ class SlotStorage(ABC):
 
     @abstractmethod
     def _map(self, path: Path) -> Tensor:
-        """Map another worker's slot."""
+        """Map another worker's message buffer into this process."""
 
     def _unmap(self, slot: Tensor) -> None:  # noqa: B027 (host memory is released with its tensor)
         """Unmap another worker's message buffer. A no-op by default."""
 
 
 class HostSlots(SlotStorage):
-    """Slots in shared host memory."""
+    """Message buffers in shared host memory."""
 
     suffix = "slot"
 

@@ -11,8 +11,8 @@ from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.weights.int8_format import Int8Layout
 
 _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
-# Bit fields of a 64-bit slot descriptor, from low to high: buffer index, wire dtype index, ON_GPU flag, weight block.
-# For raw byte messages, the last field instead holds the length in units of 8 bytes.
+# A 64-bit descriptor tells the receiver how to read a message. From the low bits up, it holds the buffer index, the
+# dtype's index, the ON_GPU flag, and the model block's index (or, for raw bytes, the length in units of 8 bytes).
 _DTYPE_SHIFT = 32
 _DTYPE_MASK = 0xFF
 _BLOCK_SHIFT = 41
@@ -25,13 +25,13 @@ def default_block_count(dimension: int) -> int:
 
 
 def with_block(descriptor: int, block: int) -> int:
-    """Add the block index to an int8 message's slot descriptor, because the message length depends on the block."""
+    """Pack the model block's index into an int8 message's descriptor, so that the receiver can compute its length."""
     is_int8 = descriptor >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
     return descriptor | block << _BLOCK_SHIFT if is_int8 else descriptor
 
 
 def with_length(descriptor: int, nbytes: int) -> int:
-    """Add a byte message's length to its slot descriptor, so that remote hosts do not download the whole buffer."""
+    """Pack a message's length into its 64-bit descriptor, so that remote hosts do not download the whole buffer."""
     return descriptor | -(-nbytes // 8) << _BLOCK_SHIFT
 
 
@@ -39,7 +39,7 @@ def with_length(descriptor: int, nbytes: int) -> int:
 class VectorSpec:
     """Describes a job's flat weight vector and each worker's message buffers."""
 
-    dimension: int  # number of elements in the vector (D)
+    dimension: int  # number of elements in the flat weight vector
     dtype: torch.dtype = torch.float32
     slots: int = 0  # message buffers per worker; each holds one block until the receiver has read it
     fingerprint: int = 0  # hash that identifies the model
@@ -50,7 +50,7 @@ class VectorSpec:
 
     @property
     def slot_size(self) -> int:
-        """Number of elements per slot."""
+        """Number of elements per message buffer."""
         return self.slot_bytes or self.block_size
 
     @property
@@ -76,12 +76,12 @@ class VectorSpec:
         return self.dimension * min(self.dtype.itemsize, (self.wire_dtype or self.dtype).itemsize)
 
     def encode(self, slot: int, exact: bool) -> int:
-        """Pack a buffer index and the wire dtype into a 64-bit slot descriptor. `exact` disables quantization."""
+        """Pack the buffer index `slot` and the message's dtype into one integer. `exact` disables quantization."""
         is_quantized = not exact and self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
         return slot | _WIRE_DTYPES.index(self.wire_dtype) << _DTYPE_SHIFT if is_quantized else slot
 
     def decode(self, slot: Tensor, descriptor: int) -> Tensor:
-        """View a buffer in the format given by its slot descriptor: shape [block_size], or packed bytes for int8.
+        """View the buffer `slot` with the dtype encoded in `descriptor`: shape [block_size], or packed bytes for int8.
 
         Raises:
             ValueError: the format is unknown, which means that the sender runs a different gosgd version.

@@ -1,8 +1,8 @@
 """Distributes the final consensus model to one worker per host at the end of an elastic job.
 
-The last worker holds the consensus model and serves it. After handing over their mass, the other workers wait until one
-worker on their host has downloaded the model. If the last worker fails first, the waiting worker with the most mass
-takes over, so the remaining hosts still finish with the same model.
+Finishing workers average their models into those of the remaining workers, so the last worker holds the final model.
+The others wait until one worker on their host has downloaded it. If the last worker fails first, the waiting worker
+with the largest push-sum weight provides its model instead, so that all hosts still finish with the same model.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
 _SERVE_TIMEOUT_S = 60.0
 _MIN_BYTES_PER_S = 1e5
-"""Worst-case bandwidth in bytes/s. The model is served for `_SERVE_TIMEOUT_S` plus one transfer at this rate."""
+"""Worst-case bandwidth. Other hosts get `_SERVE_TIMEOUT_S` + model size / this rate to download the final model."""
 
 
 class FinalModelSharing:
@@ -52,7 +52,7 @@ class FinalModelSharing:
         """Serve or download the final model, and return whether this worker holds its host's copy.
 
         Args:
-            is_last: whether this worker finished with all the mass, and therefore with the consensus model.
+            is_last: whether this worker finished last, so that its weights are the final average of all workers.
             timeout_s: timeout for peers that make no progress.
         """
         if is_last:
@@ -82,7 +82,7 @@ class FinalModelSharing:
             peer_states = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
             if (peer_states, model_available) != last_progress:
                 last_progress = peer_states, model_available
-                deadline = time.monotonic() + 2 * timeout_s  # doubled, as the last worker may wait `timeout_s` too
+                deadline = time.monotonic() + 2 * timeout_s  # the model's sender may itself wait for `timeout_s`
             timed_out = time.monotonic() > deadline
             if model_available:
                 lower_ranked_peers = [
@@ -120,7 +120,7 @@ class FinalModelSharing:
             self._transport.fetch_vector(self._model_buffer, self._download_done.set, final=True)
 
     def _offer_final_model(self, own: bool = False) -> bool:
-        """Serve the weights as the final model. Returns whether this worker is the first on its host to do so."""
+        """Offer this worker's weights for download as the final model. Returns True for the first worker per host."""
         if self._requested_by_other_host():
             if own or self._model_buffer is None:  # allocate a new buffer, as a download may still write the old one
                 self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(

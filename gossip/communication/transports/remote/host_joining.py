@@ -25,10 +25,10 @@ _INITIAL_HOST_MARKER = "founded"
 
 
 class MultiHostJoinPolicy(JoinPolicy):
-    """Multi-host join policy. Create it before calling `Transport.appear`.
+    """Decides how a joining worker gets weights in a multi-host job. Create it before calling `Transport.appear`.
 
     Args:
-        select_bootstrap_peer: whether to select a bootstrap peer. Pass False if the method requests weights by itself.
+        select_bootstrap_peer: whether to ask one remote peer for its weights. Pass False if the caller requests them.
     """
 
     def __init__(self, transport: MultiHost, select_bootstrap_peer: bool = True) -> None:
@@ -74,11 +74,11 @@ class MultiHostJoinPolicy(JoinPolicy):
         return any(now - remote.heard_at < ABSENCE_TIMEOUT_S for remote in silent_peers)
 
     def may_begin_with_own_weights(self) -> bool:
-        """Return False on a host that joined late, because unreachable hosts may still be training."""
+        """Forbid starting from local weights on a host that joined late, as unreachable hosts may still be training."""
         return not self._transport.hosts.elastic or (self._transport.directory.path / _INITIAL_HOST_MARKER).exists()
 
     def may_send_first_weights(self, member: WorkerId) -> bool:
-        """Return whether a joining worker is on this host, or has chosen this worker as its bootstrap peer."""
+        """Return whether a joining worker is on this host, or has asked this particular worker for its weights."""
         transport = self._transport
         return (
             transport.same_host(transport.me, member) or transport.status_of(member).bootstrap_peer == transport.me.rank
@@ -111,7 +111,7 @@ class MultiHostJoinPolicy(JoinPolicy):
         if steps != self._status.process_steps:
             self._last_step_and_time = self._status.process_steps, now
         elif now - last_step_time > _SLOW_STEP_S and transport.blocks > 1:
-            required_slots = transport.blocks + 2  # two slots remain for the messages to other peers
+            required_slots = transport.blocks + 2  # one buffer per block of the model, plus two for other peers
             requests_our_weights = (
                 remote.status.bootstrap_peer == transport.me.rank
                 for remote in remotes

@@ -38,14 +38,14 @@ class LocalHost:
         return {worker_id: members.status_of(worker_id) for worker_id in peers}
 
     def ended(self) -> dict[WorkerId, ControlBlock]:
-        """Return exited local workers' control blocks. Empty unless this is the lowest live rank, to report once."""
+        """Return the final state of exited local workers. Only the lowest live rank gets it, to avoid duplicates."""
         if any(worker_id < self._worker_id for worker_id in self.live_peers()):
             return {}
         members = self._members
         return {worker_id: members.open(worker_id) for worker_id in members.all_members() if members.dead(worker_id)}
 
     def save_history(self) -> None:
-        """Record the local workers' status in the job history, and save the history."""
+        """Save the local workers' step counts and exits to the history file that this host's workers share."""
         for worker_id in self._members.all_members():
             has_exited = self._members.dead(worker_id)  # check first, so that an exited worker's status is final
             self.history.record(worker_id, self._members.status_of(worker_id), has_exited)

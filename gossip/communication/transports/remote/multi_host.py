@@ -51,11 +51,11 @@ class MultiHost(SharedMemory):
         directory: this host's shared-memory directory. Its worker counts refer to the whole job.
         hosts: provides the store in which workers publish their addresses.
         ipc: allocates GPU message buffers, which remote hosts can also read. If None, messages use host memory.
-        buffers: number of receive buffers for remote messages. Defaults to the number of slots.
+        buffers: number of receive buffers for remote messages. Defaults to the number of send buffers, `spec.slots`.
 
     Attributes:
         poll_callbacks: callbacks that the network thread calls with the current time on every iteration.
-        reads_remote_publications: whether to download the weights that remote workers publish.
+        reads_remote_publications: whether to download remote workers' weight snapshots for evaluation.
 
     Raises:
         UserError: the rank is out of range or already in use, or there is not enough memory.
@@ -200,7 +200,7 @@ class MultiHost(SharedMemory):
             callback(now)
 
     def grow_to(self, slots: int, reason: str) -> None:
-        """Allocate slots in the background until there are `slots` in total. Thread-safe."""
+        """Allocate message buffers in the background until there are `slots` in total. Thread-safe."""
         self._add_slots(self._storage, slots, reason, planned=True)
 
     def is_local(self, member: WorkerId) -> bool:
@@ -225,7 +225,7 @@ class MultiHost(SharedMemory):
     # ---- local and remote peers
 
     def generations(self) -> Sequence[int]:
-        """Return each rank's latest known generation plus one, across all hosts."""
+        """Return the number of processes known to have started for each rank, on any host."""
         local_generations = super().generations()
         return (
             local_generations if self._network is None else list(map(max, local_generations, self._network.generations))
@@ -238,7 +238,7 @@ class MultiHost(SharedMemory):
         return sorted(member for member in {*super().members_of(rank, count), *remote_ids} if member.generation < count)
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control blocks of all tracked workers. Remote blocks are as recent as their last update."""
+        """Return the status arrays of all tracked workers. For remote workers, these are the last copies received."""
         return [*super().all_words(), *(peer.words for peer in self.remotes())]
 
     def _update_history(self) -> JobHistory:
@@ -264,7 +264,7 @@ class MultiHost(SharedMemory):
         return self._update_history().phase
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a worker's control block. For a remote worker, this is a possibly partial local replica."""
+        """Return a worker's status array. For a remote worker, this is a local copy of the fields received so far."""
         remote = self._remote(member)
         if remote is not None:
             return remote.words
@@ -278,7 +278,7 @@ class MultiHost(SharedMemory):
         return word if self._registered_addresses.get(name) else None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message for the slot descriptor `word`. A remote message is in a local receive buffer."""
+        """Return the message buffer whose index is encoded in `word`. For a remote sender, it is a downloaded copy."""
         if self._remote(member) is None:
             return super().slot(member, word)
         return self.spec.decode(self._receive_buffers[word & SLOT_INDEX_MASK], word)
@@ -315,7 +315,7 @@ class MultiHost(SharedMemory):
     def readable(self, member: WorkerId) -> bool:
         """Remote messages are always readable, because they become visible only after they have been downloaded.
 
-        Waiting for a lost sender to return would occupy the receive buffer forever.
+        This holds even if the sender is now unreachable. Its unread message would otherwise block a receive buffer.
         """
         return self._remote(member) is not None or super().readable(member)
 
@@ -348,13 +348,13 @@ class MultiHost(SharedMemory):
         return self._remote(one) is None and self._remote(other) is None
 
     def auditable(self) -> bool:
-        """Return whether every remote worker has either sent its complete control block or never will."""
-        if self.status.final_model == FinalModel.HELD:  # all other workers have left and handed over their mass
+        """Return whether push-sum conservation can be checked: each remote worker sent its counters or never will."""
+        if self.status.final_model == FinalModel.HELD:  # all other workers have already left the job
             return True
         return all(peer.complete or not self.is_present(peer.member) for peer in self.remotes() if peer.serial)
 
     def words_known(self, member: WorkerId) -> bool:
-        """Return whether a worker's complete control block is available. Remote workers send it when they leave."""
+        """Return whether this host has all of a worker's shared state. Remote workers send it when they leave."""
         remote = self._remote(member)
         return member in self._words if remote is None else remote.complete
 
@@ -374,7 +374,7 @@ class MultiHost(SharedMemory):
         self._drop_predecessors(member)
 
     def _drop_predecessors(self, worker_id: WorkerId) -> None:
-        """Stop tracking the predecessors of an exited worker, and delete their leftover files on this host."""
+        """Forget the earlier processes of an exited worker's rank, and delete their leftover files on this host."""
         for remote in self.remotes():
             if remote.member.rank == worker_id.rank and remote.member < worker_id:
                 remote.forgotten = True
@@ -382,7 +382,7 @@ class MultiHost(SharedMemory):
         local_workers = self.workers_with_file(worker_id.rank, "lock")
         for old_id in local_workers:
             if old_id >= worker_id or self.directory.glob(f"{old_id.rank}-{old_id.generation}.*-*"):
-                continue  # remaining slot files may still hold unread messages
+                continue  # keep processes whose message buffers still exist, as those may be unread
             if self.words[control_block.PUBLISH_COUNT] >= self.blocks:  # keep at least one snapshot for recovery
                 self.file(old_id, "published").unlink(missing_ok=True)
             # Keep the files of the rank's newest local process, because local peers still open them.
@@ -391,7 +391,7 @@ class MultiHost(SharedMemory):
                     self.file(old_id, suffix).unlink(missing_ok=True)
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Like `Transport.publication`, but returns a local replica for a remote worker."""
+        """Return the ring buffer with a worker's weight snapshot. For a remote worker, this is a downloaded copy."""
         remote = self._remote(member)
         if remote is None:
             ring_buffer = super().publication(member, create)

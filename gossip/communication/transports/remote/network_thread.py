@@ -1,8 +1,8 @@
-"""Background thread that replicates control blocks and transfers weights between hosts.
+"""Background thread that replicates worker status and transfers weights between hosts.
 
-The training thread only accesses local memory, as on a single host, and never blocks on the network. This thread
-sends control block changes to remote peers and downloads their messages. The training thread sees a message only after
-its weights have arrived.
+The training thread only accesses local memory, as on a single host, and never blocks on the network. This thread sends
+status changes to remote peers and downloads their messages. The training thread sees a message only after its weights
+have arrived.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFe
 _log = logging.getLogger("gosgd")
 
 ABSENCE_TIMEOUT_S = 15.0
-"""Leaving workers stop waiting for a peer that has been silent for this long."""
+"""Workers stop waiting for a peer, for example during shutdown, once it has been silent for this long."""
 SILENCE_S = 5.0
 """A peer that has been silent for this long is marked as unreachable."""
 _FIRST_RESPONSE_TIMEOUT_S = 15.0
 """A warning is logged if a new peer has not responded within this time."""
 _RECONNECT_TIMEOUT_S, _RECONNECT_FRACTION = 15.0, 0.25
-"""A silent connection is reopened after this timeout or this fraction of the total silence, whichever is longer. With
-this backoff, a peer that is suspended for a day costs a hundred sockets instead of ten thousand."""
+"""A silent connection is reopened after max(timeout, fraction * time since the peer's last message). With this backoff,
+a peer that is suspended for a day causes about a hundred reconnects instead of ten thousand."""
 _IDLE_UPDATE_INTERVAL_S, _TRAINING_UPDATE_INTERVAL_S = 1.0, 0.25
 """Interval between periodic status updates to a peer, when idle and during training."""
 _INTERVAL_PER_PEER_S = 0.002
@@ -63,14 +63,14 @@ _URGENT_FIELDS = (
     control_block.FINAL_MODEL,
     control_block.BOOTSTRAP_PEER,
 )
-"""Header fields whose changes are sent immediately, like announcements and acknowledgements."""
+"""Status fields whose changes are sent to peers immediately instead of with the next periodic update."""
 _ERROR_BACKOFF_S = 1.0
 _EXIT_CHECK_INTERVAL_S = 0.25
 _HISTORY_INTERVAL_S = 1.0
-"""Interval at which the job history is saved and gossiped to a random peer."""
+"""Interval at which the step counts of all workers are saved and sent to a random peer."""
 _FINAL_ACK_TIMEOUT_S = 1.0
 _MAX_AUDITORS = 8
-"""Number of lowest-ranked peers that get an exiting worker's whole control block, to check mass conservation."""
+"""An exiting worker sends all its counters only to this many peers, which check that push-sum weight is conserved."""
 _FINAL_SERIAL = 1 << 63  # sequence number of a worker's final update, which supersedes all others
 
 
@@ -96,12 +96,12 @@ class NetworkThread(threading.Thread):
     Args:
         fetcher: downloads weights. Once this thread has started, no other thread may use the fetcher's NIXL agent.
         address: returns this worker's current address.
-        after_messages: called with the current time on every iteration, after incoming messages have been applied.
+        on_poll: called with the current time on every iteration, after incoming messages have been applied.
 
     Attributes:
         members: the remote workers. Only the most recent exited workers of each rank are kept.
-        generations: for each rank, the latest generation that has sent a status update, plus one.
-        note: this worker's current membership message, which the training thread sets.
+        generations: for each rank, 1 + the highest restart count seen in a status update.
+        note: the latest text passed to `Transport.post_note`, which this thread sends to all peers.
     """
 
     def __init__(
@@ -241,7 +241,7 @@ class NetworkThread(threading.Thread):
         remote.reachable = False
 
     def _first_response_overdue(self, remote: RemotePeer) -> bool:
-        """Return whether a peer has not responded in time. False if it has stopped taking steps, as it may be dead."""
+        """Return whether a new peer's first reply is overdue. Peers that take no steps may be dead and are ignored."""
         steps = self._history.worker_steps(remote.member)
         if remote.steps_at_discovery is None:
             remote.steps_at_discovery = steps
@@ -270,7 +270,7 @@ class NetworkThread(threading.Thread):
                 del self._replaced_connections[worker_id]
 
     def _notify_replaced_worker(self, address: WorkerAddress, now: float) -> None:
-        """Send the job history to a worker whose rank was reassigned, so that it exits and its host can rejoin."""
+        """Tell a worker that its rank was reassigned, so that it exits and its host can rejoin the job."""
         remote = self.members.get(address.member)
         if address.member in self._replaced_connections or (remote is not None and remote.connection.name):
             return  # safe to skip for now, because the peer resends its address until it gets a response
@@ -286,7 +286,7 @@ class NetworkThread(threading.Thread):
         return self._codec.encode_history(HistoryUpdate(self._worker_id, self._history.to_record()))
 
     def _share_history(self) -> None:
-        """Save the job history and gossip it to a random peer. Peers also receive it when they connect."""
+        """Save all workers' step counts and send them to a random peer. Peers also receive them when they connect."""
         self._host.save_history()
         if peers := self._reachable_peers():
             self._try_to_send(random.choice(peers), self._history_message())
@@ -348,7 +348,7 @@ class NetworkThread(threading.Thread):
         self._history.record(update.member, remote.status, update.ended)
         rank, generation = update.member
         self.generations[rank] = max(self.generations[rank], generation + 1)
-        remote.answer |= remote.acknowledgements_known  # a leaving worker waits for this confirmation
+        remote.answer |= remote.acknowledgements_known  # reply now: an exiting peer waits for a receipt
         if remote.ended:
             self._try_to_send(remote, self._codec.encode_update(self._build_update(remote)))
             remote.connection.mark_failed(now)
@@ -360,7 +360,7 @@ class NetworkThread(threading.Thread):
     # ---- outgoing messages
 
     def _send_update_if_due(self, remote: RemotePeer, now: float) -> None:
-        """Send this worker's state to a peer if an urgent field has changed or a periodic update is due.
+        """Send this worker's state to a peer periodically, and immediately after changes such as a new message.
 
         Raises:
             LinkError: the connection has failed.
@@ -392,7 +392,7 @@ class NetworkThread(threading.Thread):
     def _build_update(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
         control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes)
-        # Send the whole control block before exiting, because peers need it for the final mass conservation check.
+        # Before exiting, send all counters, because peers need them to check that the push-sum weight is conserved.
         has_left = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
         complete = has_final_model or (has_left and remote in self._lowest_ranked_peers())
@@ -401,7 +401,7 @@ class NetworkThread(threading.Thread):
         return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words)
 
     def _nonzero_words(self, control_words: ControlBlock) -> dict[int, int]:
-        """Return the nonzero words by index. Control blocks are sparse when many ranks are unused."""
+        """Return {index: value} for the nonzero entries, which keeps messages small when many ranks are unused."""
         assert isinstance(control_words, memoryview)
         return {
             int(index): control_words[index] for index in np.flatnonzero(np.frombuffer(control_words, dtype=np.uint64))
@@ -433,7 +433,7 @@ class NetworkThread(threading.Thread):
         return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
 
     def _broadcast_final_state(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
-        """Broadcast a local worker's final state. The lowest-ranked peers get its whole control block."""
+        """Tell all peers that a local worker has exited. The lowest ranks also get all of its message counters."""
         auditors = self._lowest_ranked_peers()
         for remote in self._reachable_peers():
             update = self._final_update(remote, worker_id, control_words, complete=remote in auditors)

@@ -21,11 +21,11 @@ _SNAPSHOT_WORDS = {
     control_block.PUBLISHED_STEP,
     *range(control_block.SNAPSHOT_METADATA, control_block.HEADER_SIZE),
 }
-"""Header fields that describe published weights. They are replicated only after the weights have been downloaded."""
+"""Status fields that describe a peer's weight snapshot. They are copied only after the snapshot has been downloaded."""
 
 
 class RemoteControlBlock(dict[int, int]):
-    """Sparse replica of a remote control block. Words that have not been received read as 0."""
+    """Local copy of a remote worker's status array, as {index: value}. Entries not yet received read as 0."""
 
     def __missing__(self, index: int) -> int:
         return 0
@@ -42,24 +42,24 @@ class RemotePeer:
     reachable: bool = False  # whether messages have recently arrived over the current connection
     heard_at: float = field(default_factory=time.monotonic)  # time of the peer's last message
     ended: bool = False  # whether the peer has definitely exited
-    acknowledgements_known: bool = False  # whether the peer's final acknowledgements have arrived
-    complete: bool = False  # whether the peer's complete final control block has arrived
+    acknowledgements_known: bool = False  # whether the peer has left and reported which messages it had read
+    complete: bool = False  # whether the peer's entire final state has arrived, not only the fields that concern us
     discarded: bool = False  # whether the peer's messages are no longer needed
-    forgotten: bool = False  # whether the training thread has stopped referring to the peer
+    forgotten: bool = False  # set by the training thread to let the network thread delete this object
     steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
-    published: int = 0  # number of weight blocks that the peer has published
-    fetched_sequence: int = 0  # sequence number of the last published block that was downloaded
+    published: int = 0  # number of blocks that the peer has written to its weight snapshot so far
+    fetched_sequence: int = 0  # value of `published` when the last downloaded block was written
     snapshots: Tensor | None = None  # local buffer for the peer's published weights
     serial: int = 0  # sequence number of the latest update from the peer, or 0 before the first update
     confirmed: int = 0  # sequence number of our latest update that the peer has confirmed
     answer: bool = False  # whether the peer needs a status update immediately
     updated_at: float = 0.0  # time of our last status update to the peer
-    last_sent: tuple[int, ...] = ()  # fields of our last update whose changes trigger a new update
+    last_sent: tuple[int, ...] = ()  # status values last sent to the peer; any change triggers an immediate update
     has_unread: bool = False  # whether the peer may still have to read a message from this worker
-    note: str = ""  # the peer's latest membership message
+    note: str = ""  # the text that the peer last passed to `Transport.post_note`
     note_version: int = 0
-    sent_note_version: int = 0  # version of our last membership message to the peer
+    sent_note_version: int = 0  # version of our `post_note` text that was last sent to the peer
 
     @property
     def status(self) -> WorkerStatus:
@@ -68,8 +68,8 @@ class RemotePeer:
     def apply(self, update: StateUpdate, me: WorkerId, mailboxes: MailboxLayout) -> bool:
         """Apply a status update to the replica. Returns False if the update is stale.
 
-        The training thread reads concurrently, so words are written in descending index order. Data is then written
-        before the word that points to it, and a worker is never seen as GONE without its final acknowledgements.
+        The training thread reads concurrently. Writing in descending index order ensures that it sees a message's
+        metadata before the ready flag, and a peer's last acknowledgements before that peer's exit.
         """
         if update.serial <= self.serial and self.complete >= update.complete:
             return False
@@ -90,10 +90,10 @@ class RemotePeer:
             if is_for_us and not announcement.is_reclaimed:
                 if word != self.words[indices[0]]:
                     self.announcements[block] = {index: update.words[index] for index in indices}
-            elif is_for_us and block in self.announcements:  # reclaimed mid-download; takes effect afterwards
+            elif is_for_us and block in self.announcements:  # the sender took back a message that we are fetching
                 self.announcements[block][indices[0]] = word
             elif is_for_us or update.complete:
-                # Copy the metadata even of messages that we will not download, for the mass conservation check.
+                # Keep the metadata of messages that we do not download, to check push-sum weight conservation.
                 self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
         self.published = max(self.published, update.words[control_block.PUBLISH_COUNT])
         self.complete = self.complete or update.complete

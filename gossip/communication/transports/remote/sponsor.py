@@ -12,18 +12,18 @@ from gosgd.gossip.communication.membership.status import OwnStatus, WorkerStatus
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 
 _BOOTSTRAP_TIMEOUT_S = 30.0
-"""Timeout after which a bootstrap peer that has sent nothing is replaced."""
+"""A joining worker asks another peer for the model's weights if the chosen peer sends nothing for this long."""
 _MIN_BYTES_PER_S = 2e6
 """Minimum expected bandwidth, in bytes per second, when waiting for a local peer to download the weights."""
 
 
 class BootstrapPeerSelector:
-    """Selects this worker's bootstrap peer while it is joining. Only the network thread uses this class.
+    """Selects the remote peer from which this joining worker gets its weights. Only the network thread uses this class.
 
     No remote peer is selected if a local worker can provide the weights, so each host downloads only one copy.
 
     Args:
-        neighbors: returns the other live workers on this host.
+        get_local_peers: returns the other live workers on this host.
         nbytes: size of the weights.
     """
 
@@ -43,7 +43,7 @@ class BootstrapPeerSelector:
         self._last_progress_at = 0.0
 
     def update(self, remotes: Sequence[RemotePeer], now: float) -> None:
-        """Select a bootstrap peer, replace an unresponsive peer, or clear the selection once it is not needed."""
+        """Choose a peer to get weights from, replace it if it is unresponsive, and clear the choice after joining."""
         if self._status.state != State.JOINING:
             self._joining_since = None
             self._select_peer(None, now)

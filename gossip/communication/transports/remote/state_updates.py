@@ -1,4 +1,4 @@
-"""Control messages between hosts: worker addresses, control block updates, membership notes and the job history.
+"""Control messages between hosts: worker addresses, worker status, process-group membership and step counts.
 
 Updates carry state rather than events, and newer updates supersede older updates. They can therefore safely be lost,
 duplicated or reordered.
@@ -30,9 +30,9 @@ class WorkerAddress:
 
     member: WorkerId
     metadata: bytes  # NIXL agent metadata
-    words: int  # pointer to the control block
+    words: int  # pointer to the worker's status array
     slots: Mapping[int, int] = field(default_factory=dict)  # buffer index (with `ON_GPU` flag) -> pointer
-    published: int = 0  # pointer to the published weights, or 0
+    published: int = 0  # pointer to the weight snapshot for evaluation, or 0 if there is none
     initial: int = 0  # pointer to the job's initial weights, or 0 if they are not offered
     device: int = HOST_DEVICE_INDEX  # index of the GPU that holds the message buffers, if any
     edition: int = 0  # version number, incremented whenever a field changes
@@ -57,25 +57,25 @@ class WorkerAddress:
 
 
 class StateUpdate(NamedTuple):
-    """A full or partial copy of a worker's control block, sent to a remote peer."""
+    """A full or partial copy of a worker's status array (control block), sent to a remote peer."""
 
     member: WorkerId
     serial: int  # sequence number, which increases with every update
-    confirmed: int  # sequence number of the last update received in the opposite direction
+    confirmed: int  # acknowledges the recipient's updates up to this sequence number
     ended: bool  # whether the worker has exited, which makes this its final update
-    complete: bool  # whether the update covers the whole control block
-    words: Mapping[int, int]  # control block values by index
+    complete: bool  # whether `words` covers the whole array, not only the entries that concern the recipient
+    words: Mapping[int, int]  # entries of the worker's status array, by index
 
 
 class HistoryUpdate(NamedTuple):
-    """A worker's copy of the job history, serialized with `JobHistory.to_record`."""
+    """The step counts of all workers as known to `sender`, serialized with `JobHistory.to_record`."""
 
     sender: WorkerId
     record: Mapping[str, Any]
 
 
 class NoteUpdate(NamedTuple):
-    """A worker's membership message (see `Transport.post_note`). The highest `edition` supersedes the rest."""
+    """Carries a worker's `Transport.post_note` text to another host, which keeps only the highest `edition`."""
 
     member: WorkerId
     edition: int  # version number
@@ -83,10 +83,10 @@ class NoteUpdate(NamedTuple):
 
 
 def control_words_for_peer(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[int, int]:
-    """Extract the part of a control block that `rank` needs: the header and the mailboxes for that rank.
+    """Return the entries of a worker's shared state that `rank` needs: its status, and its messages to and from `rank`.
 
-    Reading in ascending order gives a consistent copy: each word is read before the data that it points to, and that
-    data does not change until the peer has responded.
+    Reading in ascending order needs no lock: a message's ready flag is read before its metadata, which does not change
+    until the peer has responded.
     """
     first_mailbox = mailboxes.of(rank, 0)
     index_ranges = (

@@ -148,7 +148,7 @@ class WeightFetcher:
         remote.connection.read(vector, address, vector.nbytes, on_complete, HOST_DEVICE_INDEX)
 
     def _fetch_snapshot(self, remote: RemotePeer, snapshots_ptr: int, header_ptr: int) -> None:
-        """Read the next published block, then the header, which shows whether the block was overwritten meanwhile."""
+        """Download one block of a peer's weight snapshot, then the peer's write counter to detect a torn read."""
         snapshots, header = self._snapshot_buffers(remote)
         ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISH_COUNT] + 1
         remote_sequence = latest_sequence(remote.published, (local_sequence - 1) % (ring_size - 1), ring_size - 1)
@@ -180,7 +180,7 @@ class WeightFetcher:
         )
 
     def _snapshot_buffers(self, remote: RemotePeer) -> tuple[Tensor, Tensor]:
-        """Return buffers for a peer's published weights and header, reusing the rank's previous buffers if idle."""
+        """Return download buffers for a peer's weights and status. A restarted peer reuses its old buffers if idle."""
         owner, snapshots, header = self._snapshots.get(remote.member.rank) or (None, *self._allocate_snapshots())
         if owner is not None and owner is not remote:
             if owner.connection.is_reading:
@@ -188,7 +188,7 @@ class WeightFetcher:
             else:
                 owner.words[control_block.PUBLISH_STARTED] = (
                     control_block.UINT64_MASK
-                )  # invalidate reads of the old snapshots
+                )  # makes concurrent readers of the old process's weights see them as overwritten
                 owner.words[control_block.PUBLISH_COUNT] = 0
                 owner.snapshots = None
         self._snapshots[remote.member.rank] = remote, snapshots, header
