@@ -46,7 +46,7 @@ class Parser(argparse.ArgumentParser):
         self.exit(INVALID_INPUT, f"{self.prog}: {message}; see {self.prog} --help\n")
 
     def unknown(self, words: Sequence[str]) -> NoReturn:
-        """Exit with an error about unknown arguments."""
+        """Exit with an error that lists the unrecognized arguments and suggests a similarly spelled option."""
         option_names = [name for name in self._option_string_actions if name.startswith("--")]
         hint = suggestion(words[0].partition("=")[0], option_names) if words[0].startswith("-") else ""
         self.error(f"got {' '.join(words)}, which is unknown{hint}")
@@ -82,7 +82,7 @@ def add_resume_option(parser: argparse.ArgumentParser) -> None:
 
 
 def add_script_options(parser: argparse._ActionsContainer) -> None:
-    """Add the options for training a user script. They default to None, so that unset options can be detected."""
+    """Add the flags that apply only to training scripts. All default to None, so callers can tell which were passed."""
     parser.add_argument(
         "--steps",
         choices=["auto", "equal", "by-speed"],

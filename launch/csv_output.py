@@ -28,7 +28,7 @@ def escape_formula(text: str) -> str:
 
 
 def write_rows(stream: IO[str], rows: Iterable[Row]) -> None:
-    """Write rows as they arrive. Text is quoted, so that it stays one cell in a spreadsheet of any locale."""
+    """Write CSV rows, quoting every string so that spreadsheets do not split it at other separators, such as `;`."""
     writer = csv.writer(stream, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
     writer.writerows([escape_formula(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
 
@@ -44,6 +44,6 @@ def write_csv(path: Path, rows: Iterable[Row]) -> None:
         is_ascii = all(block.isascii() for block in iter(lambda: temp_file.read(_BLOCK_BYTES), b""))
         temp_file.seek(0)
         with path.open("wb") as file:
-            # Excel needs a byte order mark to detect UTF-8. ASCII gets none, as csv.reader would not strip it.
+            # Excel needs a BOM to detect UTF-8. Omit it for ASCII, since csv.reader would keep it in the first cell.
             file.write(b"" if is_ascii else codecs.BOM_UTF8)
             shutil.copyfileobj(temp_file, file)

@@ -16,7 +16,7 @@ from typing import Any
 
 DONE, FAILED, INVALID_INPUT = 0, 1, 2  # process exit codes
 CHECKPOINT_FAILED = 74
-"""Exit code of a worker that shut down but failed to write its final checkpoint. Only the launcher sees this code."""
+"""Exit code with which a worker tells its launcher that it stopped cleanly but could not write its last checkpoint."""
 _MAX_DETAIL_LENGTH = 1000
 _UNUSABLE_PATH_ERRNOS = (
     errno.ENAMETOOLONG,
@@ -60,7 +60,7 @@ def convert_path_errors() -> Iterator[None]:
 
 @contextlib.contextmanager
 def concise_deprecation_warnings() -> Iterator[None]:
-    """Print each deprecation warning of gosgd once, as a message without a line of source code."""
+    """Print each gosgd deprecation warning only once, without the file name and source line that Python adds."""
     from gosgd.utils.deprecation import GosgdDeprecationWarning
 
     original_showwarning = warnings.showwarning
@@ -125,6 +125,6 @@ def print_message(text: str) -> None:
 
 
 def last_logged_message(log: str) -> str:
-    """Return the last message that `print_message` wrote to a log, without its prefix, or an empty string."""
+    """Extract the last `gosgd: ...` message (up to two lines, without the prefix) from a log, or "" if it has none."""
     _, matched_prefix, log_tail = f"\n{log}".rpartition("\ngosgd: ")
     return "\n".join(log_tail.splitlines()[:2]) if matched_prefix else ""

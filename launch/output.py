@@ -15,7 +15,7 @@ from gosgd.utils.installed_packages import install_command
 
 def metric_format(name: str) -> str:
     """Return the format spec for a metric. Accuracies are shown as percentages."""
-    if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # regression errors: any magnitude
+    if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # may be tiny or huge
         return ".6g"
     return ".2%" if name.endswith("accuracy") else ".4f"
 
@@ -90,14 +90,14 @@ def remove_on_write_error(path: Path) -> Iterator[None]:
 
 
 def write_no_follow(path: Path, content: bytes) -> None:
-    """Write a file without following a symlink, because the run directory may belong to another user."""
+    """Write a file, failing if it is a symlink, which another user could have planted to overwrite a different file."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, 0o666), "wb") as file:
         file.write(content)
 
 
 def load_pyplot(purpose: str) -> Any:
-    """Import pyplot with a headless backend. `purpose` prefixes the `UserError` raised if matplotlib is missing."""
+    """Import pyplot with a headless backend. `purpose` names the feature, e.g. `--plot`, if matplotlib is missing."""
     os.environ["MPLBACKEND"] = "Agg"  # a backend inherited from a notebook may not be installed here
     try:
         import matplotlib

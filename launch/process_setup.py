@@ -1,4 +1,4 @@
-"""Encoding, standard streams, module path, signals and exit of gosgd's processes.
+"""Process startup and shutdown helpers: UTF-8 mode, standard streams, `sys.path` and signal handling.
 
 Other gosgd modules are imported lazily, so that their slow import happens after Ctrl-C handling is set up.
 """
@@ -30,7 +30,7 @@ SUPERVISOR_ENV = "GOSGD_SUPERVISOR"
 """Environment variable with the launcher's process id; workers end when that process ends."""
 
 DETACHED_ENV = "GOSGD_DETACHED"
-"""Environment variable with the process id of a launcher whose workers continue when it ends (`--detach`)."""
+"""Environment variable that `--detach` sets to the launcher's PID, so that workers keep running if it dies."""
 
 GRACE_PERIOD_ENV = "GOSGD_GRACE_S"
 """Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
@@ -51,7 +51,7 @@ def is_worker() -> bool:
 
 
 def is_child_of_torchrun() -> bool:
-    """Whether torchrun started this process directly, rather than through a gosgd supervisor."""
+    """Whether torchrun is this process's parent. False for gosgd's subprocesses, which only inherit its variables."""
     return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR_ENV not in os.environ
 
 
@@ -64,7 +64,7 @@ def may_use_virtual_local_rank() -> bool:
 def ensure_utf8_mode() -> None:
     """Restart Python in UTF-8 mode if the locale has another encoding, so that all files are UTF-8."""
     encoding = locale.getpreferredencoding(False).lower().replace("-", "")
-    if encoding != "utf8" and os.environ.get("PYTHONUTF8") != "1":  # restart only once, even under python -E
+    if encoding != "utf8" and os.environ.get("PYTHONUTF8") != "1":  # avoid an endless restart loop under python -E
         os.environ["PYTHONUTF8"] = "1"
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
@@ -82,15 +82,15 @@ def import_torch() -> None:
 
 
 def restore_standard_streams() -> None:
-    """Reopen closed standard streams and restore SIGCHLD."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # keep later files from getting descriptors 0-2
+    """Point closed stdin, stdout and stderr at /dev/null, and stop ignoring SIGCHLD if the parent ignored it."""
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # fill any closed standard descriptor (0-2)
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
     for name, fd in (("stdout", 1), ("stderr", 2)):
         if getattr(sys, name) is None:
             setattr(sys, name, open(fd, "w", closefd=False))  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
-        sys.stdout.reconfigure(errors="backslashreplace")  # file names may contain any bytes
+        sys.stdout.reconfigure(errors="backslashreplace")  # do not crash when printing a non-UTF-8 file name
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard children's exit codes
 
@@ -132,7 +132,7 @@ def python_path_env() -> dict[str, str]:
 
 
 def restore_python_path() -> None:
-    """Restore the variables replaced by `python_path_env`, so that subprocesses inherit the user's values."""
+    """Reset PYTHONPATH and PYTHONSAFEPATH, which the parent process overrode, so subprocesses see the user's values."""
     for name in ("PYTHONSAFEPATH", "PYTHONPATH"):
         if (user_value := os.environ.pop(f"{_SAVED_ENV_PREFIX}{name}", None)) is not None:
             os.environ[name] = user_value  # Python ignores an empty value
@@ -208,11 +208,11 @@ def exit_on_signals() -> None:
 
 
 def _exit_on_signal(signum: int, frame: FrameType | None) -> NoReturn:
-    sys.exit(128 + signum if signum == signal.SIGINT else 0)  # exit code 0: no training progress is lost
+    sys.exit(128 + signum if signum == signal.SIGINT else 0)  # 0: stopping outside the training loop loses no work
 
 
 def clean_up_after_launcher(run_directory: Path) -> None:
-    """If the launcher has died, remove this process's files. The last process also removes the job's shared files."""
+    """If the launcher has died, delete this process's PID file. The last process also deletes the shared memory."""
     if not is_orphaned():
         return
     from gosgd.utils.stop_signals import STOP_SIGNALS
@@ -224,7 +224,7 @@ def clean_up_after_launcher(run_directory: Path) -> None:
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
-    # Remove the PID file first: once the job is released, a waiting launcher may start workers that reuse the path.
+    # Delete the PID file before unlocking shared memory. After that, a new job may write a PID file at the same path.
     directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
     shm_dir = ShmDirectory(Path(os.environ[SHM_DIR_ENV]), 0, 0)
     shm_dir.release()

@@ -11,7 +11,7 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 def reject_control_characters(what: str, text: object) -> None:
-    """Raise a `UserError` that mentions the option name if `text` contains a control character.
+    """Raise a `UserError` if `text` contains a control character. `what` names the offending option in the message.
 
     Quoting is not enough, because a line break also ends a comment or an sbatch directive.
     """

@@ -15,7 +15,7 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class ElasticCommands:
-    """Builds each node's `gosgd` arguments as a shell string. Callers must quote addresses and directories.
+    """Builds the `gosgd` command-line arguments for each node of an elastic job. Callers must shell-quote their inputs.
 
     Attributes:
         file: path of the configuration on the first node.
@@ -29,12 +29,12 @@ class ElasticCommands:
     directory: str
 
     def listen(self, address: str) -> str:
-        """Return the first node's arguments, which start, resume or rejoin the job."""
+        """Return the command-line arguments for the first node, which accepts other nodes at `address`."""
         subcommand, *args = self.job.command(self.file, self.directory)
         return f"{subcommand} --listen {address} --workers {self.job.workers_per_node} {shlex.join(args)}"
 
     def join(self, address: str, directory: str) -> str:
-        """Return the arguments for a joining node, which uses a separate run directory."""
+        """Return the command-line arguments for a node that joins the job at `address` and writes to `directory`."""
         arguments, dir_flag = self.job.joining_command()
         return f"{shlex.join(arguments)} --join {address} --workers {self.job.workers_per_node} {dir_flag}{directory}"
 

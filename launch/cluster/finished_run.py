@@ -1,6 +1,6 @@
 """Checks whether a run directory already contains a finished run.
 
-A pod runs this module before it looks for the other pods, which are gone once training has finished:
+A restarted Kubernetes pod runs this check first, so that it does not wait for peers that have already finished:
 
     python -m gosgd.launch.cluster.finished_run RUN_DIR CONFIGURATION
 """
@@ -22,7 +22,7 @@ JobConfig = RunConfig | ScriptRun
 
 
 def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
-    """Return whether the directory's last job completed with the same training duration (or script) as `run`."""
+    """Return whether `directory` holds a completed run with the same stopping settings (or script) as `run`."""
     if isinstance(run, ScriptRun):
         is_same_job = stored_run(directory).script == run.script
     else:

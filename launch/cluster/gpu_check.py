@@ -1,7 +1,7 @@
 """Exits with code 2 unless the node has a usable GPU.
 
-Generated cluster jobs run this check when they cannot set `run.device: cuda`: a user script selects its device itself,
-and a sweep would treat a run with a changed `run.device` as a different run.
+SLURM and Kubernetes jobs run this check so that they do not silently train on the CPU. Forcing `run.device: cuda` is
+not always possible: user scripts choose their own device, and sweeps treat a changed config as a different run.
 """
 
 from __future__ import annotations

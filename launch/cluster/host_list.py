@@ -28,7 +28,7 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
 
     Args:
         hosts: comma-separated host names, optionally with the port of torchrun's store on the first host.
-        here: whether to run the command of this host.
+        here: if True, execute this host's torchrun command instead of printing the commands.
 
     Raises:
         UserError: the configuration or the list is invalid, or this host is not in the list.

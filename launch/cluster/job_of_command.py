@@ -23,7 +23,7 @@ _LOADER_IMAGES_PER_SECOND = 100
 
 
 def job_from_args(given: Namespace) -> NodeJob:
-    """Build the job from the arguments. Raise `UserError` if it is invalid or mixes YAML and script options."""
+    """Build a multi-node job from the parsed `gosgd launch` arguments. Raise `UserError` if they are invalid."""
     job = _build_job(given)
     cpus = getattr(given, "cpus", None) or getattr(given, "cpus_per_task", None)
     job = _with_cpus(job, cpus, "--cpus-per-task" if hasattr(given, "cpus_per_task") else "--cpus")

@@ -34,7 +34,7 @@ _CONFIG_PATH = "/etc/gosgd/launch.yaml"
 _NCCL_SHM_MIB = 1024  # the /dev/shm size that NCCL's documentation recommends for a container
 _FAILURES_PER_POD = 2
 _RENDEZVOUS_POD_KEYS = ("imagePullSecrets", "tolerations", "securityContext")
-"""Cluster-specific pod settings that are copied to an elastic job's rendezvous pod, which may need them to start."""
+"""Pod spec keys copied from the training pods to the rendezvous server's pod, since the cluster may require them."""
 _SHM_GRANULARITY_MIB, _SPARE_SHM_MIB = 64, 64
 _BYTES_PER_UNIT = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
     f"{unit}i": 1 << 10 * power for power, unit in enumerate("KMGT", start=1)
@@ -110,7 +110,7 @@ def _setup_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list
 
 
 def _requested_memory(job: NodeJob, given: argparse.Namespace, shared_mib: int) -> str:
-    """Return a pod's memory request. An explicit `--shared-memory` size is added on top of the estimate."""
+    """Return a pod's memory request: the job's estimated memory use plus any explicit `--shared-memory` size."""
     extra_mib = 0 if given.shared_memory is None else shared_mib
     return f"{job.memory('--memory') // MIB + extra_mib}Mi"
 

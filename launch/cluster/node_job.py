@@ -1,7 +1,7 @@
 """Describes a multi-node job (a YAML file or a script) for the SLURM and Kubernetes templates.
 
-torchrun has two rendezvous backends. With `static`, each node has a fixed rank and can restart independently.
-With c10d all workers restart together, as collective methods require, and get new ranks.
+Jobs use torchrun's `static` rendezvous if nodes can restart independently, because it keeps node ranks fixed. Jobs that
+rely on collectives use `c10d`, which restarts all workers together and reassigns their ranks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.errors import UserError
 
-JOIN_TIMEOUT_S = 600  # for all nodes to join the torchrun rendezvous
+JOIN_TIMEOUT_S = 600  # how long torchrun waits for all nodes to join its rendezvous
 _MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
 """Default memory request per process when the model and data sizes are unknown."""
 
@@ -34,12 +34,12 @@ class NodeJob(ABC):
     """A job that runs on identical nodes.
 
     Attributes:
-        run: the configuration with the total number of workers.
-        method_traits: how the processes of the exchange method are started and restarted.
+        run: the training configuration, whose worker count is the total over all nodes.
+        method_traits: properties of the distributed algorithm, such as whether it tolerates losing a node.
         processes_per_node: training processes on each node.
     """
 
-    _FINISHED_RUN_HINT: ClassVar[str] = "a new directory"  # what the "run is finished" error tells the user to provide
+    _FINISHED_RUN_HINT: ClassVar[str] = "a new directory"  # fix suggested if the directory holds a finished run
 
     run: JobConfig
     method_traits: MethodTraits
@@ -56,12 +56,12 @@ class NodeJob(ABC):
 
     @property
     def folder(self) -> str:
-        """The run directory path on a node that does not share this machine's file system."""
+        """The run's output directory as seen on the cluster nodes, which may not share this machine's file system."""
         return self.run.run.dir or f"runs/{self.name}"
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the user-facing option name for error messages. `name` is "dir" or a field of `ProcessLimits`."""
+        """Return how users spell an option, for error messages. For example, "dir" is `run.dir` in a YAML job."""
 
     @abstractmethod
     def local_run_dir(self) -> Path:
@@ -77,14 +77,14 @@ class NodeJob(ABC):
         return nbytes
 
     def check_local_files(self, has_setup: bool) -> None:  # noqa: B027 (a YAML job was checked when it was loaded)
-        """Check that the job's files exist, unless `--setup` may create them. Does nothing by default."""
+        """Hook to check that the job's files exist. `has_setup` means that `--setup` commands may create them later."""
 
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.
 
         Raises:
             UserError: the path contains a control character, or the directory cannot be created or written to, belongs
-                to another user, or contains a finished run that this job would not extend.
+                to another user, or contains a finished run with nothing left to train.
         """
         dir_option = self.setting("dir")
         directory = RunDirectory(self.local_run_dir())
@@ -114,11 +114,11 @@ class NodeJob(ABC):
 
     @abstractmethod
     def joining_command(self) -> tuple[list[str], str]:
-        """Return a joining node's `gosgd` arguments (without `--join`) and the prefix of its run directory argument."""
+        """Return the `gosgd` arguments for a node that joins later, and its output directory flag, e.g. `run.dir=`."""
 
     @property
     def network(self) -> str:
-        """The inter-node transport; see `MethodTraits.network`."""
+        """How nodes communicate: "sockets", "nixl", "process group", or "none" if they do not."""
         return self.method_traits.network if self.nodes > 1 else "none"
 
     @property
@@ -146,7 +146,7 @@ class NodeJob(ABC):
             name: rendezvous id, the same on all nodes; jobs with the same address and port need different names.
             address: address of the first node.
             port: port of torchrun's store on the first node.
-            rank: rank of the node, or a shell expansion that gives it.
+            rank: node rank, or a shell variable that holds it, such as `$rank`.
             here: address at which other nodes can reach this node. By default torchrun uses the host name, which often
                 resolves to the loopback interface.
         """
@@ -159,7 +159,7 @@ class NodeJob(ABC):
         if self.method_traits.rendezvous == "c10d":
             endpoint_args = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
             endpoint_args += [f"--local-addr={here}"] if here else []
-            # is_host selects the node that serves the store. torchrun's DNS-based guess may select no node.
+            # Set is_host so that node 0 runs the TCPStore. torchrun would guess from DNS, which may match no node.
             is_host = int(rank == 0) if isinstance(rank, int) else f"$(({rank}==0))"
             # read_timeout limits connecting to the first node; join_timeout only applies once connected.
             rdzv_conf = f"join_timeout={JOIN_TIMEOUT_S},read_timeout={JOIN_TIMEOUT_S},is_host={is_host}"

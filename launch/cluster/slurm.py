@@ -1,10 +1,10 @@
 """`gosgd launch slurm`: checks the options and writes a script for sbatch from the template slurm_job.sh.
 
-Before the time limit, SLURM sends SIGUSR2 to the batch script only (`--signal=B:USR2@S`), because the script must
-requeue the job. The script signals srun, and srun signals the task of each node. With proctrack/cgroup the children of
-a task receive no signals from SLURM, so the task is a shell that passes the signal on to the workers. torchrun could do
-this (`--signals-to-handle`), but it kills workers that need more than 30 s (configurable since torch 2.12) and ends
-with an error. If only the workers receive the signal, they save and end with exit code 0, and so does torchrun.
+Shortly before the time limit, SLURM sends SIGUSR2 to the batch script (`--signal=B:USR2@S`), which requeues the job and
+forwards the signal through srun to a wrapper shell on each node. That shell signals the workers, since SLURM does not
+signal a task's children under proctrack/cgroup. The workers checkpoint and exit with code 0, and so does torchrun.
+torchrun's own forwarding (`--signals-to-handle`) is not used, because it exits with an error and kills workers that
+take over 30 s to checkpoint (configurable since torch 2.12).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _RESERVED_SBATCH_OPTIONS = ("nodes", "ntasks", "ntasks-per-node", "cpus-per-task
 
 
 def run(given: argparse.Namespace) -> int:
-    """Write the script, print its path, and submit it with `--submit`.
+    """Write the sbatch script and print its path. If `--submit` was passed, also submit it to SLURM.
 
     Raises:
         UserError: the configuration or an option is invalid, or sbatch is not installed.
@@ -84,7 +84,7 @@ def run(given: argparse.Namespace) -> int:
 
 
 def allocation_template_values(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
-    """Return the values for the template slurm_allocation.sh, except for the resources."""
+    """Return the variables for the template slurm_allocation.sh. The caller adds the CPU, GPU and memory requests."""
     return {
         "given": given,
         "job_name": re.sub(r"[^\w.-]", "_", name),
@@ -123,7 +123,7 @@ def submit(script: Path) -> None:
 
 
 def parse_time_limit(time: str) -> int | None:
-    """Parse a time limit of sbatch: `minutes[:seconds]`, `h:m:s` or `days-hours[:m[:s]]`; None if it is invalid."""
+    """Convert a SLURM time limit (`minutes[:seconds]`, `h:m:s`, `days-hours[:m[:s]]`) to seconds; None if invalid."""
     if not _TIME_LIMIT_PATTERN.fullmatch(time):
         return None
     days, _, time_text = time.rpartition("-")

@@ -43,7 +43,7 @@ class YamlJob(NodeJob):
         return build_components(self.loaded, self.gpus)
 
     def memory(self, option: str) -> int:
-        """Estimate the memory from the model and the data, if this machine can build them."""
+        """Estimate the RAM per node in bytes by building the model and dataset. Use a fixed default if that fails."""
         try:
             components = self.components
         except Exception as error:  # the user's code may need files or GPUs that only the nodes have
@@ -77,9 +77,9 @@ def load_yaml_job(
     """Load a YAML configuration, validate it for this number of nodes and workers, and return the job.
 
     Args:
-        workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
+        workers_per_node: worker count on CPU-only nodes; defaults to `run.workers`. Ignored if `gpus` is set.
         gpus: GPUs per node; each worker uses `train.shard` or `train.replicate` GPUs. Implies `run.device: cuda`.
-        resume: see `gosgd train`. SLURM and Kubernetes jobs always use `auto`.
+        resume: `never`, `auto` (resume if the run exists), or the directory of an earlier run.
 
     Raises:
         UserError: the configuration is invalid, or does not allow this number of workers.

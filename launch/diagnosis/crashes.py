@@ -19,7 +19,7 @@ _FATAL_ERROR_PATTERN = re.compile(r"Fatal Python error: (.+)")
 
 
 class CrashAnalyzer:
-    """Diagnoses the worker failures of one supervisor. The error history persists across full job restarts."""
+    """Explains why a worker crashed, and remembers its last two errors to detect crashes that a restart cannot fix."""
 
     def __init__(self, stacks: StackFiles) -> None:
         self._stack_files = stacks
@@ -27,11 +27,11 @@ class CrashAnalyzer:
         self._recent_errors: dict[int, list[str]] = {}
 
     def explain(self, job: ShmDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
-        """Return the crash cause as a suffix for `worker N was killed by ...`, or "". Call once per failure.
+        """Record a worker's crash and return its cause, such as " (segmentation fault at train.py:7)", or "".
 
         Args:
-            step: the global step.
-            output: the tail of the worker's stderr, where `faulthandler` writes if the user script also enabled it.
+            step: the training step at which the worker crashed.
+            output: the last lines of the worker's stderr, which may contain a `faulthandler` stack dump.
         """
         diagnosis_files = DiagnosisFiles(job)
         dumps = {
@@ -62,7 +62,7 @@ class CrashAnalyzer:
 
 
 def _read_and_truncate(path: Path) -> str:
-    """Read and truncate a dump file. Otherwise a restarted worker that dies early would leave a stale dump."""
+    """Read a stack dump file and empty it, so that the same dump is not blamed for the worker's next crash."""
     with contextlib.suppress(OSError), path.open("r+", errors="replace") as file:
         text = file.read()
         file.truncate(0)
@@ -75,7 +75,7 @@ def _describe_fault(dump: str) -> str:
         return ""
     stacks = parse_stack_dump(dump[fatal.end() :])
     crashed_stack = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
-    # Autograd and library threads have no user frames, so fall back to the main thread, which triggered their work.
+    # If the crashed thread ran no user code (e.g. an autograd thread), report the main thread's location instead.
     has_user_frame = any(code_origin(frame.file) is CodeOrigin.USER for frame in crashed_stack)
     stack = crashed_stack if has_user_frame or not stacks else [*stacks.values()][-1]
     loader_stack = strip_loader_parent_frames(stack)

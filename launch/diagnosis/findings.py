@@ -1,4 +1,4 @@
-"""Warnings about corrupted weights, which the ranks of a user script report to the supervisor."""
+"""Warnings that a rank's weights have become NaN or Inf, or differ from those of the other DDP ranks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """A warning about corrupted weights, with the step and rank at which the problem was detected."""
+    """A warning that weights are non-finite or differ between ranks, with the step and rank where this was seen."""
 
     kind: str
     step: int

@@ -32,7 +32,8 @@ class FlightRecorder:
         oldest_entry = next(entry for entry in entries if entry["process_group"] == group and not entry["retired"])
         backend, _, operation = oldest_entry["profiling_name"].partition(":")
         group_name, description = group
-        # Only Gloo blocks the caller, and only groups created by gosgd have their rank list as the description.
+        # Deadlock detection needs a backend that blocks the caller (Gloo) and the group's ranks, which gosgd stores as
+        # JSON in the group description. Without both, report only the operation's name.
         if backend != "gloo" or not description.startswith("["):
             return Wait(operation), {}
         sequence_numbers: SequenceNumbers = {
@@ -44,7 +45,7 @@ class FlightRecorder:
         ), sequence_numbers
 
     def _read_entries(self) -> list[dict[str, Any]]:
-        """Return the recorded collectives, oldest first. The dump is large, so cache it until the counters change."""
+        """Return the recorded collectives, oldest first. The large dump is cached until a collective starts or ends."""
         pg_status = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
         groups = [group for backend_status in pg_status for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):

@@ -17,7 +17,7 @@ from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiag
 from gosgd.launch.diagnosis.text import describe_findings, describe_locations, describe_ranks
 from gosgd.utils.safeguard import Safeguard
 
-_MAX_POLL_INTERVAL_S = 3.0  # polls refresh the diagnosis file, which readers discard as stale after 5 s
+_MAX_POLL_INTERVAL_S = 3.0  # each poll rewrites this host's status file, which readers ignore once it is 5 s old
 _PROPAGATION_DELAY_S = 5.0  # time allowed for a deadlock report or a warning to reach the other hosts
 
 
@@ -43,7 +43,7 @@ class HangDetector:
         self.deadlock: list[str] = []  # lines of the deadlock report; empty unless a deadlock is confirmed
 
     def poll(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis]) -> list[str]:
-        """Check the local workers (PIDs by rank) and other hosts' diagnoses for hangs. Return messages to print."""
+        """Return new hang warnings. `workers` maps local ranks to PIDs; `elsewhere` has the other hosts' reports."""
         now = time.monotonic()
         if now - self._last_poll_time < min(self._timeouts.sample_interval_s, _MAX_POLL_INTERVAL_S):
             return []
@@ -64,7 +64,7 @@ class HangDetector:
             self._local_ranks.states(workers),
             [*remote_diagnoses, *local_diagnoses],
         )
-        # Deduplicate by rank: another supervisor on this host may report through both a file and the rendezvous store.
+        # Keep one state per rank. Ranks of another launcher on this host can arrive twice: by file and by TCPStore.
         by_rank = {state.rank: state for diagnosis in self._remote_diagnoses for state in diagnosis.states}
         states = [state for _, state in sorted((by_rank | {state.rank: state for state in self._local_states}).items())]
         messages = []
@@ -118,7 +118,7 @@ class HangDetector:
         return report
 
     def _is_deadlock_confirmed(self, states: Sequence[RankState]) -> bool:
-        """Return whether every waiting rank has reported the same deadlock for long enough, by its local clock."""
+        """Return whether all blocked ranks have stayed in the same deadlock for `deadlock_confirmation_s` seconds."""
         if not is_deadlock(states):
             self._suspected_deadlock = []
             return False
@@ -152,7 +152,7 @@ class HangDetector:
         return next((state.saved for state in self._local_states if state.saved), "")
 
     def _new_warnings(self, states: Sequence[RankState], now: float) -> list[str]:
-        """Return each warning once, after a delay in which other ranks can report an earlier occurrence."""
+        """Return new warnings about corrupted weights. Each is delayed, in case another rank saw the problem first."""
         self._findings.update(finding for state in states for finding in state.findings)
         delay_s = _PROPAGATION_DELAY_S if self._remote_diagnoses else 2 * self._timeouts.sample_interval_s
         messages = []

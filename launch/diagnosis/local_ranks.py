@@ -38,7 +38,7 @@ class StackFiles:
 
 
 class LocalRanks:
-    """Tracks the states of the processes started by one supervisor."""
+    """Determines what each local training process is doing (computing, waiting, stuck), for hang detection."""
 
     def __init__(self, files: DiagnosisFiles, patience: HangTimeouts) -> None:
         self._files = files
@@ -67,7 +67,7 @@ class LocalRanks:
         group_size = reports[0].group_size if reports else 1
         for worker, pid in workers.items():
             for rank in range(worker * group_size, (worker + 1) * group_size):
-                if pid is not None and rank not in states:  # no report yet: the process is still importing torch
+                if pid is not None and rank not in states:  # no status file yet, so it is still importing torch
                     activity = Activity.STOPPED if _read_proc_status(pid).is_stopped else Activity.STARTS
                     states[rank] = RankState(rank=rank, pid=pid, activity=activity)
         return list(states.values())
@@ -90,7 +90,7 @@ class LocalRanks:
             self._dump_cache.pop(state.rank, None)
 
     def _find_stuck_location(self, report: ProcessReport, cache_key: object) -> SourceLocation | None:
-        """Return where a GIL-holding process or its DataLoader worker is stuck. Dump only once per `cache_key`."""
+        """Return the source line where a rank or its DataLoader worker is stuck, cached until `cache_key` changes."""
         rank = report.state.rank
         if rank not in self._dump_cache or self._dump_cache[rank][0] != cache_key:
             dump_stacks = (
@@ -101,13 +101,13 @@ class LocalRanks:
         return location
 
     def _dump_main_stack(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
-        # Send the signal to the reporter thread, because in the main thread it could interrupt a system call.
+        # Send the stack dump signal to a background thread, because it could interrupt a system call in the main one.
         stacks = self._dump(report.state.rank, report.thread)
         text = "".join(f"{title}\n{format_stack(stack, self._cwd)}" for title, stack in stacks.items())
         return find_user_location([*stacks.values()][-1], self._cwd) if stacks else None, text
 
     def _dump_loader_stacks(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
-        """Find the first DataLoader worker that is running user code. Workers outside user code are assumed idle."""
+        """Dump DataLoader workers' stacks until one is in user code. Return that source line and the stack traces."""
         location, text = None, report.stacks
         for pid in child_pids(report.state.pid):
             for stack in self._dump(report.state.rank, pid).values() if _read_proc_status(pid).has_dump_handler else ():

@@ -9,13 +9,13 @@ from typing import NamedTuple
 from gosgd.utils.errors import UserError
 
 HANG_TIMEOUT_ENV = "GOSGD_HANG_S"  # hang detection timeout in seconds
-OVERLOAD_ENV = "GOSGD_OVERLOAD"  # CPU oversubscription factor, set by the supervisor for its workers
+OVERLOAD_ENV = "GOSGD_OVERLOAD"  # the CPU oversubscription factor by which workers scale their hang timeout
 _DEFAULT_TIMEOUT_S = 15.0
 _SAMPLE_INTERVAL_S = 0.5
 
 
 class HangTimeouts(NamedTuple):
-    """How long a job may go without a training step before the supervisor reports each rank's source line."""
+    """Hang detection timeouts. After `seconds` without a training step, each rank's current source line is printed."""
 
     seconds: float
     cpu_load_factor: float = 1.0  # CPU oversubscription factor, which lengthens the default timeouts
@@ -47,5 +47,5 @@ class HangTimeouts(NamedTuple):
 
     @property
     def deadlock_confirmation_s(self) -> float:
-        """How long a deadlock must persist to be confirmed. Some waits resolve themselves, as after a rank fails."""
+        """Seconds that an apparent deadlock must last to be reported. A wait on a failed rank may end by itself."""
         return 3.0

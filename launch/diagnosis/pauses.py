@@ -16,7 +16,7 @@ _MIN_STALL_STEPS = 3
 """A stall is reported only after this many median step times, so that slow steps do not trigger a report."""
 _STEP_TIME_WINDOW = 5
 _COMPILE_TIMEOUT_FACTOR = 20
-"""After this multiple of the hang timeout, compilation is reported like any other long-running operation."""
+"""While torch.compile runs, the "no step for N s" notice is delayed until this multiple of the hang timeout."""
 _BUSY_ACTIVITIES = {Activity.STARTS, Activity.WORKS, Activity.COMPILES}
 _HEALTHY_ACTIVITIES = {*_BUSY_ACTIVITIES, Activity.WAITS, Activity.ENDED}
 
@@ -40,7 +40,7 @@ class StallDetector:
         self._last_step_count = 0.0
         self._step_times: deque[float] = deque([0.0], maxlen=_STEP_TIME_WINDOW)
         self._stall_thresholds: dict[object, float] = {}
-        """For each source location already reported, the stall duration below which it is not reported again."""
+        """Maps the source line of each reported stall to the seconds that a new stall there must last to be shown."""
         self._hang_locations: set[object] = set()
         self._reported_long_operation = False
         self._compiled_at = self._announced_at = -math.inf
@@ -58,7 +58,7 @@ class StallDetector:
         progress = steps, [state.progress for state in states if any(state.progress)], processes
         if any(state.activity is Activity.COMPILES for state in states):
             self._compiled_at = now
-            # Announce the first compilation immediately, and a recompilation only if it stalls the job.
+            # Tell the user right away when torch.compile first runs. Mention recompiles only if they stall training.
             is_stalled = progress == self._last_progress and self.seconds >= self._timeouts.seconds
             if self._announced_at == -math.inf or (is_stalled and self._announced_at < self._progress_at):
                 self._announced_at = now
@@ -79,11 +79,13 @@ class StallDetector:
         return None if any(state.catches_up for state in states) else self._record_long_operation(live_states)
 
     def _end_stall(self, steps: float) -> StallEvent | None:
-        if self._last_step_count:  # record 0 s if several steps fit between two polls, so that a stall does not count
+        if self._last_step_count:
+            # Estimate the step time. If several steps ran since the last poll, they are too fast to measure: use 0 s.
             self._step_times.append(self.seconds if steps - self._last_step_count < 2 else 0.0)
         self._last_step_count, self._reported_long_operation = steps, False
         hang_locations, self._hang_locations = self._hang_locations, set()
-        self._stall_thresholds |= dict.fromkeys(hang_locations, 2 * self.seconds)  # report again only if twice as long
+        # To avoid repeated warnings, report another hang on these source lines only if it lasts twice as long.
+        self._stall_thresholds |= dict.fromkeys(hang_locations, 2 * self.seconds)
         return StallEvent.END_OF_HANG if hang_locations else None
 
     def _record_hang(self, stuck_states: Sequence[RankState]) -> StallEvent | None:
@@ -95,10 +97,10 @@ class StallDetector:
         return StallEvent.HANG
 
     def _record_long_operation(self, live_states: Sequence[RankState]) -> StallEvent | None:
-        """Report a long-running operation once per source location, even if it recurs every epoch."""
+        """Return `LONG_WORK` if ranks are busy without taking steps (e.g. evaluating), only once per source line."""
         busy_states = [state for state in live_states if state.activity in _BUSY_ACTIVITIES]
         stalled_locations: set[object] = {state.place for state in busy_states if state.is_still}
-        # A busy rank is on a different line in every sample, so identify the stall by where the other ranks wait.
+        # A busy rank's source line keeps changing, so recognize a recurring pause by where the other ranks are blocked.
         waiting_states = [state for state in live_states if state.activity is Activity.WAITS]
         busy_locations: set[object] = {state.place for state in waiting_states or busy_states}
         if not busy_states or self._hang_locations or (self._reported_long_operation and not stalled_locations):

@@ -24,7 +24,7 @@ _STALE_AFTER_S = 5.0
 class Activity(str, Enum):
     """What a rank's main thread is currently doing."""
 
-    STARTS = "starts"  # still starting up
+    STARTS = "starts"
     WORKS = "works"  # making progress, or evaluating, saving a checkpoint or importing modules
     COMPILES = "compiles"
     STANDS = "stands"  # stalled on one source line
@@ -41,11 +41,11 @@ class RankState(BaseModel):
     """A snapshot of what one rank is doing, for hang detection."""
 
     rank: int
-    ranks: int = 0  # a user script's initial world size; 0 in a YAML job, which needs no deadlock detection
+    ranks: int = 0  # initial world size, or 0 to skip deadlock detection (as gosgd's built-in training loop does)
     pid: int = 0
     host: str = ""  # host name and address, in a multi-host job
     time: float = 0.0  # timestamp from the host's monotonic clock
-    progress: tuple[int, ...] = ()  # a user script's step counters, which change with every new or replayed step
+    progress: tuple[int, ...] = ()  # the training script's step counters; any change shows that the rank is not hung
     activity: Activity = Activity.STARTS
     place: SourceLocation | None = None  # the source line that the rank is executing
     loader: SourceLocation | None = None  # the source line that one of the rank's DataLoader workers is executing
@@ -56,21 +56,21 @@ class RankState(BaseModel):
     epochs: int = 0
     has_saved: bool = False  # whether the rank has finished trying to save the model after a deadlock
     saved: str = ""  # path of the model saved after a deadlock
-    findings: list[Finding] = []  # warnings about corrupted weights
+    findings: list[Finding] = []  # warnings that weights are non-finite or differ between ranks
 
 
 class ProcessReport(BaseModel):
     """The status file that each process periodically writes for the supervisor's hang detection."""
 
     state: RankState
-    worker: int  # index of the worker that the process belongs to
+    worker: int  # index of the worker (a group of processes that train one model replica) that this process is in
     group_size: int  # number of processes per worker
-    thread: int  # native ID of the thread that writes the reports
+    thread: int  # OS thread ID of the background thread that writes this file
     stacks: str = ""  # stack traces of all threads, included only while the process makes no progress
 
 
 class HostDiagnosis(BaseModel):
-    """The rank states that a supervisor publishes for other hosts and for `gosgd status`."""
+    """What each rank on one host is doing. Other hosts read it to detect hangs, and `gosgd status` displays it."""
 
     states: list[RankState] = []
     deadlock: list[str] = []  # lines of the deadlock message; empty unless the job is deadlocked
@@ -82,7 +82,7 @@ class HostDiagnosis(BaseModel):
 
 
 class DiagnosisFiles:
-    """Diagnosis files in a host's shared-memory directory. Writes are skipped if the directory is full or deleted."""
+    """Reads and writes the hang and crash reports that local processes share as files. Write errors are ignored."""
 
     def __init__(self, job: ShmDirectory) -> None:
         self._folder = job.top_level_directory().path
@@ -112,11 +112,11 @@ class DiagnosisFiles:
         return error
 
     def write_diagnosis(self, first_worker: int, diagnosis: HostDiagnosis) -> None:
-        """Overwrite a supervisor's diagnosis file. A host can have several supervisors, for example after `--join`."""
+        """Save the states of one launcher's ranks. Its lowest rank names the file, since launchers can share a host."""
         self._write(f"diagnosis-{first_worker}.json", diagnosis.model_dump_json())
 
     def diagnoses(self) -> dict[int, HostDiagnosis]:
-        """Return the diagnosis of each live supervisor, keyed by the rank of its first worker."""
+        """Return the rank states that each launcher on this host saved recently, keyed by its lowest rank."""
         diagnoses = {}
         for path in self._folder.glob("diagnosis-*.json"):
             with contextlib.suppress(FileNotFoundError):

@@ -43,7 +43,7 @@ from gosgd.launch.diagnosis.waits import Wait
 from gosgd.utils.stop_signals import STOP_SIGNALS
 
 _STALL_SAMPLE_FRACTION = 0.9
-"""A thread counts as stalled if this fraction of its stack samples is identical. Below 1 to catch polling loops."""
+"""A thread is stalled if this fraction of its stack samples is identical. Below 1 so that polling loops count too."""
 _SLOW_FUNCTION_PATTERN = re.compile(
     r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)"
 )
@@ -55,7 +55,7 @@ _C10D_FILE = "/torch/distributed/distributed_c10d.py"
 
 
 class Reporter:
-    """Periodically reports what this process is doing, for hang detection. User scripts use a subclass."""
+    """Samples the main thread's stack in the background and writes it to a file, so the launcher can detect hangs."""
 
     def __init__(self, job: Job) -> None:
         index, group_size = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
@@ -73,7 +73,7 @@ class Reporter:
         self._flight_recorder = FlightRecorder()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
-        # Dump to a file, because a restarted script's stderr is redirected while it replays its steps.
+        # `faulthandler` gets its own file, because stderr is redirected while a restarted script catches up.
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
         self._dump = os.open(self._files.dump(self._base_state.rank), flags, 0o600)
 
@@ -82,7 +82,7 @@ class Reporter:
         faulthandler.enable(self._dump)
         faulthandler.register(DUMP_SIGNAL, self._dump)
         os.register_at_fork(after_in_child=self._after_fork_in_child)
-        # The new thread inherits this mask, so it cannot receive signals that the main thread temporarily blocks.
+        # Block stop signals in the new thread, which inherits this mask, so that they go to the main thread.
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._thread.start()
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
@@ -146,7 +146,7 @@ class Reporter:
         return next(live_thread_ids, None) or self._main_thread_id
 
     def _add_progress(self, state: RankState) -> None:
-        """Add step counters to `state`. A no-op for YAML jobs, whose counters are already in shared memory."""
+        """Hook for subclasses to add step counters to `state`. The built-in trainer shares its counters elsewhere."""
 
     def _add_activity(self, state: RankState) -> None:
         stack = self._samples[-1]
@@ -156,7 +156,7 @@ class Reporter:
         elif _is_in_compiler(stack):
             state.activity = Activity.COMPILES
         else:
-            if self._wait_and_start_time[0] is not None:  # samples from a finished collective would mimic a stall
+            if self._wait_and_start_time[0] is not None:  # a wait just ended; its stacks would look like a stall
                 self._samples.clear()
                 self._samples.append(stack)
             stack, sample_count = Counter(self._samples).most_common(1)[0]
@@ -174,7 +174,8 @@ class Reporter:
         if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
         in_blocking_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._cwd)
-        # An async collective may be pending without blocking. Assume it blocks only in torch, gosgd or a GPU sync.
+        # User code can keep running while an async collective is pending. Count the thread as waiting for the
+        # collective only if it is inside torch, gosgd or a GPU synchronization.
         if (
             "/torch/" in stack[-1].file
             or code_origin(stack[-1].file) is CodeOrigin.GOSGD
@@ -183,21 +184,21 @@ class Reporter:
             state.wait, state.begun = self._flight_recorder.pending_collective(in_blocking_call)
 
     def _classify_stall(self, stack: Stack) -> Activity:
-        """Classify the activity of a thread that has stayed on one source line."""
+        """Guess from its stack why a thread is stuck on one line: data loading, a GPU sync, slow work or a hang."""
         if any(frame.file.endswith(_DATALOADER_FILE) and frame.function == "_try_get_data" for frame in stack):
             return Activity.WAITS_FOR_LOADER
         if self._is_long_operation(stack) or _is_in_compiler(stack):
             return Activity.WORKS
         if self._may_wait_for_gpu(stack):
             return Activity.WAITS_FOR_GPU
-        # With no user frames, the rank is preparing a YAML job's data or waiting for another worker to prepare it.
+        # A stack without user code means that gosgd is preparing the dataset or waiting for it, which is not a hang.
         return Activity.STANDS if any(code_origin(frame.file) is CodeOrigin.USER for frame in stack) else Activity.WORKS
 
     def _is_long_operation(self, stack: Stack) -> bool:
         return any(_SLOW_FUNCTION_PATTERN.search(frame.function) or _CHECKPOINT_LIB in frame.file for frame in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
-        """Guess from the source text whether the thread is in a GPU sync. A CUDA query could block this thread too."""
+        """Guess from the source line (e.g. `.item()`) if the thread waits for the GPU. Asking CUDA could hang too."""
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
         location = find_user_location(stack, self._cwd)
@@ -219,7 +220,7 @@ def _is_in_compiler(stack: Stack) -> bool:
 
 
 def _is_in_exchange(stack: Stack) -> bool:
-    """Return whether a thread is inside an exchange method, where any long delay means waiting for peers."""
+    """Return whether a thread is in gosgd's communication code, where a long delay means it is waiting for peers."""
     frames = [frame for frame in stack if code_origin(frame.file) is not CodeOrigin.PYTHON]
     return bool(frames) and code_origin(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
 

@@ -93,7 +93,7 @@ def format_stack(stack: Stack, folder: Path) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def source_line(frame: StackFrame, folder: Path) -> str:
-    """Return a frame's source line. `folder` is the process's initial working directory."""
+    """Return a frame's source line. Relative file names are resolved against `folder`."""
     return linecache.getline(str(folder / frame.file), frame.line).strip()
 
 
@@ -121,7 +121,7 @@ def _format_location(frame: StackFrame, cwd: Path) -> str:
 
 
 def typical_stack(samples: Sequence[Stack]) -> Stack:
-    """Return a busy thread's typical stack: the outer frames most samples share, plus their most common callee."""
+    """Return the call path on which a thread spends most of its time, given several samples of its stack."""
     common_frames: list[StackFrame] = []
     matching_stacks = list(samples)
     while 2 * len(matching_stacks) > len(samples):

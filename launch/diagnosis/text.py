@@ -38,7 +38,7 @@ def describe_ranks(ranks: Iterable[int]) -> str:
 
 
 def describe_locations(states: Sequence[RankState], most: int = _MAX_LINES) -> list[str]:
-    """Describe up to `most` groups of ranks by source location, waiting ranks last, and count any omitted ranks."""
+    """Describe where each rank is, one line per source location. Ranks beyond `most` locations are only counted."""
     groups: dict[object, list[RankState]] = defaultdict(list)
     for state in states:
         groups[state.activity, state.place, state.loader, state.wait and state.wait.operation].append(state)
@@ -84,7 +84,7 @@ def _describe_group(group: Sequence[RankState]) -> str:
 
 
 def describe_findings(findings: Iterable[Finding]) -> dict[str, str]:
-    """Return one message per kind of weight corruption, for its earliest step. Later steps only show its effects."""
+    """Return one warning per problem (e.g. NaN weights), naming the step and ranks where it first appeared."""
     findings_by_kind: dict[str, list[Finding]] = defaultdict(list)
     for finding in findings:
         findings_by_kind[finding.kind].append(finding)

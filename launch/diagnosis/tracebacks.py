@@ -26,7 +26,7 @@ def format_user_frames(error: BaseException) -> str:
 
 
 def format_user_traceback(error: BaseException) -> str:
-    """Format an exception chain without gosgd's frames. For a bug in gosgd, only the launcher's frames are dropped."""
+    """Format a traceback with gosgd's internal frames hidden, unless gosgd itself raised the exception."""
     top_exception = traceback.TracebackException.from_exception(error)
     is_gosgd_bug = _is_raised_by_gosgd(top_exception.stack)
     for exception in _exception_chain(top_exception):

@@ -11,7 +11,7 @@ GRADIENT_ALL_REDUCE = "the all-reduce of the gradients"
 P2P_OPERATIONS = ("send", "recv")
 
 SequenceNumbers = dict[str, tuple[int, ...]]
-"""Monotonically increasing operation counters, keyed by what they count, such as "messages from 0 to 1"."""
+"""Counts of started communication operations, keyed by process group or channel, such as "messages from 0 to 1"."""
 
 
 class Wait(NamedTuple):
@@ -19,11 +19,11 @@ class Wait(NamedTuple):
 
     operation: str  # display name; empty for gosgd's internal communication
     needs: Sequence[int] = ()  # the ranks that must also call the operation
-    numbers: SequenceNumbers = {}  # noqa: RUF012 (the counter values that identify this operation)
+    numbers: SequenceNumbers = {}  # noqa: RUF012 (the operation's sequence numbers, used to match it across ranks)
     is_blocking: bool = False  # whether the process is known to start no other operation until this one completes
 
     def may_have_started(self, begun: SequenceNumbers) -> bool:
-        """Return whether a peer may have started this operation: one of its counters has reached the same number."""
+        """Return whether a peer may have entered this operation, given the peer's latest sequence numbers `begun`."""
         return any(sequence in begun and begun[sequence] >= number for sequence, number in self.numbers.items())
 
 
@@ -37,10 +37,11 @@ class WaitTracker:
         self._thread_id = threading.get_ident()
 
     def begin(self, operation: str, needs: Sequence[int], sequence: str, position: tuple[int, ...]) -> WaitContext:
-        """Record the start of an operation, and return a context manager to enter while waiting for it.
+        """Number a new collective in the process group `sequence`. Return a context manager to wrap the wait for it.
 
-        Operations are counted both in total and per training position. Totals differ between ranks after a rank resumes
-        from the script's checkpoint, and per-position counts differ if ranks accumulate different numbers of batches.
+        To match calls across ranks, they are counted both in total and since `position` (the training loop's progress)
+        last changed. Neither count suffices: totals differ after one rank resumes from a checkpoint, and the second
+        count differs if ranks accumulate different numbers of batches.
         """
         self._operation_counts[sequence] += 1
         position_key = f"{sequence} by position"
@@ -51,7 +52,7 @@ class WaitTracker:
         return WaitContext(self, Wait(operation, needs, sequence_numbers, True), self._thread_id)
 
     def begin_p2p(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> WaitContext:
-        """Record a `send` or `recv`. A `recv` from any source depends on no specific rank and can match any `send`."""
+        """Record the start of a `send` or `recv` for deadlock detection. `peer=None` means a `recv` from any rank."""
         if peer is None:
             self.begun[f"any message to {rank}"] = ()
             return WaitContext(self, Wait(operation), self._thread_id)
@@ -72,7 +73,7 @@ class WaitTracker:
 
 
 class WaitContext:
-    """Marks the process as blocked on an operation, if entered by the given thread (by any thread for None)."""
+    """Marks the process as blocked on a communication operation. If `thread` is set, other threads are ignored."""
 
     def __init__(self, waits: WaitTracker, wait: Wait, thread: int | None) -> None:
         self._tracker = waits

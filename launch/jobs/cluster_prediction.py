@@ -1,4 +1,4 @@
-"""Predicts a job's inter-node traffic and step time without training, from its schedule and the simulated clock."""
+"""Predicts a job's inter-node traffic and step time by simulating its communication, without training."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _ROUNDS, _MAX_STEPS = 60, 2000
-"""Limits on the simulated communication rounds and steps. 60 rounds are whole periods of most dynamic topologies."""
+"""Caps on the simulation's length. 60 communication rounds are a multiple of most time-varying topologies' periods."""
 _NUM_SAMPLED_PUSHES = 2**13
 _DUMMY_MODEL_NUMEL = 2**24
 
@@ -54,7 +54,9 @@ class Prediction(NamedTuple):
 
 
 def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
-    """Predict a built-in method's traffic and step time. If `flat` is None, `cluster.model_size` should give the size.
+    """Predict the inter-node traffic and step time of a distributed algorithm on a simulated cluster.
+
+    The model size comes from the flattened weights `flat`, or from `cluster.model_size` if `flat` is None.
 
     Raises:
         UserError: the method depends on the wall clock, or the cluster does not suit the number of workers.
@@ -79,7 +81,7 @@ def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str |
         cluster = SimulateConfig(step_time=1.0, workers_per_node=config.run.workers // nodes)
         try:
             return predict(config, options, cluster, None).node_bytes
-        except UserError:  # unpredictable: the method adapts to the network, or needs a fixed worker count
+        except UserError:  # the algorithm depends on real network timing, or rejects this worker count
             return math.nan
 
     ddp_bytes = node_bytes(run, FullySyncConfig())
@@ -127,7 +129,7 @@ class _CommunicationDryRun(SynchronousClock):
         return np.bincount(sources[sources != targets], minlength=self._cluster.nodes) * self.simulated_bytes(nbytes)
 
     def predict_all_reduce(self, split: str | list[float] | None) -> Prediction:
-        """Predict gradient all-reduce. `split` gives the workers' relative batch sizes, or None for plain DDP."""
+        """Predict the cost of gradient all-reduce. `split` gives each worker's share of the batch; None means DDP."""
         flat = self._flat_params
         speeds = 1 / self._mean_step_seconds() if split == "auto" else np.ones(len(self._ranks))
         split_weights = np.array(split) if isinstance(split, list) else speeds
@@ -172,7 +174,7 @@ class _CommunicationDryRun(SynchronousClock):
             sent_bytes += self._bytes_by_node(*traffic.senders_and_receivers(), nbytes)
 
     def predict_gossip(self, options: GoSGDConfig) -> Prediction:
-        """Predict GoSGD. Its workers never wait: they skip the messages that the link cannot carry."""
+        """Predict traffic and step time for asynchronous gossip, which skips messages when the network is saturated."""
         nbytes = options.message_bytes(self._flat_params.dimension, self._flat_params.vector.dtype)
         push_rate = min(options.first_rho, len(self._ranks) - 1)
         broadcast_s = push_rate * self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
@@ -190,7 +192,7 @@ class _CommunicationDryRun(SynchronousClock):
         )
 
     def _sample_pushes(self, options: GoSGDConfig, pushes_per_step: int) -> Iterator[tuple[int, int]]:
-        """Yield sampled (sender, receiver) pairs. If no peer is chosen, the receiver is the sender itself."""
+        """Yield (sender, receiver) ranks of simulated gossip messages. An unsent message has receiver == sender."""
         peer_policy = UNIFORM if options.peers == ADAPTIVE else options.peers
         generator = random.Random(0)
         for rank in self._ranks:
@@ -235,7 +237,7 @@ class _CommunicationDryRun(SynchronousClock):
 
 
 def _initial_rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
-    """Return the first communication rounds of a schedule, as (mixing operation, steps between rounds) pairs."""
+    """Return the first rounds of weight averaging to simulate, as (operation, steps between rounds) pairs."""
     if callable(rule.move):
         exchanges = rule.search(2 * _ROUNDS)
         period = list(zip(exchanges.moves, exchanges.intervals, strict=True))

@@ -42,7 +42,7 @@ PER_HOST_KEYS = (
     "run.tensorboard",
     "run.loggers",
 )
-"""Config keys that may differ between hosts, in addition to paths."""
+"""Config keys that a host may override when it joins a running job. File paths may always be overridden."""
 
 
 def plan_with_host_settings(
@@ -51,7 +51,7 @@ def plan_with_host_settings(
     """Apply this host's settings to a running job's configuration, and validate the result.
 
     Args:
-        whole: this host's full configuration, if any (as with `--listen`). It is used instead of `overrides`.
+        whole: a complete local config. If given, its differences from the job's config replace `overrides`.
 
     Raises:
         UserError: a job-wide setting is overridden, or this host's model or data differ from the job's.
@@ -111,7 +111,7 @@ def _reject_job_wide_overrides(differences: dict[str, Any], job_config: RunConfi
 
 
 def _grad_accum_overrides(config: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
-    """Return overrides that use gradient accumulation to keep the job's samples per step with another batch size."""
+    """If this host uses a different batch size, return gradient accumulation overrides that keep the effective size."""
     batch_size = _flatten_config(config).get("data.batch_size")
     if batch_size == _flatten_config(job_config).get("data.batch_size"):
         if config.train.grad_accum_steps != job_config.train.grad_accum_steps:
@@ -131,7 +131,7 @@ def _grad_accum_overrides(config: RunConfig, job_config: RunConfig, job: JobDesc
 
 
 def _plan_in_local_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
-    """Plan the job on this host. The run directory must be empty or already belong to the same run."""
+    """Build a joining host's launch plan. Its output directory must be empty, or left over from the same run."""
     directory = RunDirectory(resolve_run_dir(loaded, NOT_RESUMED))
     is_rejoining = job.owns_directory(directory)
     if not is_rejoining and directory.path.is_dir() and any(directory.path.iterdir()):

@@ -28,7 +28,7 @@ def format_override(key: str, value: Any) -> str:
 
 
 def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> LoadedConfig[RunConfig]:
-    """Fill in every key that the user has not set with its stored value instead of the default.
+    """When resuming, give every config key that the user has not set its value from the saved run, not the default.
 
     Raises:
         ConfigError: a stored value conflicts with a value that the user has set.
@@ -49,13 +49,13 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
     except ValidationError as error:
         source = f"{given.path} with the stored settings of the run"
         raise ConfigError(*(f"{source}: {problem.text}" for problem in collect_problems(error, RunConfig))) from None
-    # Do not warn when resuming from config.resolved.yaml: it lacks only the keys that a newer release has added.
+    # No warning is needed if the user passed the run's own saved config, which omits only newly introduced keys.
     notices = [] if given.path.name == RESOLVED_CONFIG_FILE else _kept_settings_warnings(given.config, config)
     return dataclasses.replace(given, config=config, data=raw_config, warnings=[*given.warnings, *notices])
 
 
 def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[str]:
-    """Warn about stored settings that replace defaults: a user who deletes a key may expect it to be reset.
+    """Warn that keys omitted on resume keep their saved values, since the user may expect them to reset to defaults.
 
     The `run` section is excluded, because users rarely repeat `--workers` or logging intervals when resuming.
     """
@@ -71,7 +71,7 @@ def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> It
     explicit_keys = set(requested.model_fields_set)
     alternatives = getattr(requested, "alternatives", ())
     if any(name in explicit_keys and getattr(requested, name) is not None for name in alternatives):
-        explicit_keys.update(alternatives)  # of mutually exclusive keys (epochs, steps), do not restore the other
+        explicit_keys.update(alternatives)  # e.g. if the user sets `epochs`, do not restore the saved `steps`
     stored_values = stored.model_dump()
     for name in _shared_options(requested, stored):
         value, stored_value = getattr(requested, name, None), getattr(stored, name)
@@ -83,9 +83,9 @@ def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> It
 
 
 def _shared_options(requested: BaseModel, stored: BaseModel) -> list[str]:
-    """Return the stored option names that also apply to the new section, which may select a different component."""
+    """Return the saved options that the new config section also accepts, even if it names, say, another optimizer."""
     if _is_same_component(requested, stored):
-        return [name for name, _ in stored]  # includes a custom component's extra arguments
+        return [name for name, _ in stored]  # also yields the free-form arguments of user-defined classes
     fields, stored_fields = type(requested).model_fields, type(stored).model_fields
     shared_names = [name for name in fields if name in stored_fields]
     return [name for name in shared_names if fields[name].annotation == stored_fields[name].annotation]
@@ -100,7 +100,7 @@ def _is_same_component(requested: Any, stored: Any) -> bool:
 
 
 def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
-    """Pair each nested config section with its stored counterpart. List entries are matched by component."""
+    """Yield (key path, new section, saved section). List entries, e.g. regularizers, are paired by type, not index."""
     if isinstance(requested, BaseModel) and isinstance(stored, BaseModel):
         yield (name,), requested, stored
     elif isinstance(requested, list) and isinstance(stored, list):
@@ -113,9 +113,9 @@ def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[Key
 
 
 def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
-    """Return overrides that reset null exchange options to their defaults when a resume switches the method.
+    """If a resumed run changes `exchange.method`, return overrides that reset saved null options to their defaults.
 
-    For example, `persyn` with `tau` stores `rho: null`, which `gosgd` rejects.
+    An option that the old method left null may be required by the new method, such as the gossip rate `rho`.
     """
     new_values = {key.strip(): value.strip() for key, _, value in (override.partition("=") for override in overrides)}
     method = new_values.get("exchange.method")
@@ -129,7 +129,7 @@ def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list
 
 
 def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
-    """Return a message for each key whose value differs from the stored value."""
+    """Return a message for each config key that differs between the saved run and the job that resumes it."""
     old_values, new_values = (flatten(config.model_dump(mode="json")) for config in (stored, run))
     messages = []
     for key, value in new_values.items():

@@ -18,7 +18,7 @@ from gosgd.utils.errors import UserError
 
 
 def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | None:
-    """Return the checkpoints' fitted preprocessing, if any. Raise `UserError` if a new option would change it."""
+    """Return the data preprocessing that the resumed model was trained with. Reject options that would change it."""
     stored = stored_config(directory)
     if stored is None or not any(directory.checkpoints.rglob("*.safetensors")):
         return None

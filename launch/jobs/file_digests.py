@@ -1,4 +1,4 @@
-"""Hashes a run's code and data, so that runs with different files are never grouped as seeds of one experiment."""
+"""Hashes a run's code and data files, so that reports average only over runs that used identical files."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 
 PATH_KEY_REGEX = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
 """Matches config keys whose values are file paths, which may differ between hosts."""
-DIGEST_SEPARATOR = ">"  # separates the successive digests of a file that changed during a run
+DIGEST_SEPARATOR = ">"  # a file that was edited during a run is recorded as "old_hash>new_hash"
 _IMPORT_PATH_PATTERN = re.compile(r"[\w.]+:[\w.]+")
 _OTHER_FILE_KEYS = ("exchange.schedule", "data.labels", "data.test_labels")
 
@@ -22,7 +22,7 @@ def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
     """Return a digest of each user module, data file and mixing matrix file referenced by the configuration.
 
     Args:
-        output: the run or sweep directory. Paths that contain it are skipped, because every run modifies them.
+        output: the output directory. It and its parent folders are not hashed, because every run writes to them.
     """
     is_builtin_dataset = isinstance(run.data, FilesConfig)  # `data.root` may also hold unrelated datasets
     settings = flatten(run.model_dump(mode="json", exclude={"data": {"root"}} if is_builtin_dataset else None))
@@ -32,7 +32,7 @@ def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
         value for key, value in string_settings.items() if PATH_KEY_REGEX.fullmatch(key) or key in _OTHER_FILE_KEYS
     ]
     paths = {path: path for path in referenced_paths if not output.resolve().is_relative_to(Path(path).resolve())}
-    # Skip data files that are referenced only in source code, because they may be outputs.
+    # Hash only data paths from the config. Paths that appear as string literals in user code may be output files.
     return LocalFiles.from_components(modules, {}).code | LocalFiles.from_components([], paths).data
 
 
@@ -42,7 +42,7 @@ def recorded_digests(directory: RunDirectory) -> dict[str, str]:
 
 
 def merge_digests(stored_digests: dict[str, str], current_digests: dict[str, str]) -> dict[str, str]:
-    """Append the new digest of each changed file, so that the run is not grouped with runs of a single version."""
+    """Merge file hashes, recording a changed file as "old>new" to show that the run trained on both versions."""
     merged_digests = current_digests | stored_digests
     for name, digest in current_digests.items():
         if not merged_digests[name].endswith(digest):

@@ -34,7 +34,7 @@ class ScriptCommand(Protocol):
 
 
 def imported_names(tree: ast.AST, package: Sequence[str]) -> list[str]:
-    """Return the absolute names imported by a module in `package`. Names may refer to attributes as well as modules."""
+    """Return the absolute dotted names that a parsed module imports, resolving relative imports against `package`."""
     names = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -97,7 +97,7 @@ def uses_gosgd(script: ScriptCommand) -> bool:
 
 @functools.cache
 def _is_unrelated_library(package: Path) -> bool:
-    """Return whether a package is large and never mentions gosgd. Parsing diffusers, say, would take many seconds."""
+    """Return whether a package is large and never mentions gosgd, so that the slow import scan can skip it."""
     files = [file for file in package.rglob("*.py") if os.access(file, os.R_OK) and file.is_file()]
     return len(files) > _MAX_PARSED_FILES and not any(_GOSGD_NAME_REGEX.search(file.read_bytes()) for file in files)
 

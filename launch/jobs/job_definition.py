@@ -1,7 +1,7 @@
 """The interface between launchers and the workload they run, which is a YAML configuration or a user script.
 
-A `JobDefinition` holds the command-line arguments and builds a `JobPlan` for each launch mode (new job, joining a job,
-torchrun). It is independent of the rendezvous mechanism.
+A `JobDefinition` holds the command-line arguments. Validating it produces a `JobPlan`, which has everything needed to
+start the workers, whether for a new job, for joining a running job, or under torchrun.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class JobPlan(JobSpec):
 
     loaded: LoadedConfig[Any]
     description: str  # the serialized configuration, which is sent to joining hosts
-    encoding: str | None = None  # the fitted data preprocessing as JSON, shared by all hosts; None for a script
+    encoding: str | None = None  # JSON of the input preprocessing and class names; None for a user script
 
     def prepare_directory(self) -> None:
         """Create the run directory, and write the configuration that the workers read."""
@@ -56,7 +56,7 @@ class JobPlan(JobSpec):
 
 @dataclass(frozen=True, kw_only=True)
 class JobDefinition(ABC):
-    """The command line of `gosgd train` or `gosgd run`. Its methods raise a `UserError` if the job cannot start."""
+    """A job as given on the command line. The `plan_*` methods validate it, raising `UserError` if it cannot start."""
 
     command: ClassVar[str]  # the subcommand: `train` or `run`
     workers: int | None  # the value of `--workers`, or the world size under torchrun
@@ -64,17 +64,17 @@ class JobDefinition(ABC):
 
     @abstractmethod
     def plan_new(self, job: Job | None = None) -> JobPlan:
-        """Validate and plan a new job. Under torchrun, `job` is rank 0's `Job`."""
+        """Validate a new job and return its launch plan. Only under torchrun is `job` (rank 0's context) passed."""
 
     @abstractmethod
     def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> JobPlan:
-        """Validate and plan adding workers to a job that is running on this host."""
+        """Return the launch plan for adding `workers` more workers to a job that is running on this host."""
 
     @abstractmethod
     def plan_to_join(self, job: JobDescription) -> tuple[JobPlan, int]:
-        """Plan joining a remote job with this host's settings. Return the plan and the number of local workers.
+        """Return the launch plan for joining a job on another host, and the number of workers to start locally.
 
-        The plan's `workers` field is the remote job's worker count.
+        `plan.workers` is the running job's initial world size, not the local count.
         """
 
     @abstractmethod
@@ -86,16 +86,16 @@ class JobDefinition(ABC):
 
     @abstractmethod
     def plan_from_directory(self, directory: RunDirectory, resume: bool, job: Job) -> JobPlan:
-        """Plan this host's part of a torchrun job whose run directory is already prepared."""
+        """Under torchrun, return this host's launch plan, using the config already saved in the run directory."""
 
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Train directly in this torchrun process and return the exit code. The default, None, requests a supervisor.
+        """Train in the process that torchrun started and return the exit code, or None to have gosgd spawn workers.
 
         Args:
-            plan: None except on rank 0.
-            fork_server: None except in the process that would become the supervisor.
+            plan: the validated job on rank 0; None on other ranks.
+            fork_server: the helper process for forking workers on local rank 0; None on other ranks.
         """
         return None
 

@@ -20,26 +20,26 @@ _COMPARED_PACKAGES = ("gosgd", "torch")
 class JobDescription(BaseModel):
     """Immutable description of a running job, published for joining hosts."""
 
-    id: str  # random job ID
+    id: str  # random ID of this launch; a resumed run gets a new one
     run: str  # random run ID, which is preserved on resume
     versions: dict[str, str]  # package versions that must match on all hosts
     command: str  # the subcommand: `train` or `run`
     description: str  # the serialized configuration
-    capacity: int  # maximum number of ranks
+    capacity: int  # maximum world size, including workers that join later
     workers: int  # initial world size
     steps: int  # planned steps per worker
     samples: int  # samples per worker and step
     parameters: int  # number of elements in the flat weight vector
     files: LocalFiles = LocalFiles()  # digests of the first host's code and data
-    encoding: str | None = None  # the fitted data preprocessing as JSON
+    encoding: str | None = None  # JSON of the input preprocessing and class names, which all hosts must share
 
     def owns_directory(self, directory: RunDirectory) -> bool:
-        """Return whether the directory was last used for the same run, possibly before a resume."""
+        """Return whether `directory` holds earlier output of this training run, judging by the run ID saved in it."""
         return previous_membership(directory).get("run") == self.run
 
 
 def previous_membership(directory: RunDirectory) -> dict[str, str]:
-    """Return the address, run ID and host recorded when this run directory last took part in an elastic job."""
+    """Return the rendezvous address, run ID and host ID that the last elastic job saved in `directory`, if any."""
     return dict(directory.read_environment().get("hosts", {}))
 
 
@@ -49,10 +49,10 @@ class TorchrunJobInfo(BaseModel):
     config: str  # the resolved configuration as YAML
     versions: dict[str, str]
     directory: str  # absolute path of the run directory on rank 0's host
-    identity: str  # the run directory's identifier
+    identity: str  # unique ID of the run, which is preserved on resume
     resume: bool
     files: LocalFiles = LocalFiles()  # digests of the code and data on rank 0's host
-    encoding: str | None = None  # the fitted data preprocessing as JSON
+    encoding: str | None = None  # JSON of the input preprocessing and class names, which all hosts must share
 
     def check_settings(self, own: Config, origin: str, may_differ: Collection[str] = ()) -> None:
         """Check that this host's configuration, loaded from `origin`, matches rank 0's.

@@ -20,10 +20,10 @@ NCCL_BYTES_PER_RANK = 33 * MIB  # NCCL's baseline /dev/shm usage; GPUs without p
 def library_shm_bytes(
     run: RunConfig, data: Data, workers: int, gpus: int, loader_workers: int | None = None
 ) -> dict[str, int]:
-    """Return the peak /dev/shm usage in bytes, by purpose, for a host with this many workers and GPUs.
+    """Return one host's peak /dev/shm bytes for training batches, evaluation batches and NCCL.
 
     Args:
-        loader_workers: workers per `DataLoader` on the target host, if that differs from this machine.
+        loader_workers: overrides the `DataLoader`s' `num_workers`, when estimating for a different machine.
     """
     num_processes = workers * run.train.processes
     is_synchronous = get_method_traits(run).steps_together
@@ -61,7 +61,7 @@ def format_shm_usage(needs: Mapping[str, int]) -> str:
 
 
 def check_library_shm(needs: Mapping[str, int], messages: int) -> None:
-    """Raise a `UserError` if /dev/shm cannot hold `library_shm_bytes` plus the exchange's message buffers."""
+    """Raise a `UserError` if /dev/shm cannot hold `needs` (NCCL, DataLoaders) plus `messages` bytes of send buffers."""
     if not needs:
         return
     usage = shutil.disk_usage(DEV_SHM)

@@ -33,7 +33,7 @@ from gosgd.utils.errors import UserError
 
 
 class _LoadRequest(NamedTuple):
-    """The arguments of `read` and the parsed config, which is kept because a piped file cannot be read again."""
+    """The inputs of `read_run_config`, kept to reload a config on resume. A piped config cannot be read twice."""
 
     recipe: str | None
     overrides: Sequence[str]
@@ -52,24 +52,25 @@ def read_run_config(
     """Load a configuration.
 
     Args:
-        config: a YAML file or the name of a recipe.
+        config: a YAML file or the name of a built-in config (recipe).
         overrides: `key=value` strings.
         workers: replaces `run.workers`.
         resume: `never`, `auto`, or the directory of an earlier run. If there is a run to resume, each key that the user
             has not set keeps its stored value.
 
     Raises:
-        UserError: the configuration is invalid, a custom component is not found, there are more workers than
-            `run.max_workers`, or a later release wrote the run.
+        UserError: the configuration is invalid, a user-defined class cannot be imported, there are more workers than
+            `run.max_workers`, or a newer gosgd version wrote the run.
     """
     add_working_directory_to_path()
     seed_all(0)  # applying an override may import user code that draws random numbers
     if Path(config).name == RESOLVED_CONFIG_FILE:
-        RunDirectory(Path(config).parent).check_version()  # report a newer release, rather than its unknown keys
+        RunDirectory(Path(config).parent).check_version()  # otherwise a newer gosgd's config fails on unknown keys
     recipe = config if config in recipes() and not Path(config).is_file() else None
     initial_overrides = overrides
     if recipe and resume != NOT_RESUMED:
-        # Apply only the overrides that locate the run. The rest may be valid only for the stored version of the recipe.
+        # For now, apply only the overrides that determine the run directory. The others are applied later to the config
+        # saved there, and may be invalid for the current version of the built-in config.
         initial_overrides = [
             override for override in overrides if override.partition("=")[0].strip() in ("name", "run", "run.dir")
         ]
@@ -92,7 +93,7 @@ def reload_for_resume(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedCon
 
 
 def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
-    """Add the stored settings and the number of workers, and import the custom components."""
+    """Complete a parsed config: merge a resumed run's saved values, apply `--workers`, and import user classes."""
     loaded_config = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
     loaded, workers = _ReloadableConfig(**vars(loaded_config), request=request), request.workers
     run = loaded.config
@@ -103,10 +104,10 @@ def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConf
 
 
 def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
-    """Import all custom components, and raise one `ConfigError` that lists every failed import."""
+    """Import each `module:name` object in the config, and raise one `ConfigError` that lists every failed import."""
     import_errors: dict[str, UserError] = {}
     for section, path in custom_components(loaded.config):
-        seed_all(0)  # use the workers' seed, because a user module may split its data randomly at import time
+        seed_all(0)  # seed as the workers do, in case a user module splits its data randomly at import time
         try:
             import_object(path)
         except UserError as error:
@@ -147,16 +148,16 @@ def _with_workers(loaded: _ReloadableConfig, workers: int) -> _ReloadableConfig:
 
 
 def stored_config(directory: RunDirectory) -> RunConfig | None:
-    """Load the configuration of the run's most recent job, or return None if the directory is unused.
+    """Load the config that was last saved in a run directory, or return None if there is none.
 
     Raises:
-        UserError: the file is invalid, or a later release wrote the run.
+        UserError: the file is invalid, or a newer gosgd version wrote the run.
     """
     directory.check_version()
     if not directory.resolved.is_file():
         return None
     run = regularizer_setup.with_legacy_defaults(load(directory.resolved, [], RunConfig).config)
-    if not isinstance(run.exchange, MethodConfig):  # a custom exchange method
+    if not isinstance(run.exchange, MethodConfig):  # a user-defined algorithm has no legacy defaults to restore
         return run
     stored_keys = run.exchange.model_fields_set
     old_defaults = {key: value for key, value in run.exchange.earlier_values.items() if key not in stored_keys}
@@ -172,7 +173,7 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
         original_yaml = directory.read_original_config()
         if stored is None or _is_different_recipe(original_yaml, recipe):
             requested = _load_config(recipe, overrides, workers)
-        else:  # recipe values do not count as user-set, so the stored values take precedence
+        else:  # start from the run's saved config, so that the built-in config's values do not overwrite it
             dir_override = format_override("run.dir", str(directory.path))
             loaded_config = _load_config(
                 directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, dir_override], workers
@@ -182,22 +183,20 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
 
 
 def _is_different_recipe(text: str, recipe: str) -> bool:
-    """Return whether the run's original config `text` came from a different recipe."""
+    """Return whether the YAML `text` that a run was started with names a built-in config other than `recipe`."""
     name_match = re.search(r"^name: (\S+)$", text, re.MULTILINE)
     return name_match is not None and name_match[1] != recipe and name_match[1] in recipes()
 
 
 def resolve_run_dir(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
-    """Resolve the run directory from `--resume DIR`, `run.dir`, the location of a resolved config, or runs/NAME.
+    """Return the run's output directory: `--resume DIR`, `run.dir`, the folder of a saved config, or runs/NAME.
 
     Raises:
         UserError: the home directory does not exist, or `--resume` and `run.dir` point to different directories.
     """
     run = loaded.config
     config_dir, run_dir = RunDirectory(loaded.path.parent), run.run.dir
-    is_in_run_dir = (
-        loaded.path.name == RESOLVED_CONFIG_FILE and config_dir.job_number() >= 0
-    )  # False for a copied config
+    is_in_run_dir = loaded.path.name == RESOLVED_CONFIG_FILE and config_dir.job_number() >= 0
     if resume != NOT_RESUMED and is_in_run_dir and run_dir == load(loaded.path, [], RunConfig).config.run.dir:
         if resume == "auto":
             return config_dir.path
@@ -242,14 +241,14 @@ def build_model_for_planning(run: RunConfig, data: Data) -> nn.Module:
 
 
 def build_flat_parameters(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
-    """Build the model, and return the flat parameters that workers exchange together with the model."""
+    """Build the model. Return the flattened weights that workers send to each other, and the model itself."""
     model = build_model_for_planning(run, data)
     regularizers = regularizer_setup.build(run, model, data)
     return regularizer_setup.flatten_exchanged_weights(run, model, regularizers), model
 
 
 def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
-    """Yield (config section, import path) for every custom component."""
+    """Yield (config section, `module:name`) for each user-defined model, dataset, optimizer, etc. in the config."""
     for name, value in config:
         entries: list[Any] = value if isinstance(value, list) else [value]
         for entry in entries:
@@ -261,21 +260,22 @@ def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
 
 @contextlib.contextmanager
 def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -> Iterator[None]:
-    """Prefix user errors with the file and line of a section, or with the override that set it."""
+    """Re-raise input errors with the place where the config `section` was set: a YAML line or a CLI override."""
     try:
         yield
     except Exception as error:
         if not is_user_error(error):
             raise
         text = format_user_error(error)
-        if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # the message names its own config section
+        # If the message starts with a key such as `train.steps:`, point to that key's section instead.
+        if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):
             section = key_match[1]
         prefix = [str(loaded.path)] if section is None else _error_location(loaded, section, text)
         raise ConfigError(": ".join([*prefix, text])) from error
 
 
 def _error_location(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
-    """Return an error's prefix: the override that caused it, else the section's file and line (except in recipes)."""
+    """Return the location to show before a config error: the CLI override that caused it, or the YAML file and line."""
     section_prefix = [] if text.startswith(f"{section}.") else [section]
     for key, location in loaded.places.items():
         key_section, _, option = key.partition(".")
@@ -285,5 +285,5 @@ def _error_location(loaded: LoadedConfig[RunConfig], section: str, text: str) ->
             if text.startswith(f"{key}:") or (is_path and str(Path(str(value).removeprefix("~"))) in text):
                 return [location, *section_prefix]
     location = loaded.places[section]
-    is_in_recipe = Path(location).parent == RECIPES  # users cannot edit built-in recipes
+    is_in_recipe = Path(location).parent == RECIPES  # a line number in a built-in config would not help the user
     return section_prefix if is_in_recipe else [location, *section_prefix]

@@ -22,9 +22,9 @@ from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, mo
 _BLOCK_BYTES = 1 << 16
 _SAMPLED_BLOCKS = 64  # evenly spaced blocks hashed per file; files of up to 4 MiB are hashed in full
 _MAX_LISTED_FILES = 2000
-_MAX_HASHED_FILES = 32  # per folder; the remaining files contribute only their name and size to the digest
+_MAX_HASHED_FILES = 32  # files per folder whose content is hashed; for the rest, only name and size are hashed
 _MAX_MODULES = 500
-_GOSGD_PACKAGE = "gosgd"  # never hashed: in a source checkout it looks like user code and takes seconds to read
+_GOSGD_PACKAGE = "gosgd"  # excluded from hashing, since a source checkout would pass for user code and is slow to read
 _SYSTEM_DIRS = ("/dev/", "/etc/", "/proc/", "/sys/")
 _OUTPUT_NAME_PATTERN = re.compile(
     r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])"

@@ -22,7 +22,7 @@ from gosgd.utils.usable_memory import available_memory
 _NVIDIA_SMI_TIMEOUT_S = 10.0
 _GPU_COMPONENTS = ("weights", "frozen weights", "gradients", "optimizer")
 _HOST_COMPONENTS = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
-LAUNCHER_BYTES = 400 * 10**6  # memory of the launcher and fork server, including libraries shared with workers
+LAUNCHER_BYTES = 400 * 10**6  # RAM for the launcher's own processes, including libraries shared with workers
 _FORKED_PROCESS_BYTES, _SPAWNED_PROCESS_BYTES = 40 * 10**6, 200 * 10**6
 _MAX_OPTIMIZER_STATES = 4
 
@@ -35,12 +35,14 @@ def memory_per_worker(
     model: nn.Module | None = None,
     exact: bool = True,
 ) -> dict[str, int]:
-    """Estimate a worker's memory in bytes, by component, excluding activations and data.
+    """Estimate a worker's memory in bytes, by purpose (weights, gradients, ...), excluding activations and data.
 
-    `evaluation` is the published weight snapshot, which gossip workers allocate at startup. The evaluating worker needs
-    two more copies of the weights. `checkpoint` is the staging copy for asynchronous checkpointing.
-    `optimizer` is an upper bound for `muon` if `model` is None, because hidden-layer matrices need less state. With
-    `exact=False` it is an upper bound for all built-in optimizers, which saves about a second of building an optimizer.
+    The `evaluation` entry is the copy of the weights that a worker shares for evaluating the averaged model, and
+    `checkpoint` is the staging copy for asynchronous checkpointing.
+
+    Args:
+        model: used to find the layers for which Muon keeps less state. If None, Muon's state is overestimated.
+        exact: if False, use an upper bound for a built-in optimizer's state, since measuring it takes about a second.
     """
     weight_bytes = flat.vector.nbytes
     num_blocks = exchange.blocks_of(flat.dimension)
@@ -53,7 +55,7 @@ def memory_per_worker(
     else:
         optimizer_bytes = _MAX_OPTIMIZER_STATES * gradient_bytes
     publishes_snapshot = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
-    # A checkpoint copies the weights of a pending overlapped exchange twice: in state_dict() and in the writer.
+    # If communication overlaps with compute, a checkpoint copies the in-flight weights twice (state_dict and writer).
     in_flight_bytes = 2 * weight_bytes if exchange.exchange_delay() else 0
     return {
         "weights": weight_bytes,
@@ -67,13 +69,13 @@ def memory_per_worker(
 
 
 def process_memory(run: RunConfig, on_gpu: bool) -> int:
-    """Return the bytes that the processes of a worker need without a model and data."""
+    """Return the baseline RAM in bytes of one worker's Python processes, before they load a model or data."""
     is_fork = not on_gpu and os.environ.get(START_METHOD_ENV) != "spawn"
     return run.train.processes * (_FORKED_PROCESS_BYTES if is_fork else _SPAWNED_PROCESS_BYTES)
 
 
 def add_replica_memory(components: dict[str, int], replicate: int) -> dict[str, int]:
-    """Add the memory of a worker's additional replicas, each of which holds a model and an optimizer."""
+    """Extend a worker's memory estimate to `replicate` DDP processes, each with its own model and optimizer."""
     if replicate == 1:
         return components
     return components | {
@@ -82,7 +84,7 @@ def add_replica_memory(components: dict[str, int], replicate: int) -> dict[str, 
 
 
 def host_memory_components(components: dict[str, int]) -> dict[str, int]:
-    """Return the memory components that stay in host memory when a worker trains on a GPU."""
+    """Return the entries of a memory estimate that occupy CPU RAM even when the worker trains on a GPU."""
     return {name: components.get(name, 0) for name in _HOST_COMPONENTS}
 
 
@@ -126,8 +128,8 @@ def check_memory(
 
     Args:
         on_gpu: whether the workers train on GPUs, in which case only their host-side buffers count.
-        elsewhere: number of remote workers whose published weights the evaluating worker copies.
-        shared: bytes needed once per host.
+        elsewhere: number of workers on other hosts whose weights are copied to this host for evaluation.
+        shared: bytes needed once per host rather than per worker, such as for the launcher process.
     """
     remote_bytes, free_bytes = elsewhere * components["evaluation"], available_memory()
     host_bytes = shared + 2 * components["weights"] + remote_bytes

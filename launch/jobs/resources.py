@@ -42,7 +42,7 @@ class Resources(NamedTuple):
 
 
 def with_periodic_checkpoints(run: RunConfig) -> RunConfig:
-    """Set a default `run.checkpoint_every`. It is independent of the dataset, which may exist only on the cluster."""
+    """Default `run.checkpoint_every` to a tenth of `train.steps` (clamped), or to a constant for epoch-based runs."""
     if "checkpoint_every" in run.run.model_fields_set:
         return run
     interval = _DEFAULT_CHECKPOINT_INTERVAL
@@ -63,7 +63,7 @@ def required_memory(
 ) -> int:
     """Estimate one host's memory requirement in bytes, including shared memory, rounded up to whole GiB.
 
-    The launcher has loaded the same libraries and data as a worker will, so its peak memory is the worker's baseline.
+    This process has loaded the same libraries and data as a worker will, so its peak RAM serves as a worker's baseline.
 
     Args:
         cpus: the host's CPU count; defaults to `required_cpus`.
@@ -76,7 +76,7 @@ def required_memory(
     shm_bytes = sum(library_shm_bytes(run, data, workers, gpus, auto_loaders).values())
     process_bytes = peak_memory() + loader_bytes + (_TORCH_COMPILE_BYTES if run.train.compile else 0)
     if on_gpus:
-        # The model is first built in host memory, and messages fall back to host memory without CUDA IPC.
+        # GPU workers also need CPU RAM, to build the model and to hold message buffers if CUDA IPC is unavailable.
         process_bytes += _CUDA_LIBRARY_BYTES + usage["weights"] + usage.get("frozen weights", 0)
         worker_bytes = sum(host_memory_components(usage).values()) + usage["exchange"]
     else:

@@ -23,7 +23,7 @@ from gosgd.trainers.data.files.downloads import MissingFilesError
 
 
 def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
-    """Check a job, and print its warnings and its regularized layers.
+    """Validate a config without training. Print any warnings, and the layers that each regularizer applies to.
 
     Raises:
         UserError: `gosgd train` would reject the job on any host that has the same files.
@@ -48,7 +48,7 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
 
 
 def _describe_missing_recipe_data(loaded: LoadedConfig[RunConfig]) -> str | None:
-    """Return a message if a recipe's placeholder data path does not exist and has not been overridden."""
+    """Return a message if a built-in config still points to its placeholder data path and that path does not exist."""
     if loaded.path.parent != RECIPES:
         return None
     recipe_data_config = load(loaded.path, [], RunConfig).config.data

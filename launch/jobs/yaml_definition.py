@@ -1,4 +1,4 @@
-"""The `JobDefinition` for `gosgd train`, which trains from a YAML file or a recipe."""
+"""Validates and launches `gosgd train` jobs, which are defined by a YAML file or a built-in config."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class YamlJobDefinition(JobDefinition):
-    """The command line of `gosgd train`."""
+    """The parsed arguments of `gosgd train`, with methods to validate and launch the job."""
 
     command = "train"
-    config: str | None  # a YAML file or a recipe name; None with `--join`
+    config: str | None  # a YAML path or a built-in config's name; None when joining a job, which supplies the config
     overrides: Sequence[str]
-    callback: SupervisorCallback | None = None  # defaults to printing the workers' warnings
+    callback: SupervisorCallback | None = None  # hooks called while workers run; the default prints their warnings
     _stderr_recorder: StderrRecorder = field(default_factory=StderrRecorder, compare=False, repr=False)
 
     def read(self) -> LoadedConfig[RunConfig]:
@@ -51,7 +51,7 @@ class YamlJobDefinition(JobDefinition):
             with self._stderr_recorder.recording():
                 return make_plan(loaded, self.resume)
         plan = make_plan(self.read(), self.resume, local_world_size=len(job.local_ranks), job=job.directory)
-        # Choose where shared tensors are stored now, because a torchrun job may have no supervisor to do so.
+        # Pick the directory for shared tensors here, since gosgd's supervisor, which normally does so, may not run.
         choose_tensor_directory(plan.shared_memory, job.directory)
         return plan
 
@@ -86,7 +86,7 @@ class YamlJobDefinition(JobDefinition):
     def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
         """Check this host's configuration against rank 0's, and prepare a run directory at the same path."""
         directory = RunDirectory(proposal.directory)
-        if proposal.resume:  # unset keys take their stored values, as on worker 0's host
+        if proposal.resume:  # merge in the run's saved config as rank 0 did, so that the two configs can be compared
             overrides = [*self.overrides, format_override("run.dir", proposal.directory)]
             loaded = replace(self, overrides=overrides, resume="auto").read()
         else:
@@ -118,7 +118,7 @@ class YamlJobDefinition(JobDefinition):
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Train in this process, leaving restarts to torchrun. Return None if the method needs gosgd's supervisor."""
+        """Train in this torchrun process. Return None for fault-tolerant algorithms, whose workers gosgd restarts."""
         loaded = _load_resolved_config(directory)
         if is_child_of_torchrun() and load_method_traits(loaded).survives_any_loss:
             return None

@@ -94,7 +94,7 @@ from gosgd.utils.usable_memory import allocated_memory
 
 @dataclass(frozen=True, kw_only=True)
 class YamlPlan(JobPlan):
-    """A validated YAML job."""
+    """Everything needed to start the workers of a `gosgd train` job whose config has been validated."""
 
     loaded: LoadedConfig[RunConfig]
     exchange: MethodConfig
@@ -109,7 +109,7 @@ class YamlPlan(JobPlan):
         return f"run.{name}"
 
     def prepare_directory(self) -> None:
-        """Prepare the run directory and record file digests, keeping earlier digests when resuming from checkpoints."""
+        """Create the run directory, save hashes of the code and data files, and warn if any changed before a resume."""
         has_checkpoints = any(self.directory.checkpoints.glob("*/*.safetensors"))
         previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
         super().prepare_directory()
@@ -123,12 +123,12 @@ class YamlPlan(JobPlan):
                 )
 
     def record_held_out_digest(self) -> None:
-        """Store the held-out data's digest for the workers, unless another launcher has already stored it."""
+        """Save the validation set's hash once, so workers can tell if an earlier best score used the same data."""
         if self.criterion is not None and "held_out_digest" not in self.directory.read_environment():
             self.directory.update_env_file(held_out_digest=self.criterion.held_out_digest)
 
     def on_workers_started(self) -> None:
-        """Record the files that have changed since the job began, because the new processes may have read them."""
+        """Rehash the code and data files, since a newly started worker may have loaded versions edited since launch."""
         if old_digests := recorded_digests(self.directory):
             new_digests = file_digests(self.run, self.directory.path)
             if (digests := merge_digests(old_digests, new_digests)) != old_digests:
@@ -148,7 +148,7 @@ class YamlPlan(JobPlan):
         return fallback_to_host_memory(output, "exchange.memory=host")
 
     def check_joinable(self, flag: str) -> None:
-        """Reject joining workers if the job uses `data.partition` or simulated time."""
+        """Raise a `UserError` if no workers can be added, because the data is partitioned or the job is simulated."""
         check_one_host(self.run, flag)
         if split_options(self.run.data).partition is not None:
             raise UserError(
@@ -181,7 +181,7 @@ class YamlPlan(JobPlan):
         return f"{self.directory.path}: the run is finished; raise {duration_key} to continue it"
 
     def describe(self) -> str:
-        """Return one line for `gosgd train --dry-run`."""
+        """Return the one-line job summary that `gosgd train --dry-run` prints."""
         steps_text = f"{self.steps:,} steps each"
         if self.run.train.epochs and isinstance(split_options(self.run.data).partition, OwnConfig):
             steps_text += " if all shards are as large as the first"
@@ -201,7 +201,7 @@ def hash_user_files(run: RunConfig) -> LocalFiles:
 
 
 class Components(NamedTuple):
-    """The launcher's copies of the objects that each worker will build. The model may be on the meta device."""
+    """The dataset, model, etc., built before launch to validate the config. The model may be on the meta device."""
 
     method: type[Exchange]
     exchange: MethodConfig
@@ -230,7 +230,7 @@ def check_settings(
         loggers.check_logger_names(run.run.loggers)
     with locate_errors(loaded, "train"):
         _check_parallelism(run, method, exchange)
-        # A run that already had conflicting `train.monitor` settings may resume, since older releases allowed them.
+        # Older gosgd versions accepted conflicting `train.monitor` options, so let runs saved with them resume.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
     return method, exchange
@@ -245,7 +245,8 @@ def build_components(
     """Build the data, model and regularizers, running all checks that are independent of the host and run directory.
 
     Args:
-        encoding, stored: the encoding and the configuration of the run that the job resumes.
+        encoding: existing input preprocessing to reuse, such as a resumed run's, instead of fitting it again.
+        stored: the saved config of the run being resumed, if any.
 
     Raises:
         UserError: a component cannot be built, or an option is out of range.
@@ -265,7 +266,7 @@ def build_components(
         model = build_model_for_planning(run, data)
         # Skip the CPU forward pass in GPU jobs, whose model may need a GPU, unless lazy layers must get their shapes.
         if needs_forward_check(run) and (not accelerators or any(map(is_lazy, model.parameters()))):
-            with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels accept only 16 bits
+            with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels require fp16 or bf16
                 check_forward_pass(run, task, model, data.example(), data)
     with locate_errors(loaded, "train"):
         warm_start = [] if run.train.init_from is None else WarmStart(run, model).describe(data.encoding())
@@ -278,7 +279,7 @@ def build_components(
             warm_start += [f"warning: train.init_from: {text}" for text in personal_layer_warnings(run, model, flat)]
     with locate_errors(loaded):
         steps = step_count(run, batches)
-        # Test building the optimizer (about 1 s) only if it can fail: with regularizers, param groups or custom code.
+        # Build a throwaway trainer to catch optimizer errors early. This takes about 1 s, so skip it for plain configs.
         if run.regularizers or run.optimizer.groups or any(custom_components(run)):
             LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
     with locate_errors(loaded, "optimizer"):
@@ -311,7 +312,7 @@ def print_component_notices(run: RunConfig, components: Components, has_checkpoi
     ]:
         if warning:
             print_message(f"warning: {one_line(warning)}")
-    if has_checkpoint:  # the checkpoint replaces the initial weights, so warm-start messages do not apply
+    if has_checkpoint:  # a checkpoint overwrites the pretrained weights, so skip the messages about them
         return
     for line in components.warm_start:
         print_message(one_line(line))
@@ -329,7 +330,7 @@ def make_plan(
     components: Components | None = None,
     encoding: Encoding | None = None,
 ) -> YamlPlan:
-    """Check a job by building the data, model and regularizers of its workers.
+    """Validate a job by building its dataset, model and regularizers once, and return the plan for launching it.
 
     A resumed run keeps its stored settings unless the user overrides them. Changes and a dataset summary are printed.
 
@@ -338,7 +339,7 @@ def make_plan(
         workers: number of workers to start; `run.workers` by default.
         local_world_size: number of workers on this host; `run.workers` by default.
         job: shared-memory directory of the job, if it exists already.
-        encoding: the job's data encoding, if the job is already running.
+        encoding: the input preprocessing of the running job that is being joined, reused instead of being fitted again.
 
     Raises:
         UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
@@ -351,7 +352,7 @@ def make_plan(
         raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
     directory.check(resume != NOT_RESUMED)
     gpus = visible_gpu_count(run)
-    if run.run.device == "cuda" and not gpus:  # workers do the full check, to avoid initializing CUDA here
+    if run.run.device == "cuda" and not gpus:  # only count GPUs, to avoid initializing CUDA in the launcher
         require_gpu()
     uses_gpus = gpus > 0
     if encoding is None and resume != NOT_RESUMED:
@@ -408,13 +409,14 @@ def make_plan(
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     print_component_notices(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
-    # Computing exchange warnings advances a stateful mixing schedule. Skip them under torchrun, as this process trains.
+    # Under torchrun this process goes on to train, so skip the topology warnings: computing them calls the user's
+    # topology function, which may be stateful.
     print_config_warnings(loaded, exchange if job is None else None)
     return plan
 
 
 def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> SelectionCriterion | None:
-    """Return the criterion for selecting the best model, or None without `train.monitor`.
+    """Return how checkpoints are scored to pick the best model, or None if `train.monitor` names no metric.
 
     Raises:
         UserError: the best model saved by an earlier job is corrupt.
@@ -430,7 +432,7 @@ def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirect
 
 
 def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
-    """Return whether the data settings, the task and the user's files are unchanged since the previous job."""
+    """Return whether the `data` and `task` config sections and the user's files match those of the saved run."""
     stored, old_digests = stored_config(directory), recorded_digests(directory)
     if stored is None:
         return False
@@ -472,7 +474,7 @@ def _check_same_clock(run: RunConfig, directory: RunDirectory) -> None:
 
 
 def _final_model_bytes(run: RunConfig, model: nn.Module, flat: FlatParameters) -> int:
-    """Return the size of the weights in final/. An adapter is saved without its pretrained base."""
+    """Return the bytes needed to save the final model. With LoRA, the frozen pretrained weights are not saved."""
     only_adapter = isinstance(run.model, PretrainedConfig) and has_adapter(model)
     return sum(weight.nbytes for weight in model.parameters() if weight in flat or not only_adapter)
 
@@ -489,7 +491,8 @@ def _required_shared_memory(
 ) -> int:
     """Return the shared memory in bytes for starting `new_workers` of this host's `local_workers` workers."""
     buffer_location = exchange.message_memory()
-    # Reserve no /dev/shm fallback for GPU message buffers in a single-node torchrun job, since pods have little of it.
+    # Message buffers try GPU memory first and fall back to /dev/shm. Under single-node torchrun, do not require room
+    # for that fallback, because containers often have a tiny /dev/shm.
     tries_gpu_only = buffer_location == "auto" and job is not None and local_workers == run.run.workers
     on_gpu = accelerators and (buffer_location == "device" or tries_gpu_only)
     slots = 0 if on_gpu else exchange.message_slots(flat.dimension)
@@ -518,7 +521,7 @@ def _check_host_and_gpu_memory(
             gpus,
             run.train.replicate,
         )
-    # After workers join, the local worker count can exceed the initial world size.
+    # Clamp at 0: workers added to a running job can make the local count exceed the initial world size.
     remote_workers = (
         max(0, run.run.workers - local_workers) if exchange.evaluates_other_hosts and run.run.eval_every else 0
     )

@@ -46,7 +46,7 @@ class TrainOutcome(NamedTuple):
 
 
 def main(folder: Path) -> None:
-    """Run the requested job. If the caller dies, the workers checkpoint and exit, as on SIGTERM."""
+    """Run the job described in `folder`/request.json. If the parent process dies, the workers checkpoint and exit."""
     process_setup.ensure_utf8_mode()
     process_setup.restore_python_path()
     process_setup.restore_standard_streams()
@@ -84,7 +84,8 @@ def _train(request: TrainRequest) -> Path:
 
     @functools.cache
     def get_requested_run() -> RequestedRun:
-        from gosgd.launch.python_api.requested_run import RequestedRun  # slow; the fork server must start first
+        # Import lazily, so that this slow import overlaps with the startup of the process that forks the workers.
+        from gosgd.launch.python_api.requested_run import RequestedRun
 
         return RequestedRun(request.config, request.overrides, request.workers, request.resume)
 

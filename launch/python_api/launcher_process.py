@@ -1,6 +1,6 @@
 """Runs the `gosgd.train` launcher in a subprocess, forwards its output, and stops it on KeyboardInterrupt.
 
-A launcher handles signals, forks, and seeds the random generators. None of that may happen in a notebook's kernel.
+A subprocess is needed because launching installs signal handlers, forks and reseeds RNGs, which would upset a notebook.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _POLL_INTERVAL_S = 0.1
 
 
 def run_launcher(folder: Path) -> int:
-    """Run the launcher on the request in `folder` and return its exit code. The launcher never outlives this call."""
+    """Run the job described in `folder` in a subprocess, and return its exit code. Ctrl-C stops the subprocess too."""
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         shows_bar = "ipykernel" in sys.modules or (sys.stderr is not None and sys.stderr.isatty())
@@ -44,14 +44,14 @@ def run_launcher(folder: Path) -> int:
             _forward_output(process, selector)
         finally:
             while process.poll() is None:
-                with contextlib.suppress(KeyboardInterrupt):  # a second signal makes the launcher kill the workers
+                with contextlib.suppress(KeyboardInterrupt):  # another Ctrl-C resends SIGTERM, which kills the workers
                     process.terminate()
                     _forward_output(process, selector)
         return process.returncode
 
 
 def translate_cli_flags(text: str) -> str:
-    """Rewrite command-line flags in a launcher message as `gosgd.train` arguments."""
+    """Replace CLI flags in a message with the equivalent keyword arguments of `gosgd.train`, for Python callers."""
     return text.replace("--resume auto", 'resume="auto"')
 
 
@@ -67,7 +67,7 @@ def _open_terminal() -> tuple[int, int]:
 def _register_forwarding(
     stream: TextIO, descriptors: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
 ) -> int:
-    """Return a descriptor whose output is forwarded to `stream`. Notebook streams cannot be inherited directly."""
+    """Forward a pipe to `stream` and return its write end. A subprocess cannot write to notebook streams directly."""
     read_fd, write_fd = descriptors
     stack.callback(os.close, read_fd)
     stack.callback(os.close, write_fd)
@@ -82,7 +82,7 @@ def _forward_output(process: subprocess.Popen[bytes], selector: selectors.BaseSe
         events = selector.select(0 if has_ended else _POLL_INTERVAL_S)
         if has_ended and not events:
             return
-        for key, _ in sorted(events, key=lambda event: event[0].fd):  # stderr (progress bar) before stdout (summary)
+        for key, _ in sorted(events, key=lambda event: event[0].fd):  # stderr first, so the results table prints last
             stream, decoder = key.data
             text = decoder.decode(os.read(key.fd, 1 << 16))
             with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the training

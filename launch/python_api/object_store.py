@@ -1,4 +1,4 @@
-"""Pickles Python objects under import paths that workers can resolve; see `gosgd.configs.stored_objects`."""
+"""Pickles objects that workers cannot import, such as classes defined in a notebook, and gives them import paths."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class ObjectStore:
 def digest(value: Any) -> str:
     """Return a digest of an object's code and of all values that it uses.
 
-    Reports group runs by configuration, so the digest must be stable across processes, unlike a regular pickle.
+    Unlike a hash of a regular pickle, it is the same in every process, so reports can tell that two runs are alike.
     """
     hasher = hashlib.sha256()
     _CanonicalPickler(SimpleNamespace(write=hasher.update)).dump(value)
@@ -100,8 +100,8 @@ class _ClassIdPickler(cloudpickle.Pickler):  # type: ignore[misc]
 class _CopyingPickler(_ClassIdPickler):
     """Pickles classes under new IDs, so that unpickling creates a copy of each class.
 
-    Otherwise `load_model()` would replace the methods of the user's class, which would then ignore later changes of the
-    notebook's variables.
+    With the original ID, unpickling in the same process makes cloudpickle overwrite the methods of the user's class
+    with copies, which no longer see changes to the notebook's global variables.
     """
 
     def __init__(self, file: Any, identity: str) -> None:
@@ -119,7 +119,7 @@ class _CanonicalPickler(_ClassIdPickler):
         return ""
 
     def persistent_id(self, value: Any) -> Any:
-        """Return a canonical substitute for `value`, or None to pickle it normally."""
+        """Return a stand-in for `value` that pickles identically in every process, or None if none is needed."""
         if type(value) is str:  # pickle memoizes strings by identity, so make equal strings identical
             return sys.intern(value)
         if type(value) in (set, frozenset):

@@ -39,7 +39,7 @@ def to_yaml_value(value: Any, key: str, store: ObjectStore) -> Any:
     """Convert a config value to YAML-serializable form. Functions and classes become `module:name` import paths.
 
     Raises:
-        UserError: the value contains an object that is not a component or cannot be pickled.
+        UserError: an object cannot be pickled, or is given for a key that accepts only plain values.
     """
     if value is None or type(value) in (bool, int, float):
         return value
@@ -77,7 +77,7 @@ def _to_import_path(value: Any, key: str, store: ObjectStore) -> str:
             value = np.array(value.tolist() if isinstance(value, torch.Tensor) else value, np.float64, order="C")
         except (TypeError, ValueError) as error:
             raise UserError(f"{key}: got {value!r:.60}, expected a function or a matrix of numbers: {error}") from None
-    if has_graphs:  # copy NetworkX graphs to drop their cached views, which would change their digest
+    if has_graphs:  # copy NetworkX graphs to drop their cached views, so that equal graphs hash equally
         value = [entry.copy() if is_networkx_graph(entry) else entry for entry in entries]
     try:
         return store.import_path_for(value)

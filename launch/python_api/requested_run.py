@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError
 
 
 class RequestedRun:
-    """Records a run directory's state before launch, in order to verify the result afterwards."""
+    """Detects whether a `gosgd.train` run was interrupted, or had already finished with different settings."""
 
     def __init__(self, config: str, overrides: Sequence[str], workers: int | None, resume: str) -> None:
         self.job_definition = YamlJobDefinition(config=config, overrides=overrides, workers=workers, resume=resume)
@@ -28,7 +28,7 @@ class RequestedRun:
 
         Raises:
             RunFailedError: a signal has stopped the job.
-            UserError: no job was started, because the run had finished with other settings.
+            UserError: nothing was trained, because the directory already held a finished run with different settings.
         """
         directory = self._directory
         if directory.summary_of_last_job().get("interrupted", True):

@@ -37,10 +37,10 @@ def train(
     """Train on this machine as `gosgd train` does, and return the finished run.
 
     Wherever YAML accepts `module:name`, a dictionary may contain the function or class itself, even one defined in a
-    notebook cell. `exchange.schedule` may also be an array.
+    notebook cell. `exchange.schedule` may also be a mixing matrix, given as an array.
 
     Args:
-        config: the name of a recipe, a YAML file, or its content as a dictionary.
+        config: the name of a built-in recipe, a YAML file, or its content as a dictionary.
         overrides: `KEY=VALUE` strings, or a dictionary from such keys to values.
         workers: number of workers; `run.workers` by default.
         resume: `never`; `auto` to continue the run in `run.dir` if there is one; or the directory of an earlier run.
@@ -93,7 +93,7 @@ def _check_caller() -> None:
 
 
 def _config_source(config: Any, folder: Path, store: ObjectStore) -> str:
-    """Return the recipe name or path for `config`. A dictionary is first written to a YAML file in `folder`."""
+    """Return `config` as a file path or built-in config name. A dictionary is first saved as YAML in `folder`."""
     if isinstance(config, str | os.PathLike):
         return os.fsdecode(config)
     if not isinstance(config, Mapping):

@@ -25,7 +25,7 @@ def check_cryptography_installed() -> None:
 
 
 class EncryptedRecords(Records):
-    """Records that are encrypted and authenticated with AES-256-GCM. Each begins with a random nonce."""
+    """Stores JSON values in a `Store`, encrypted and authenticated with AES-256-GCM under a random nonce per write."""
 
     def __init__(self, store: Store, key: bytes, prefix: str) -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM

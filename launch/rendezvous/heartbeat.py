@@ -40,7 +40,7 @@ def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
 
 
 def wait_for_record(hosts: Hosts, name: str, writer: int) -> Any:
-    """Wait for a store record for as long as the `writer` rank keeps sending heartbeats.
+    """Return the rendezvous store's value for `name`, waiting for it as long as rank `writer` sends heartbeats.
 
     Raises:
         TimeoutError: no heartbeat arrived for `RENDEZVOUS_TIMEOUT_S`, or the store is unreachable.
@@ -48,7 +48,7 @@ def wait_for_record(hosts: Hosts, name: str, writer: int) -> Any:
     start_time = last_beat_time = time.monotonic()
     heartbeat_key, last_beat, notice_printed = f"heartbeat/{writer}", None, False
     # Poll, because a blocking wait would hold the store connection that this rank's heartbeat thread also uses.
-    with contextlib.suppress(DistError):  # the final `get` reports an unreachable store
+    with contextlib.suppress(DistError):  # if the store is unreachable, `hosts.get` after the loop raises the error
         while not hosts.has(name):
             now = time.monotonic()
             if hosts.has(heartbeat_key) and (beat_count := hosts.get(heartbeat_key, RENDEZVOUS_TIMEOUT_S)) != last_beat:

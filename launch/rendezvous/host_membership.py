@@ -1,4 +1,4 @@
-"""One host's membership in a multi-host job."""
+"""Connects one host to a multi-host job, and releases the host's ranks when it leaves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class RanksLostError(RunFailedError):
 
 
 class HostMembership(JobMembership):
-    """Base class for multi-host memberships, in which workers discover remote peers through a `StoreRelay`.
+    """Base class that joins this host to a multi-host job and lets its workers find peers on other hosts.
 
     Args:
         relay: this host's connection to the rendezvous store; None in a single-host job.
@@ -31,7 +31,7 @@ class HostMembership(JobMembership):
         return self._relay is None
 
     def _connect(self, shm_dir: ShmDirectory, auth_key: bytes, elastic: bool, interface: str | None) -> None:
-        """Write the workers' connection settings and start syncing with the store. Call after claiming the ranks."""
+        """Save the ranks and auth key for local workers, and start syncing with the store. `self.ranks` must be set."""
         assert self._relay is not None
         generations = [self._relay.host_table.ranks[rank].generations for rank in self.ranks]
         HostFile(auth_key.hex(), list(self.ranks), generations, elastic, interface).write(shm_dir)

@@ -19,30 +19,30 @@ class WorkerStatus(BaseModel):
 
     rank: int
     generation: int  # how many times this rank has restarted
-    state: str  # the lowercase `State` name, or `dead` if the process exited without leaving the job
+    state: str  # lifecycle state (a lowercase `State` name), or `dead` if the process exited without a clean shutdown
     steps: int  # local steps taken since the process started
     finished: bool  # whether the worker has stopped training
-    mass: float  # the worker's fraction of the total push-sum weight, measured on the first parameter block
+    mass: float  # the worker's share of the job's total push-sum weight (for chunked models, that of the first chunk)
     messages: int  # number of messages sent
     quiet_s: float  # seconds since the state, step count or message count last changed
     part: int | None = None  # the worker's batch size in its last step, if the workers split a global batch
-    step: int = 0  # total local steps applied to the worker's weights
+    step: int = 0  # training steps behind the worker's current weights; unlike `steps`, not reset by a restart
 
 
 class HostStatus(BaseModel):
-    """A snapshot of one host's state."""
+    """The heartbeat, progress and worker statuses that a host periodically writes to the rendezvous store."""
 
     beat: int  # heartbeat counter; other hosts detect a host failure when it stops increasing
     time: float  # Unix timestamp from the host's clock
-    edition: int  # version number of the key-value records that this host's workers publish for other hosts
+    edition: int  # incremented when local workers change their store entries, so other hosts know to refetch them
     answers: list[str]  # nonces posted by joining hosts, echoed to prove that this host is alive
     job_steps: int  # total steps of all workers in the job, as known to this host
-    length: int = 0  # planned steps per initial worker, or 0 until a user script reports them
+    length: int = 0  # planned training steps per worker; 0 while a user script has not yet reported them
     training_s: float = 0.0  # seconds since training started; unlike a timestamp, this needs no synchronized clocks
-    given_up: list[int]  # ranks of this host's initial workers that will never start
+    given_up: list[int]  # local ranks that exited before joining and are not restarted, so peers should not wait
     ending: bool  # whether a worker on this host has completed all its steps
     workers: list[WorkerStatus]
-    diagnosis: HostDiagnosis = HostDiagnosis()  # the states of this host's ranks, for hang detection
+    diagnosis: HostDiagnosis = HostDiagnosis()  # what each local rank is doing, for hang detection
     running: list[str] = []  # identifiers of the live processes on this host
 
 

@@ -1,4 +1,4 @@
-"""The table of a job's hosts and their ranks. Supervisors update it atomically in the store and each keep a copy."""
+"""The table that maps ranks to hosts. It is updated atomically in the rendezvous store, and every host caches it."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ class NoJobError(UserError):
 
 
 def derive_key(purpose: str, secret: str | None = None) -> bytes:
-    """Derive a purpose-specific key from `secret`, which defaults to the user's secret.
+    """Derive a cryptographic key for `purpose` from `secret` (default: the secret in the environment or secret file).
 
     The key is independent of the rendezvous address, because hosts may refer to that address by different names.
     """
@@ -38,13 +38,13 @@ def derive_key(purpose: str, secret: str | None = None) -> bytes:
 
 
 class JobRendezvous:
-    """Reads and writes the encrypted job records at a rendezvous address.
+    """Publishes or looks up the job at a rendezvous address. All entries in the store are encrypted.
 
     Args:
-        secret: the job's secret; defaults to the user's secret.
+        secret: the secret shared by the job's hosts; read from the environment or the secret file by default.
 
     Raises:
-        UserError: the secret is unusable, or a package is missing.
+        UserError: the secret is unusable, or the `cryptography` package is missing.
     """
 
     def __init__(self, client: StoreClient, secret: str | None = None) -> None:
@@ -71,10 +71,10 @@ class JobRendezvous:
         return self._records(store, job)
 
     def find_job(self, patience_s: float) -> JobDescription:
-        """Return the job at this address, once one of its hosts has answered a liveness challenge.
+        """Return the description of the job at this address, after checking that one of its hosts is still alive.
 
         Args:
-            patience_s: how long to wait for a running job's hosts to repopulate a restarted store.
+            patience_s: how long to wait if the store is empty, since it may have just restarted under a running job.
 
         Raises:
             NoJobError: no job was started here, or the job has ended.
@@ -136,7 +136,7 @@ class JobRendezvous:
         return JobDescription.model_validate(job_json)
 
     def _is_challenge_answered(self, records: Records, challenge: str) -> bool:
-        """Post a challenge nonce and return whether a host has echoed it, which rules out stale or replayed records."""
+        """Post a random nonce and return whether a host has echoed it, which proves that the job is still running."""
 
         def add_challenge(challenges: list[str] | None) -> list[str]:
             if challenges and challenge in challenges:

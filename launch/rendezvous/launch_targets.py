@@ -1,6 +1,6 @@
 """Dispatches a job to its launch mode: new local job, local join, elastic multi-host job, or torchrun.
 
-Modules are imported late, so that the fork server starts early and imports torch's compiler while the job is checked.
+Imports are lazy so that the fork server starts first and preloads `torch._dynamo` while the config is being validated.
 """
 
 from __future__ import annotations

@@ -137,10 +137,10 @@ def _join_and_supervise(
 
 
 class ElasticMembership(HostMembership):
-    """One host's membership in an elastic job. Each host has a separate run directory.
+    """Registers this host in an elastic job and claims ranks for its workers.
 
     Args:
-        joining_workers: number of workers that this host adds, or 0 if it starts the job with the initial workers.
+        joining_workers: number of workers to add to a running job, or 0 if this host starts the job.
     """
 
     def __init__(self, plan: JobSpec, place: JobRendezvous, job: JobDescription, joining_workers: int = 0) -> None:
@@ -160,7 +160,7 @@ class ElasticMembership(HostMembership):
         address = self._rendezvous.client.address
         interface_name = _find_network_interface(address)
         earlier_host = previous_membership(plan.directory).get("host")
-        plan.prepare_directory()  # also locks the directory, which proves that its previous launcher has exited
+        plan.prepare_directory()  # takes a lock, so an earlier launcher in this directory cannot still be running
         try:
             self._shm_dir = ShmDirectory.create(job_info.capacity, job_info.workers)
             if not self._joining_workers:
@@ -184,7 +184,7 @@ class ElasticMembership(HostMembership):
         return self._shm_dir
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
-        """Return the initial ranks, or when joining the lowest free ranks. A rejoining host prefers its old ranks."""
+        """Pick this host's ranks: 0..N-1 for a new job, else the lowest free ranks, preferring those it held before."""
         if not self._joining_workers:
             return range(self._job_description.workers)
         if host_table.finished:
@@ -203,7 +203,7 @@ class ElasticMembership(HostMembership):
         return free_ranks[: self._joining_workers]
 
     def placement(self, rank: int) -> Placement:
-        """Assign local ranks by numbering this host's workers from 0."""
+        """Return the LOCAL_RANK and LOCAL_WORLD_SIZE environment variables for the worker with this global rank."""
         return Placement({"LOCAL_RANK": str(self.ranks.index(rank)), "LOCAL_WORLD_SIZE": str(len(self.ranks))})
 
 

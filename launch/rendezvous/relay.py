@@ -1,6 +1,6 @@
-"""A supervisor thread that sends host heartbeats and relays records between the rendezvous store and local workers.
+"""A background thread that sends this host's heartbeat and syncs its workers' entries with the rendezvous store.
 
-Each host rewrites its records if they are missing, so the job survives a store that restarts empty.
+Entries hold, for example, worker addresses. Missing entries are rewritten, so the job survives a restart of the store.
 """
 
 from __future__ import annotations
@@ -53,19 +53,19 @@ class _RemoteHost:
     """The last known state of a remote host."""
 
     description: str
-    lease_renewed_at: float  # monotonic time from which the host's eviction timeout is measured
+    lease_renewed_at: float  # monotonic time of the last heartbeat or store outage; evicted `LEASE_S` after this
     read_at: float = 0.0  # monotonic time at which a new status was last read
     status: HostStatus | None = None
-    edition: int = -1  # version number of `records`
+    edition: int = -1  # version of the cached `records`, which are refetched when the host reports a higher one
     records: dict[str, str] = field(default_factory=dict)  # key-value pairs published by the host's workers
 
 
 class StoreRelay:
-    """Synchronizes one host with the job's rendezvous store.
+    """Periodically writes this host's heartbeat and worker addresses to the rendezvous store, and reads its peers'.
 
     Args:
-        open_records: returns a view of the job's keys, given a store connection.
-        length: returns the planned steps per initial worker.
+        open_records: wraps a store connection in an accessor for this job's keys.
+        length: returns the planned number of training steps per worker.
     """
 
     def __init__(
@@ -74,7 +74,7 @@ class StoreRelay:
         self._client = client
         self._get_planned_steps = length
         self._open_records = open_records
-        self.host = secrets.token_hex(8)  # this host's ID
+        self.host = secrets.token_hex(8)  # random ID that identifies this host in the rendezvous store
         self._hostname = socket.gethostname()
         self.host_table = HostTable()
         self.pending_notices: deque[str] = deque()
@@ -91,10 +91,10 @@ class StoreRelay:
         self._thread = threading.Thread(target=self._run, name="gosgd-relay", daemon=True)
 
     def claim(self, choose_ranks: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
-        """Register this host in the host table, and return its ranks.
+        """Atomically reserve ranks for this host in the rendezvous store, and return them.
 
         Args:
-            choose_ranks: selects the ranks, given the current host table.
+            choose_ranks: selects the ranks, given the current assignment of ranks to hosts.
 
         Raises:
             StoreLostError: the store does not answer.
@@ -118,14 +118,14 @@ class StoreRelay:
         self._thread.start()
 
     def remote_ranks(self) -> list[int]:
-        """Return the ranks of the remote hosts in the latest known host table."""
+        """Return the ranks that other hosts held at the last sync, or none if the job has finished."""
         host_table = self.host_table
         if host_table.finished:
             return []
         return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.host_ranks(host))
 
     def diagnoses(self) -> list[HostDiagnosis]:
-        """Return each remote host's rank states for hang detection."""
+        """Return what the ranks on each other host are doing, for hang detection."""
         now = time.monotonic()
         return [
             remote_host.status.diagnosis
@@ -165,7 +165,7 @@ class StoreRelay:
                     " host can join until it is back"
                 )
                 self._store_unreachable = True
-            for host in [*self._remote_hosts.values()]:  # evict no hosts: the outage may be on this host's side
+            for host in [*self._remote_hosts.values()]:  # heartbeats are unreadable, so do not time out other hosts
                 host.lease_renewed_at = time.monotonic()
             return
         if self._store_unreachable:
@@ -195,7 +195,7 @@ class StoreRelay:
             self._records_version += 1
         self._heartbeat_count += 1
         history = JobHistory.read(self._shm_dir)
-        # Track the restart counts of remote workers too: a restart during a store outage may be known only to peers.
+        # Include remote workers' restart counts: if one restarted while the store was down, only its peers may know.
         self._generations = history.generations()
         start_time = self._shm_dir.began_at()
         return HostStatus(
@@ -214,7 +214,7 @@ class StoreRelay:
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:
-        """Publish this host's status and records, and fetch the remote hosts' records."""
+        """Write this host's status and its workers' entries to the rendezvous store, and read the other hosts'."""
         previous_table = self.host_table
         self.host_table = self._update_host_table(records, lambda host_table: self._renew_lease(host_table, status))
         if self.host_table.host_ranks(self.host) != self._ranks:
@@ -243,7 +243,7 @@ class StoreRelay:
         return HostTable.model_validate(records.update(HOST_TABLE_KEY, apply_change))
 
     def _renew_lease(self, host_table: HostTable, status: HostStatus) -> None:
-        """Renew this host's table entry unless its ranks were reassigned, and evict hosts whose lease has expired."""
+        """Keep this host registered unless another took its ranks. Evict hosts with no heartbeat for `LEASE_S`."""
         owners = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
         if owners - {self.host}:
             return

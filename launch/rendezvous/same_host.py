@@ -49,7 +49,7 @@ def _find_running_job(run_dir: str) -> RunningJobPaths:
         raise UserError(
             f"--join: got {run_dir}, whose job {job_state}; start it again with gosgd train CONFIG --resume {run_dir}"
         )
-    if membership := directory.read_environment().get("hosts"):  # an elastic job assigns ranks through its store
+    if membership := directory.read_environment().get("hosts"):  # multi-host jobs must be joined by address instead
         raise UserError(
             f"--join: the job in {run_dir} accepts workers at the address {membership['address']}; use --join"
             f" {membership['address']} with a new run directory"

@@ -23,8 +23,8 @@ from gosgd.utils.errors import UserError
 CONNECT_TIMEOUT_S = 2.0
 _RESPONSE_TIMEOUT_S = 10.0
 _MAX_DNS_LOOKUPS = 4
-"""Number of reverse DNS lookups to allow for in timeouts. PyTorch always does a lookup at both ends of a connection
-for logging, and the server blocks meanwhile, so another connecting client's lookups count too."""
+"""Timeouts are extended by the duration of this many reverse DNS lookups. `TCPStore` does a blocking lookup at both
+ends of each new connection, and a client may also have to wait for another client's lookups."""
 _LOG_LEVEL_FATAL = 3
 
 Result = TypeVar("Result")
@@ -43,8 +43,8 @@ def serve(address: Address) -> Iterator[None]:
     """Run a `TCPStore` server, bound only to `address`, while the context is active.
 
     Raises:
-        AddressTakenError: another host or another process has the address.
-        UserError: the name is unknown, or the port is not permitted.
+        AddressTakenError: the IP address is not this host's, or the port is in use.
+        UserError: the host name cannot be resolved, or binding to the port is not permitted.
     """
     _silence_c10d()
     try:
@@ -112,7 +112,7 @@ class StoreClient:
         return result
 
     def _probe_connection(self) -> str:
-        """Test the connection and return the store's IP. `TCPStore` itself would retry without reporting the cause."""
+        """Connect with a plain socket and return the server's IP. Unlike `TCPStore`, this reports why it failed."""
         try:
             with socket.create_connection(self.address, CONNECT_TIMEOUT_S) as probe:
                 peer_address, local_address = probe.getpeername(), probe.getsockname()

@@ -1,8 +1,8 @@
 """The startup handshake that runs in every process launched by torchrun.
 
-Rank 0 validates the job, prepares the run directory and publishes a proposal. The lowest rank on each other host
-compares it with the local arguments and replies. Each host's lowest rank then shares the result with its local ranks
-through a file in the shared-memory directory. Finally, local rank 0 becomes the supervisor and the other ranks wait.
+Rank 0 validates the job and publishes its config in the store. The lowest rank on each other host compares that config
+with its own and accepts or rejects the job, then passes the result to its local ranks through a file. Finally, either
+every process trains, or local rank 0 spawns and monitors the workers while the other processes wait.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-_JOB_INFO_KEY = "proposal"  # store key for rank 0's `TorchrunJobInfo`, or its error message if planning failed
+_JOB_INFO_KEY = "proposal"  # store key for rank 0's job config, or for its error message if validation failed
 _REJECTION_KEY = "objection"  # store key for the first error from any host; holds "" if all hosts accept the job
 _RESULT_FILE = "verdict.json"
 _EXIT_BARRIER_TIMEOUT_S = 10.0
@@ -39,7 +39,7 @@ _POLL_INTERVAL_S = 0.01
 
 
 class _HandshakeResult(BaseModel):
-    """The handshake result for one host: its run directory and resume flag, or the reason the job was rejected."""
+    """The outcome of startup validation, shared with all local ranks: the run directory to use, or an error."""
 
     directory: str = ""
     resume: bool = False
@@ -47,7 +47,7 @@ class _HandshakeResult(BaseModel):
 
 
 def run_torchrun_process(program: JobDefinition) -> int:
-    """Run a process launched by torchrun, and return its exit code."""
+    """Entry point of each process that torchrun starts: validate the job, run it, and return the exit code."""
     may_supervise = is_child_of_torchrun() and is_local_rank_zero()
     # Create the fork server before the store starts any threads and before user modules are imported.
     with ForkServer() if may_supervise else contextlib.nullcontext() as fork_server:
@@ -73,12 +73,13 @@ def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | N
     if handshake is None:
         return FAILED  # rank 0 has printed the reason
     if handshake.refusal:
-        if fork_server is not None and job.rank != min(job.local_ranks):  # so that a second local torchrun prints it
+        # The host's lowest rank has printed the error. If the host runs several torchruns, print it in the others too.
+        if fork_server is not None and job.rank != min(job.local_ranks):
             print_message(handshake.refusal)
         _exit_barrier(job)
         return INVALID_INPUT
     directory = RunDirectory(handshake.directory)
-    _write_restart_marker(directory)  # on every node, because any node may get rank 0 after a restart
+    _write_restart_marker(directory)  # save the path to resume from on every node, as any may become rank 0
     exit_code = definition.train_unsupervised(directory, handshake.resume, job, plan, fork_server)
     if exit_code is not None:
         return exit_code
@@ -93,7 +94,11 @@ def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | N
 
 
 def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _HandshakeResult | None]:
-    """Run the handshake. Return the plan (rank 0 only) and the result, which is None if the lowest rank crashed."""
+    """Agree with all hosts on whether the job can start.
+
+    Returns:
+        The launch plan (None except on rank 0) and the outcome (None if this host's lowest rank crashed).
+    """
     result_path = job.directory.path / _RESULT_FILE
     if job.rank != min(job.local_ranks):
         while not result_path.exists():
@@ -121,7 +126,7 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
     """Validate and prepare the job, then wait for the other hosts. Raise `UserError` if any host rejects the job."""
     hosts = job.hosts
     if hosts is not None and hosts.has(_REJECTION_KEY) and not hosts.get(_REJECTION_KEY, RENDEZVOUS_TIMEOUT_S):
-        # The handshake already succeeded, so this host was restarted while the other hosts kept training.
+        # All hosts accepted this job earlier, so this host is restarting mid-run and can reuse the saved config.
         directory = RunDirectory(hosts.get(_JOB_INFO_KEY, RENDEZVOUS_TIMEOUT_S)["directory"])
         with convert_path_errors():
             plan = definition.plan_from_directory(directory, True, job)
@@ -168,7 +173,7 @@ def _publish_job_info(plan: JobPlan, hosts: Hosts) -> str:
 
 
 def _accept_or_reject_job(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
-    """Accept or reject the job that rank 0 published. Return the local run directory and whether workers resume.
+    """Check rank 0's config against this host's and reply. Return the local run directory and whether to resume.
 
     Raises:
         UserError: any host rejects the job.
@@ -178,7 +183,7 @@ def _accept_or_reject_job(definition: JobDefinition, hosts: Hosts, rank: int) ->
     if isinstance(raw_job_info, str):
         raise UserError(f"on the node of rank 0: {raw_job_info}")
     try:
-        # Check versions before parsing, because the proposal's schema may differ between versions.
+        # Check package versions before parsing, because another gosgd version may send different fields.
         check_versions(raw_job_info["versions"], "on worker 0's host")
         job_info = TorchrunJobInfo.model_validate(raw_job_info)
         directory = definition.prepare_other_host(job_info)
@@ -193,7 +198,7 @@ def _accept_or_reject_job(definition: JobDefinition, hosts: Hosts, rank: int) ->
 
 
 def _exit_barrier(job: Job) -> None:
-    """After a rejected job, make the host's lowest rank exit last, since torchrun kills all ranks once one fails."""
+    """After a config error, wait until the other local ranks are exiting too, so that torchrun does not kill them."""
     lowest_rank, *other_ranks = sorted(job.local_ranks)
     if job.rank != lowest_rank:
         (job.directory.path / f"refused-{job.rank}").touch(mode=0o600)
@@ -205,7 +210,7 @@ def _exit_barrier(job: Job) -> None:
 
 
 def _restart_marker_path() -> Path | None:
-    """Return the file where local rank 0 records its run directory. torchrun's log directory survives restarts."""
+    """Return the file that remembers the run directory across torchrun restarts, or None except on local rank 0."""
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE")
     return Path(error_file).parents[2] / "gosgd-run-directory" if error_file and is_local_rank_zero() else None
 
@@ -218,7 +223,7 @@ def _write_restart_marker(directory: RunDirectory) -> None:
 def _resume_if_restarted(definition: JobDefinition) -> JobDefinition:
     """After a torchrun restart, set the job to resume the run that the previous attempt started, if any.
 
-    torchrun also restarts a rejected job, which must not resume an existing run that it was not allowed to overwrite.
+    If that attempt failed validation, e.g. because the directory held an unrelated run, nothing is resumed.
     """
     marker_path = _restart_marker_path()
     if marker_path is None:

@@ -1,8 +1,8 @@
-"""Runs a supervisor under torchrun, which would otherwise kill all workers when one of them fails.
+"""Restarts failed workers individually under torchrun, which would otherwise kill all workers when one fails.
 
-Local rank 0 supervises the node's workers. torchrun's other processes wait for it and exit with the same code, so
-torchrun never sees a worker failure. A supervisor per process could not make node-wide decisions, such as whether a
-worker remains to write the final model, or which of several identical errors to show.
+Local rank 0 acts as supervisor: it runs the node's workers as subprocesses, so torchrun never sees them fail. The other
+torchrun processes wait for it and exit with the same code. There is one supervisor per node because some decisions
+involve all local workers, such as which of several identical errors to show.
 """
 
 from __future__ import annotations
@@ -51,21 +51,21 @@ def _true_local_rank() -> int:
     log_folder = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.name
     if log_folder.isdecimal():
         return int(log_folder)
-    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # no log directory: assume equal node sizes
+    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # assumes equal process counts on all nodes
 
 
 def is_local_rank_zero() -> bool:
-    """Return whether this process has local rank 0, and therefore acts as the supervisor."""
+    """Return whether this is the node's first torchrun process, even under `--virtual-local-rank`."""
     return _true_local_rank() == 0
 
 
 def _attempt_file(job: Job, name: str, rank: int) -> Path:
-    """Return a per-rank file path that is unique to this torchrun attempt, since the directory may survive restarts."""
+    """Return a per-rank file path that includes torchrun's PID and restart count, so stale files are never read."""
     return job.directory.path / f"{name}-{os.getppid()}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}-{rank}"
 
 
 class TorchrunMembership(HostMembership):
-    """A node's membership in a torchrun job. The run directory and shared-memory directory must already exist."""
+    """Joins this node to a job using the ranks, GPUs and CPUs that torchrun assigned to it."""
 
     def __init__(self, plan: JobSpec, job: Job) -> None:
         relay = None
@@ -74,9 +74,8 @@ class TorchrunMembership(HostMembership):
             relay = StoreRelay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
         super().__init__(plan, relay)
         self._torchrun_job = job
-        self._existing_shm_dir = (
-            job.directory
-        )  # treat the job as already running, since another local torchrun may share it
+        # Mark the shared memory as not owned by this launcher, because another torchrun on this host may also use it.
+        self._existing_shm_dir = job.directory
         self.ranks = node_ranks()
         self._placements: dict[int, Placement] = {}
 
@@ -120,7 +119,7 @@ class TorchrunMembership(HostMembership):
         """Leave the job. Return the ranks of other nodes, one of which may write the final model."""
         remaining_ranks = super().leave()
         directory = self._plan.directory
-        if directory.read_summary() is None:  # the final summary may be on another node's file system
+        if directory.read_summary() is None:  # no results here, so assume that another node writes them
             return [rank for rank in range(self._plan.workers) if rank not in self.ranks]
         return remaining_ranks
 
@@ -151,7 +150,7 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
 
 
 def wait_for_supervisor(job: Job) -> int:
-    """On local ranks above 0, forward stop signals to the supervisor, wait for it, and return its exit code."""
+    """Wait for local rank 0, which runs all the node's workers, forwarding signals to it. Return its exit code."""
     path = _attempt_file(job, "supervisor", node_ranks()[0])
     while not path.exists():  # no timeout needed: if local rank 0 fails, torchrun kills this process
         if not job.directory.path.exists():
@@ -170,9 +169,8 @@ def wait_for_supervisor(job: Job) -> int:
 
 def _forward_signals_to(supervisor_pid: int) -> None:
     def forward_signal(signum: int, frame: FrameType | None) -> None:
-        for (
-            stop_signal
-        ) in LAUNCHER_SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
+        # Forward only the first signal, because a second one makes the supervisor kill workers before they checkpoint.
+        for stop_signal in LAUNCHER_SIGNALS:
             signal.signal(stop_signal, signal.SIG_IGN)
         with contextlib.suppress(ProcessLookupError):
             os.kill(supervisor_pid, signum)

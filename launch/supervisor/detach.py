@@ -71,7 +71,7 @@ class DetachCallback(SupervisorCallback):
 
 
 def _wait_for_start(launcher_pid: int, read_fd: int, early_output: IO[str]) -> int:
-    """Wait for the launcher to start training or exit, print its instructions or output, and return an exit code."""
+    """Wait until the background job trains (print how to stop it) or exits (print its output). Return an exit code."""
     for signum in (signal.SIGINT, signal.SIGTERM):  # forward signals, so that Ctrl-C also stops the job
         signal.signal(signum, lambda signum, frame: os.kill(launcher_pid, signum))
     while not select.select([read_fd], [], [], _POLL_INTERVAL_S)[0]:

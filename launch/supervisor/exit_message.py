@@ -40,7 +40,7 @@ def report_job_end(
 
     Args:
         step: step that all workers have reached.
-        others: ranks of other launchers' workers that are still running.
+        others: ranks that are still training but were started by another launcher, e.g. on another host.
         interrupted: the signal that ended the job, or 0.
         checkpoint_errors: messages about processes that failed to save a checkpoint after the signal.
 

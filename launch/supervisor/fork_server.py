@@ -46,9 +46,9 @@ from gosgd.utils.errors import UserError
 
 START_METHOD_ENV = "GOSGD_START_METHOD"  # set to `spawn` to start all workers in fresh interpreters
 
-# torch._dynamo is imported by the first step of any optimizer.
+# Modules imported once before forking. torch._dynamo is listed because every optimizer's first step imports it.
 _PRELOADED_MODULES = (
-    "gosgd.launch.cli.train",  # for the runs of a sweep
+    "gosgd.launch.cli.train",  # hyperparameter sweeps fork one `gosgd train` process per run
     "gosgd.launch.workers.yaml_main",
     "gosgd.launch.workers.yaml_worker",
     "gosgd.launch.workers.server_main",
@@ -93,7 +93,7 @@ def spawn(spec: ProcessSpec) -> int:
 class ForkServer:
     """Starts processes by forking where possible, otherwise in fresh interpreters.
 
-    A launcher creates it before it reads the configuration.
+    Create it before loading the config, which imports user modules that forked workers must not inherit.
     """
 
     def __init__(self) -> None:
@@ -158,7 +158,7 @@ class ForkServer:
             self._socket.send(json.dumps(dataclasses.asdict(spec) | launcher_state, default=str).encode())
             pid = self._answer()
             if pid is None:
-                self._socket.shutdown(socket.SHUT_RD)  # a late child now fails to send its PID and exits
+                self._socket.shutdown(socket.SHUT_RD)  # a fork that arrives late cannot send its PID, so it exits
                 pid = self._answer()
         except OSError:
             return None
@@ -182,7 +182,7 @@ class ForkServer:
 
 
 def _fork() -> int:
-    with warnings.catch_warnings():  # ignore the multi-threaded fork warning: the libraries have fork handlers
+    with warnings.catch_warnings():  # forking with threads is safe here, since native libraries have fork handlers
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
 
@@ -203,7 +203,7 @@ def _serve_fork_requests(sock: socket.socket) -> NoReturn:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, signal.SIG_DFL)
         open_fds = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
-        for descriptor in open_fds:  # close only open descriptors, because the descriptor limit may be huge
+        for descriptor in open_fds:  # faster than trying every descriptor up to the limit, which may be huge
             if descriptor > 2 and descriptor != sock.fileno():
                 with contextlib.suppress(OSError):  # the list includes iterdir()'s own, now closed, descriptor
                     os.close(descriptor)
@@ -247,7 +247,8 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
     try:
         sock.send(str(os.getpid()).encode())
     except OSError:
-        if os.getppid() == launcher_pid:  # the launcher gave up on this fork; had it died, `main` would clean up
+        # A live launcher has timed out and is starting a replacement, so exit. If it died, let `main` clean up.
+        if os.getppid() == launcher_pid:
             os._exit(1)
     sock.close()
     os.chdir(request["cwd"])
@@ -272,12 +273,12 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
 
 
 def _reset_interpreter() -> None:
-    """Reset state that a fresh interpreter would not have."""
+    """Reset the exit handlers, NumPy seed and thread count inherited by a fork, so it acts like a new interpreter."""
     multiprocessing.set_start_method(None, force=True)  # leave the start method for user code to choose
     atexit._clear()  # drop the handlers inherited from the launcher
     finalizers: Any = weakref.finalize
     finalizers._registry.clear()
-    if finalizers._registered_with_atexit:  # read the private flag first, to fail loudly if Python renames it
+    if finalizers._registered_with_atexit:  # a bare assignment would not fail if Python renamed this attribute
         finalizers._registered_with_atexit = False
     atexit.register(logging.shutdown)
     np.random.seed()  # reseed, or all forked workers would draw the same random numbers

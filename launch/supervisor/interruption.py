@@ -1,4 +1,4 @@
-"""Stop signals that a launcher has received."""
+"""Records signals such as SIGINT and SIGTERM, so that the launcher can shut its workers down gracefully."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class StopSignalRecorder:
 
     def __init__(self) -> None:
         self.signal = 0  # the first signal received, or 0
-        self.repeat_count = 0  # number of stop requests after the first
+        self.repeat_count = 0  # number of later signals, such as a second Ctrl-C, which force an immediate kill
         self._first_signal_time = 0.0
         self._previous_handlers: dict[int, Any] = {}
 
@@ -41,8 +41,8 @@ class StopSignalRecorder:
             self.signal = number
             self._first_signal_time = now
         elif number == signal.SIGUSR2:
-            return  # not a second request: the SLURM scripts resend SIGUSR2 until all workers have saved
+            return  # SLURM scripts repeat SIGUSR2 while workers checkpoint, so repeats must not force a kill
         elif now - self._first_signal_time > _SIGNAL_DEBOUNCE_S:
             self.repeat_count += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
-            self.signal = number  # prefer SIGTERM to a simultaneous SIGHUP, which Python delivers first
+            self.signal = number  # if both arrive together, treat it as preemption (SIGTERM), which exits with 0

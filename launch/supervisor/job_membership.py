@@ -26,8 +26,8 @@ class JobMembership:
         added: number of workers to add to the running job.
 
     Attributes:
-        ranks: ranks of this launcher's workers, which are known after `enter`.
-        servers: number of server processes that this launcher runs.
+        ranks: ranks of the workers that this launcher starts; final once `enter()` has returned.
+        servers: number of parameter server processes that this launcher starts.
     """
 
     def __init__(self, plan: JobSpec, running: ShmDirectory | None = None, added: int = 0) -> None:
@@ -76,7 +76,7 @@ class JobMembership:
 
     @property
     def is_whole_job(self) -> bool:
-        """Whether this launcher started the job alone, and can therefore restart the whole job."""
+        """Whether this launcher created the job on a single host, rather than joining it or sharing it with others."""
         return self._existing_shm_dir is None
 
     def placement(self, rank: int) -> Placement:
@@ -87,7 +87,7 @@ class JobMembership:
         return []
 
     def remote_diagnoses(self) -> list[HostDiagnosis]:
-        """Return each remote host's rank states for hang detection. A single-host job has none."""
+        """Return what the ranks on each other host are doing, for hang detection. Empty for a single-host job."""
         return []
 
     def leave(self) -> list[int]:

@@ -1,4 +1,4 @@
-"""The supervisor's view of a job: worker commands, sizes and limits."""
+"""What the process supervisor needs to know to run a job: the worker command, world size and restart limits."""
 
 from __future__ import annotations
 
@@ -23,12 +23,10 @@ class RestartFallback(NamedTuple):
     """Extra arguments for restarting a failed worker, intended to avoid the same failure."""
 
     arguments: Sequence[str]  # appended to the worker's command on all later starts
-    description: str  # appended to the restart message
+    description: str  # tells the user what the extra arguments change, in the log line that announces the restart
 
 
 class ProcessLimits(NamedTuple):
-    """Limits for the processes of a job."""
-
     max_workers: int
     restarts: int  # maximum number of consecutive restarts per process
     grace_s: float  # time allowed for workers to save a checkpoint after a stop signal
@@ -62,35 +60,35 @@ class LivenessReports(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class JobSpec(ABC):
-    """A job that a supervisor can run. Size fields are 0 if they are unknown before launch, as for a user script."""
+    """Describes how to start a job's workers. Step, sample, parameter and byte counts are 0 if not yet known."""
 
     directory: RunDirectory
-    method_traits: MethodTraits  # how the processes of the exchange method are started and restarted
+    method_traits: MethodTraits  # properties of the distributed algorithm, such as how it recovers from a failure
     limits: ProcessLimits
     workers: int  # initial world size
     resume: bool = False
     accelerators: bool = False  # whether the workers may use GPUs, in which case they cannot be forked
-    steps: int = 0  # steps per worker if all are equally fast
+    steps: int = 0  # planned steps per worker, on average (faster asynchronous workers take more)
     samples: int = 0  # samples per worker and step
     parameters: int = 0  # number of elements in the flat weight vector
-    shared_memory: int = 0  # bytes needed on this host
+    shared_memory: int = 0  # bytes of shared memory needed on this host
     environment: Mapping[str, str] = field(default_factory=dict)  # extra environment variables for the job's processes
 
     def liveness_reports(self, directory: ShmDirectory) -> LivenessReports | None:
-        """Return the tracker through which hosts share which processes are alive. The default, None, disables it."""
+        """Return an object that tells other hosts which local processes are alive, or None if the job needs none."""
         return None
 
     def planned_steps(self) -> int:
-        """Return the steps per worker as reported by the workers, falling back to `steps`."""
+        """Return the planned steps per worker, preferring the value that running workers saved over `self.steps`."""
         return int(self.directory.read_environment().get("steps", self.steps))
 
     def samples_per_local_step(self) -> float:
-        """Return the samples per local step as reported by the workers, falling back to `samples`."""
+        """Return the samples in one worker's step, preferring the value that workers saved over `self.samples`."""
         return float(self.directory.read_environment().get("samples_per_step", self.samples))
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the user-facing option name of a `ProcessLimits` field or `checkpoint_every`, for use in messages."""
+        """Return how users spell an option, for messages. For example, "restarts" is `run.restarts` in a YAML job."""
 
     @abstractmethod
     def prepare_directory(self) -> None:
@@ -104,9 +102,9 @@ class JobSpec(ABC):
         """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
     def fallback(self, output: Sequence[str]) -> RestartFallback | None:
-        """Choose extra restart arguments from a failed worker's log. The default, None, restarts it unchanged."""
+        """Given a failed worker's stderr, return extra arguments that may avoid the failure on restart, or None."""
         return None
 
     def latest_checkpoint_step(self) -> int | None:
-        """Return the latest step at which every worker has a checkpoint. The default, None, means no such step."""
+        """Return the latest step at which every worker has a checkpoint, or None if there is no such step."""
         return None

@@ -25,7 +25,7 @@ _MAX_SIMILAR_WARNINGS = 5
 
 
 class StderrRecorder:
-    """Records the launcher's stderr while it builds the data and model, to suppress the same warnings from workers."""
+    """Keeps a copy of the launcher's stderr, so that warnings it has printed are not shown again for each worker."""
 
     def __init__(self) -> None:
         self._stream = sys.stderr
@@ -67,7 +67,7 @@ class LogEcho(SupervisorCallback):
         self.finish()
 
     def finish(self) -> None:
-        """Echo the lines written since the last call."""
+        """Print the workers' new warnings, and with `echo_all` also their other new output."""
         for worker in self._workers:
             if worker.logs is None:
                 continue

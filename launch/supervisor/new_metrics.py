@@ -1,4 +1,4 @@
-"""Tails the metrics files of a running job, skipping the records of earlier jobs."""
+"""Tails the metrics files of a running job, skipping the lines that were written before it started or resumed."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ class MetricsTailer:
         self._recent_losses: deque[float] = deque(maxlen=workers)
 
     def evaluations(self) -> list[dict[str, Any]]:
-        """Return the evaluations since the last call."""
+        """Return the evaluation results that were logged since the last call."""
         return self._new_records(self._directory.metrics)
 
     def training_loss(self) -> float | None:
-        """Return the mean loss over the last `workers` records, or None if there are no records yet.
+        """Return the mean of the N most recently logged losses, where N is the worker count, or None if there are none.
 
         Averaging each worker's last record instead would include stale losses from failed workers.
         """

@@ -1,6 +1,6 @@
 """Progress bar of a running job, and the table of results at its end.
 
-The bar shows counters that the workers keep in shared memory, and the newest lines of the metrics.
+The bar reads the workers' step counters from shared memory, and the latest losses from their metrics files.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ProgressBar:
     """Progress bar in units of `train.steps`. Without a terminal, it prints a status line every 30 seconds.
 
     Args:
-        workers: number of workers on this host, whose steps are shown; all by default.
+        workers: number of local workers, if the bar should count only their steps. Defaults to the world size.
     """
 
     def __init__(self, plan: JobSpec, job: ShmDirectory, workers: int | None = None) -> None:
@@ -59,7 +59,7 @@ class ProgressBar:
         self._step_history: deque[tuple[float, int]] = deque()
         self._metrics_tailer = MetricsTailer(plan.directory, self._workers)
         self._evaluation: dict[str, Any] = {}
-        # When joining a running job, do not repeat the device summary and notices that were printed earlier.
+        # When joining a running job, skip the GPU summary and the messages that its first launcher already printed.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
         self._shown_notices = plan.directory.notices()
         self._last_read_time = 0.0
@@ -67,7 +67,7 @@ class ProgressBar:
         self._thread: threading.Thread | None = None
 
     def attach_to_job(self, job: ShmDirectory) -> None:
-        """Switch to a new shared-memory directory after all workers restart."""
+        """Read step counters from `job`, the new shared-memory directory that is created when all workers restart."""
         self._job_view = JobView.open(job)
         self._step_history.clear()
 
@@ -86,11 +86,10 @@ class ProgressBar:
                 self._draw(now, self._position())
 
     def _show_updates(self) -> None:
-        """Print the workers' accelerator setup and any new notices, and read new evaluation results."""
+        """Print the GPU summary (once) and new messages from the workers, and load the latest evaluation results."""
         self._last_read_time = time.monotonic()
-        self._total_steps = (
-            self._workers * self._plan.planned_steps()
-        )  # a script reports its step count only after starting
+        # Refresh the total, because a user script reports its planned steps only once it is running.
+        self._total_steps = self._workers * self._plan.planned_steps()
         environment = self._plan.directory.read_environment()
         has_accelerators = environment.get("devices") or environment.get("unusable_devices")
         if has_accelerators and environment.get("setup") and not self._has_shown_setup:
@@ -113,7 +112,7 @@ class ProgressBar:
 
     def _samples_per_second(self, now: float) -> float:
         total_steps = self._job_view.position()
-        # Reset the window if the counter jumps: up from 0 when this host joins, or backward after all workers fail.
+        # Restart the throughput average if the step count jumps, as on joining a job or rolling back to a checkpoint.
         if self._step_history and not 0 < self._step_history[-1][1] <= total_steps:
             self._step_history.clear()
         self._step_history.append((now, total_steps))
@@ -205,7 +204,7 @@ class ProgressBar:
             final_steps = (
                 summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total_steps
             )
-            # The step counters may already have been deleted with the shared-memory directory.
+            # For a completed run, draw the known total, because the step counters in shared memory may be gone by now.
             self._draw(time.monotonic(), final_steps if is_complete else self._position())
             self._bar.close()
 
@@ -222,7 +221,7 @@ def _terminal_width() -> int:
 
 
 def bar_format(step: int, steps: int, parts: Sequence[str], columns: int) -> str:
-    """Build a tqdm `bar_format` with the step count, a fixed-width bar, and as many leading `parts` as fit."""
+    """Build a tqdm `bar_format`: step count, bar, then the status texts in `parts` that fit in `columns` characters."""
     total_text = f"{steps:,}"
     step_text = f"{step:>{len(total_text)},}/{total_text} steps" if steps else f"{step:,} steps"
     bar_width = max(10, columns // 7)
@@ -241,7 +240,7 @@ def _format_loss(loss: float | None) -> str:
 
 
 def format_evaluation(record: dict[str, Any]) -> str:
-    """Format one line of `metrics.jsonl`."""
+    """Format an evaluation result from `metrics.jsonl`, for example as `test loss 0.1234, accuracy 95.00%`."""
     return f"test {', '.join(_format_test_metrics(record))}"
 
 
@@ -278,7 +277,7 @@ def _early_stopping_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _push_sum_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return summary rows about GoSGD's push-sum weights, if any were lost in failures or they do not sum to 1."""
+    """Return result table rows that flag push-sum weight lost with failed workers, or weights that do not sum to 1."""
     rows = []
     if lost_fraction := summary.get("mass_lost"):
         rows.append(("lost in failures", f"{100 * lost_fraction:.3g}% of the workers' averaging weights"))
@@ -300,7 +299,7 @@ def _format_worker_count(coverage: WorkerCoverage) -> str:
 
 
 def format_summary(summary: dict[str, Any], where: Path) -> str:
-    """Format the contents of `final/summary.json`."""
+    """Format a run's `final/summary.json` as the results table that is printed after training."""
     metrics = task_metrics(summary)
     local_metrics = {
         name: metrics[f"local_{name}"] for name in metrics if "eval_local" in summary and f"local_{name}" in metrics
@@ -325,7 +324,7 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("after the exchange", number(post_exchange_error, ".3e")),
         ("run directory", str(where)),
     ]
-    if summary["method"] == "none" and not summary["steps"]:  # a user script whose steps were not tracked
+    if summary["method"] == "none" and not summary["steps"]:  # gosgd only launched the script, so it has no metrics
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
     rows = [row for row in rows if row[1] != "-" or row[0] in metric_rows]  # hide rows without a value, except metrics
     layers_note = " with the local layers of worker 0" if directory.personal_layers_dir.is_dir() else ""

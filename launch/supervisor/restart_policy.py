@@ -1,8 +1,8 @@
 """Restart limit and exponential backoff for a failed process.
 
 Only consecutive failures count, because a long job on preemptible machines may lose its workers many times. The count
-resets once a process has run for a minute and the job has passed the step of every earlier failure. Without the second
-condition, user code that always fails at the same step would be restarted forever.
+resets if the process ran for a minute and training got further than at any earlier failure. Requiring progress keeps
+user code that always fails at the same step from being restarted forever.
 """
 
 from __future__ import annotations

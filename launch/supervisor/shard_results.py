@@ -1,4 +1,4 @@
-"""Formats the table of results per data shard at the end of a job with `data.partition`."""
+"""Formats the final per-worker results of a job in which each worker trains on its own shard of the dataset."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MAX_ROWS = 8
 
 
 def format_shard_results(directory: RunDirectory, split: str = "held-out data") -> str:
-    """Format each data shard's size, fraction of steps and local model metrics. Empty if data is not partitioned."""
+    """Return a table of each worker's dataset size, share of all steps and metrics, or "" without `data.partition`."""
     results = read_shard_results(directory)
     if not results:
         return ""

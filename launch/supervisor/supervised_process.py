@@ -24,13 +24,13 @@ ATTEMPT_ENV = "GOSGD_ATTEMPT"  # the number of times that the supervisor has res
 
 
 class ProcessLogs:
-    """The log files of one process attempt: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
+    """Creates new log files each time a process is (re)started: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
 
     Output goes to the null device if the files cannot be created.
     """
 
     def __init__(self, folder: Path, name: str) -> None:
-        # Continue from the highest attempt number, because the run may be resumed with some folders deleted.
+        # Number the new log folder after the highest existing one. Counting folders would fail if some were deleted.
         attempts = [path.name.removeprefix("attempt-") for path in (folder / name).glob("attempt-*")]
         attempt = max((int(number) for number in attempts if number.isdecimal()), default=-1) + 1
         self.folder = folder / name / f"attempt-{attempt}"
@@ -83,8 +83,8 @@ class WorkerProcess:
         self.began = 0.0  # Unix timestamp of the last start
         self.logs: ProcessLogs | None = None
         self.pid: int | None = None  # None unless the process is running
-        self.fallback: RestartFallback | None = None  # extra arguments added after an earlier failure
-        self.failure_cause = ""  # appended to the message about the last failure; empty if unknown
+        self.fallback: RestartFallback | None = None  # extra command-line arguments to avoid repeating a failure
+        self.failure_cause = ""  # diagnosis of the last crash, such as out of memory; empty if unknown
 
     @property
     def running(self) -> bool:
@@ -92,7 +92,7 @@ class WorkerProcess:
         return self.pid is not None
 
     def reassign(self, plan: JobSpec, job: ShmDirectory, start_time: float) -> None:
-        """Forget the previous process, and schedule a start in a new job at time `start_time`."""
+        """Schedule this worker to start at `start_time` with a new plan and shared memory, for a full job restart."""
         self._plan = plan
         self._shm_dir = job
         self.due = start_time
@@ -169,5 +169,5 @@ class WorkerProcess:
             time.sleep(0.01)
 
     def output(self) -> list[str]:
-        """Return the tail of the most recent attempt's stderr."""
+        """Return the last lines of stderr since the process was last started."""
         return [] if self.logs is None else self.logs.errors()

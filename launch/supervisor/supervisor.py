@@ -1,7 +1,7 @@
 """Runs a job's processes on one host, restarts failed processes, and shuts the job down.
 
-The supervisor knows neither what its processes compute nor how they are configured. The commands come from a `JobSpec`,
-and the exchange method decides how to react to a failure.
+A `JobSpec` supplies the commands to run. The distributed algorithm decides whether a failure restarts one worker,
+restarts all workers, or ends the job.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import oversubscription_factor
 
 _POLL_INTERVAL_S = 0.05
-_STOP_NOTICE_DELAY_S = 5.0  # during shutdown, delay before listing the processes that are still checkpointing
+_STOP_NOTICE_DELAY_S = 5.0  # seconds into a shutdown after which the user is told which processes are still saving
 _STOP_TIMEOUT_S = 10.0  # time for processes to exit after a job error, before they are killed
 _FINAL_SAVE_TIMEOUT_S = 600.0
 """Timeout for the parameter server to save the final central weights, or for a deadlocked script to save its model."""
 _SHOWN_LOG_LINES = 12
 _DISK_OVERHEAD_BYTES = 2**20  # disk space that a run without checkpoints needs in addition to the final model
 _RESTART_FROM_SCRATCH_LIMIT_S = 60.0
-"""A job without checkpoints starts again from the beginning only if it has run for less than this."""
+"""After a failure, a job without checkpoints restarts from step 0 only if it has run for fewer seconds than this."""
 
 
 class ProcessExit(NamedTuple):
@@ -73,7 +73,7 @@ class SupervisorCallback:
     """Hooks called by the supervisor, for example to inject faults. The default implementations do nothing."""
 
     def attach_to_job(self, plan: JobSpec) -> None:
-        """Called with the job's plan before its directories are created."""
+        """Called once at startup, before the job's output and shared-memory directories are created."""
 
     def prepare(self, job: ShmDirectory) -> None:
         """Called before the workers start, and again before each restart of all workers."""
@@ -89,7 +89,7 @@ class Supervisor:
     """Starts, monitors and restarts a job's processes on one host.
 
     Args:
-        membership: the ranks that this launcher runs. By default it creates a new job and runs all ranks.
+        membership: determines which ranks to run. By default, the supervisor creates a new job and runs all its ranks.
     """
 
     def __init__(
@@ -115,15 +115,15 @@ class Supervisor:
 
     @property
     def interrupted(self) -> int:
-        """The first signal received, or 0."""
+        """The number of the first stop signal received (such as SIGINT), or 0 if there was none."""
         return self._stop_signals.signal
 
     def run(self) -> int:
         """Start the processes, restart those that fail, and clean up at the end.
 
         Returns:
-            The exit code. It is 0 after training, and after SIGTERM or SIGUSR2 if all workers have saved. After other
-            signals it is 128 plus the number of the signal.
+            The exit code: 0 if training completed, or if all workers checkpointed after SIGTERM or SIGUSR2. After any
+            other interruption, 128 plus the signal number.
 
         Raises:
             UserError: a worker reported invalid input.
@@ -148,10 +148,10 @@ class Supervisor:
         return code
 
     def _wait_for_fork_server(self) -> None:
-        """Wait for the fork server before creating any files, which would leak if the launcher were killed now."""
+        """Wait for the fork server's slow imports. No files exist yet, so a kill during the wait leaves none behind."""
         if self.plan.accelerators:
             self._fork_server.close()
-            # Validation may have built the user's model on the GPU, so release the caching allocator's memory.
+            # Checking the config may have built the model on the GPU in this process. Free that memory for the workers.
             if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
                 gc.collect()
                 torch.cuda.empty_cache()
@@ -174,7 +174,7 @@ class Supervisor:
         self.plan = dataclasses.replace(self.plan, environment=environment)
         self._workers = [self._create_process(rank) for rank in self._membership.ranks]
         servers = [self._create_process(None) for _ in range(self._membership.servers)]
-        # Poll parameter servers last, so that a server crash is detected no later than the worker crashes it causes.
+        # Poll the parameter server last. If its crash took workers down, this pass then also sees the root cause.
         self._processes = [*self._workers, *servers]
         self._callback.prepare(self._shm_dir)
         with ProgressBar(self.plan, self._shm_dir) as self._progress:
@@ -182,7 +182,7 @@ class Supervisor:
                 self._monitor_processes()
             except Exception:
                 self._stop_processes(_STOP_TIMEOUT_S)
-                for warning in self._hang_detector.warnings():  # these warnings may explain the failure
+                for warning in self._hang_detector.warnings():  # e.g. NaN weights, which may explain the failure
                     self._progress.print_line(warning)
                 raise
             finally:
@@ -270,7 +270,7 @@ class Supervisor:
         return [process_exit for process_exit in exits if not process_exit.process.done]
 
     def _handle_clean_exit(self, worker: WorkerProcess, rank: int) -> None:
-        """If a cleanly exited worker was stopped by a signal before training ended, log that it left the job."""
+        """Handle a worker that exited without an error. If it did so before training ended, log that it left."""
         has_joined = self._view.has_joined(rank)
         if has_joined and not self._view.left_early(rank):
             return
@@ -335,11 +335,12 @@ class Supervisor:
                 self._restart(failure)
 
     def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
-        """Raise a `UserError` if a process reported invalid input on its first attempt."""
+        """Raise a `UserError` if a process that was never restarted exited because of a bad config or argument."""
         for process, code in failures:
-            if code == INVALID_INPUT and process.attempt == 0:  # a restarted process already passed validation once
+            if code == INVALID_INPUT and process.attempt == 0:  # after a restart, the input is known to be valid
                 reason = last_logged_message("\n".join(process.output()))
-                self._discard_run_dir = bool(reason) and not self._progress.step()  # free the run directory for a retry
+                # If no step was taken, discard the run directory so that the corrected command can reuse its path.
+                self._discard_run_dir = bool(reason) and not self._progress.step()
                 raise UserError(reason or f"{process.name} failed to start")
 
     def _end_job_after_late_failure(self, failure: ProcessExit) -> None:
@@ -375,7 +376,7 @@ class Supervisor:
         self._begin_new_job(now + delay_s)
 
     def _begin_new_job(self, start_time: float) -> None:
-        """Create a new job that resumes the run, and schedule the stopped workers to start in it."""
+        """Recreate the job's shared memory, and schedule all workers to resume from checkpoints at `start_time`."""
         self._membership.leave()
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)
@@ -406,7 +407,7 @@ class Supervisor:
         """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""
         rank = failure.process.rank
         worker_id = None if rank is None else self._view.newest(rank)
-        if worker_id is None or worker_id in self._failed_worker_ids:  # this process has not joined the job
+        if worker_id is None or worker_id in self._failed_worker_ids:  # it died before registering as a worker
             return False
         self._failed_worker_ids.add(worker_id)
         return failure.code < 0 and self._view.status(worker_id).process_steps > 0
@@ -419,7 +420,7 @@ class Supervisor:
         return failure.code == INVALID_INPUT and self._is_dispensable(failure.process)
 
     def _is_dispensable(self, process: WorkerProcess) -> bool:
-        """Return whether the job can continue, or has ended, without this process."""
+        """Return whether the algorithm tolerates losing this worker, and others still train or the model is saved."""
         if not self.plan.method_traits.can_spare_a_worker():
             return False
         others_training = any(not other.done for other in self._workers if other is not process)
@@ -470,9 +471,8 @@ class Supervisor:
                 f"{killed_names}: killed after not exiting within {limit_text} of the signal"
             )
         for process, code in exit_codes.items():
-            has_joined = process.rank is not None and self._view.has_joined(
-                process.rank
-            )  # if not, it has no state to save
+            # A worker that never joined the job has nothing to checkpoint, so its exit code is ignored.
+            has_joined = process.rank is not None and self._view.has_joined(process.rank)
             if has_joined and code and code != -signal.SIGTERM:
                 self._checkpoint_failures.append(
                     f"{ProcessExit(process, code)} before it had saved a checkpoint, see its log"

@@ -1,4 +1,4 @@
-"""Manages the processes of a multi-process worker, which shards or replicates its model.
+"""Manages a worker that consists of several processes, which train one model together with FSDP or DDP.
 
 The worker's first process starts the other processes on the same host. They all exit together, so the launcher or
 torchrun restarts them as a unit.
@@ -37,7 +37,7 @@ from gosgd.launch.process_setup import (
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.job_spec import Command
 
-_SHARD_ENV = "GOSGD_SHARD"  # holds a process's index within its worker, the process count, and a launch ID
+_SHARD_ENV = "GOSGD_SHARD"  # "INDEX COUNT ID": a child's rank in its FSDP or DDP group, the group's size and its ID
 _SHUTDOWN_TIMEOUT_S = 60.0
 _TRACEBACK_GRACE_S = 10.0
 """After a child process dies, how long to wait for this process to raise its own error with a traceback."""
@@ -47,7 +47,7 @@ _log = logging.getLogger("gosgd")
 
 @contextlib.contextmanager
 def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
-    """Start the worker's other processes, and yield the job with this process's shard set.
+    """Spawn the other processes of this worker's FSDP or DDP group. Yield `job` with this process as group rank 0.
 
     All processes are terminated when the context exits or when any of them fails.
 
@@ -93,11 +93,11 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             process.kill()
             process.wait()
         if job.hosts is not None and not job.supervised:
-            remove_stale()  # clean up the other shards' shared-memory directories
+            remove_stale()  # delete the shared-memory directories that the child processes left behind
 
 
 def _watch_child(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
-    """End this process if another process of the worker fails: a collective operation may wait for it forever."""
+    """Wait for a child process, and exit if it fails, since this process could otherwise hang in a collective."""
     exit_code = process.wait()
     if exit_code and not shutting_down.is_set():
         _log.error("process %d of this worker %s", index, describe_exit(exit_code))
@@ -133,9 +133,9 @@ def _exit_with_child_status(exit_code: int, job: Job) -> NoReturn:
 
 
 def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
-    """Run `main_fn` in a child started by `group_processes`, then exit with its return value.
+    """Entry point of a child in a worker's FSDP or DDP group: run `main_fn`, then exit with its return value.
 
-    `main_fn` receives the job with this process's shard, and sees the worker-level RANK, LOCAL_RANK and WORLD_SIZE.
+    RANK, LOCAL_RANK and WORLD_SIZE count whole groups, and `job.shard` holds this process's index within its group.
     The child dies with its parent, and ignores stop signals unless `main_fn` handles them.
     """
     exit_code = FAILED
@@ -144,12 +144,11 @@ def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
         if not is_orphaned():
-            for (
-                number
-            ) in LAUNCHER_SIGNALS:  # no-op handlers until training starts; the parent forwards its stop signals
+            # Ignore stop signals until training installs its handlers. The parent process coordinates the shutdown.
+            for number in LAUNCHER_SIGNALS:
                 if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
                     signal.signal(number, lambda *_: None)
-            # Log only warnings, because the first process already logs worker-level messages.
+            # Log only warnings and errors, because INFO messages would duplicate the parent process's.
             logging.basicConfig(
                 format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
             )

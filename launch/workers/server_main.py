@@ -20,7 +20,7 @@ from gosgd.launch.process_setup import (
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Serve the central weights until all workers have left, and return the exit code."""
+    """Run the parameter server until all workers have left the job, and return the exit code."""
     run_dir, shm_dir, *snapshot_args = arguments
     restore_python_path()
     exit_when_launcher_dies()
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
         serve(shm_dir, SUPERVISOR_ENV in os.environ, snapshot_dir, metrics.write)
     finally:
         metrics.close()
-        clean_up_after_launcher(directory.path)  # workers cannot delete shared memory while the server is using it
+        clean_up_after_launcher(directory.path)  # if the launcher died, the server exits last and must clean up
     return 0
 
 

@@ -1,4 +1,4 @@
-"""Entry point of a YAML worker's additional processes with `train.shard` or `train.replicate`."""
+"""Entry point of the child processes that a worker spawns for FSDP (`train.shard`) or DDP (`train.replicate`)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gosgd.trainers.trainer import Worker
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Train, then end this process. The arguments are `config.resolved.yaml`, 1 to resume or 0, and overrides."""
+    """Train, then exit. `arguments` holds the config path, a resume flag ("1" or "0"), and `key=value` overrides."""
     config_path, resume_flag, *overrides = arguments
 
     def train(job: Job) -> int:

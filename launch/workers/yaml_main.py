@@ -1,4 +1,4 @@
-"""Entry point of a YAML job's worker, which the supervisor starts: `yaml_main CONFIG RESUME [KEY=VALUE ...]`."""
+"""Entry point of a `gosgd train` worker process: `yaml_main CONFIG RESUME [KEY=VALUE ...]`."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from gosgd.launch.workers.worker_main import run_as_worker
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Train, then exit with 0, with 2 after a user error, or with 1 after any other failure.
+    """Train, then exit with code 0 on success, 2 for invalid input, or 1 for any other failure.
 
-    The arguments are the run's `config.resolved.yaml`, 1 to resume or 0, and overrides.
+    `arguments` holds the config path, a resume flag ("1" or "0"), and `key=value` overrides.
     """
     config_path, resume_flag, *overrides = arguments
 

@@ -1,4 +1,4 @@
-"""Trains one worker of a YAML job whose run directory has been prepared, under a supervisor or under torchrun."""
+"""Runs the training loop in one `gosgd train` worker process, started by either gosgd's launcher or torchrun."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from gosgd.utils.errors import ConfigError, UserError
 
 
 def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
-    """Run a supervised worker and return its exit code. Only unexpected errors propagate as exceptions.
+    """Train in a worker started by gosgd's launcher, and return its exit code. Only unexpected errors are raised.
 
     Args:
-        config: the `config.resolved.yaml` of the run directory.
+        config: path of the complete config that the launcher saved in the run directory.
     """
     log_to_stderr()
     try:
@@ -52,7 +52,7 @@ def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
 
 
 def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resume: bool, plan: JobSpec | None) -> int:
-    """Train without a supervisor, and return the exit code. Only rank 0 passes `plan`, and prints the progress."""
+    """Train in a torchrun process and return the exit code. Only rank 0 gets a `plan`, to show progress and results."""
     if plan is None:
         return _train(run, directory, job, resume)[0]
     job_view = JobView.open(job.directory)
@@ -63,8 +63,8 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
         if exit_code != DONE or not completed:
             return exit_code
         exit_on_signals()
-        # Wait for ranks that are still starting, as the last rank writes the final model. This can be checked only in
-        # a single-host job, and only until the last worker removes the shared-memory directory.
+        # The last rank to finish writes the results, so wait for all ranks, including those that are still starting.
+        # Starting ranks are visible only in single-host jobs, through the shared-memory directory.
         while job.hosts is None and job.directory.path.exists() and job_view.awaited_founders():
             time.sleep(0.05)
         while not all(job_view.dead(worker_id) for worker_id in job_view.members() if worker_id.rank != job.rank):
@@ -82,7 +82,7 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
 
 
 def start_reporter(job: Job) -> Reporter | None:
-    """Start the hang detection reporter thread if the job has a supervisor."""
+    """Start the thread that reports this process's stack for hang detection, if gosgd's launcher is monitoring it."""
     if not job.supervised:
         return None
     reporter = Reporter(job)
