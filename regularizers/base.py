@@ -1,7 +1,7 @@
 """The regularizer registry and base class, which handles layer selection and loss weighting.
 
-Each regularizer is one file: its options, a pure function, and a subclass of `Regularizer`. In the forward pass
-`observe` extracts the data for the loss from each call of a layer; `losses` then computes one scalar for each layer.
+A regularizer subclasses `Regularizer` and overrides two methods. `observe` receives a layer's activations during the
+forward pass and returns whatever the loss needs. `losses` then turns these results into one scalar per layer.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class RegularizerConfig(Config):
 
 
 class CustomRegularizer(Custom):
-    """Options of a user-defined regularizer. `at` is declared here so that its value is saved with the run."""
+    """Options of a user-defined regularizer. `at` selects the tensor to regularize, and is always saved with a run."""
 
     earlier_values: ClassVar[Mapping[str, Any]] = RegularizerConfig.earlier_values
 
@@ -78,7 +78,7 @@ _default_init_args: ContextVar[tuple[Any, RegularizedTensor] | None] = ContextVa
 
 @contextlib.contextmanager
 def default_arguments(example_inputs: Any, at: RegularizedTensor) -> Iterator[None]:
-    """Supply `example_inputs` and `at` to `Regularizer.__init__`, even if a subclass does not forward them."""
+    """Within this context, `Regularizer.__init__` gets these arguments even if a subclass does not pass them on."""
     token = _default_init_args.set((example_inputs, at))
     try:
         yield
@@ -104,9 +104,9 @@ class Regularizer(nn.Module):
 
     Options: ClassVar[type[RegularizerConfig]]
     needs_classes: ClassVar[bool] = False
-    """Whether the targets must be class labels of shape [batch]. Otherwise only their device is used."""
+    """Whether the loss needs class labels of shape [batch]. If False, the targets only determine the loss's device."""
     _is_built_in: ClassVar[bool] = False
-    """True if `observe` copes with half precision, padding and in-place ops. Otherwise it gets a float32 copy."""
+    """If True, `observe` gets the raw activations. If False, it gets a safe copy: upcast to float32 and unpadded."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -117,19 +117,19 @@ class Regularizer(nn.Module):
         super().__init__()
         if (defaults := _default_init_args.get()) is not None:
             example_inputs = defaults[0] if example_inputs is None else example_inputs
-            if defaults[1] != "activation":  # otherwise the default of `Options` applies
+            if defaults[1] != "activation":  # pass only a non-default `at`, so that a subclass's default still applies
                 options.setdefault("at", defaults[1])
         self.options = self.Options.of(**options)
         self._calls = 0  # number of loss computations so far
-        self._flow: ForwardTrace | None = None  # which activation function each layer feeds; None until traced
-        self._relative_length: Tensor | None = None  # loss scale for this micro-batch; see `set_mask`
+        self._flow: ForwardTrace | None = None  # the activation function after each layer, found by tracing the model
+        self._relative_length: Tensor | None = None  # mean sequence length of this micro-batch / of the global batch
         # Layout and padding mask of the tensor that is currently being passed to `observe`.
         self._has_units_last = False
         self._token_mask: Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._recorder = Recorder(model, self._observe_safely)
         if self._follows and example_inputs is not None:
-            # Tracing can fail if the model needs a GPU or a task-specific call. The first batch is then traced instead.
+            # The example may not run here, for instance if the model needs a GPU. Then trace the first training batch.
             with contextlib.suppress(Exception):
                 self._flow = trace(model, *to_args_kwargs(example_inputs), _TRACE_BATCH_SIZE)
         try:
@@ -150,7 +150,7 @@ class Regularizer(nn.Module):
     def find(self, model: nn.Module) -> Layers:
         """Select the layers in the `layers` option, or by default every layer followed by an activation function.
 
-        With `at: layer`, and until the model has run, the default is all layers before the classifier.
+        With `at="layer"`, or before the model has been traced, the default is all layers except the classifier.
         """
         find_candidates = adapter_aware_layers if self._follows else linear_layers
         if self.options.layers is not None:
@@ -206,7 +206,7 @@ class Regularizer(nn.Module):
         check_layers_called([name for name in self.layers if name not in self._places])
 
     def _places_of(self, layer: str) -> list[HookPoint]:
-        """Return the hook point of each regularized call of `layer` in the traced forward pass."""
+        """Return where in the forward pass the activations of `layer` are captured, one entry per captured call."""
         return [point for point in self._places.get(layer, ()) if point is not None]
 
     def describe_layers(self) -> dict[str, str]:
@@ -221,12 +221,12 @@ class Regularizer(nn.Module):
     # ---- Recording activations and computing losses
 
     def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:
-        """Mark the padding of the next forward pass. A model that gets an `attention_mask` does not need this.
+        """Set the padding mask for the next forward pass. Not needed if the model is called with an `attention_mask`.
 
         Args:
-            mask: [K, T], true for tokens and false for padding.
-            relative_length: a micro-batch's mean sequence length divided by the global batch's. Per-token mean losses
-                are multiplied by it, so that all tokens of the global batch have equal weight.
+            mask: [batch, seq], true for tokens and false for padding.
+            relative_length: the mean sequence length of this micro-batch divided by that of the global batch. Losses
+                that average over tokens are multiplied by it, so that all tokens of the global batch count equally.
         """
         self._recorder.padding.given, self._relative_length = mask != 0, relative_length
 
@@ -250,26 +250,27 @@ class Regularizer(nn.Module):
         return at_least_float32(tensor, copy=True)
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
-        """Return the expected loss weight (1 if it is 0), by which `observe` can pre-scale a gradient that it computes.
+        """Return the factor to fold into a gradient that is precomputed in the forward pass.
+
+        This is normally the layer's loss coefficient (1 if that is 0), which saves a multiplication during backward.
 
         Args:
-            output: output of the layer. The gradient has its dtype.
-            terms: number of terms that the loss averages. In float16 this is returned as the scale, because the
-                gradient of a mean could underflow.
+            output: output of the layer, whose dtype is also the gradient's.
+            terms: number of elements that the loss averages. For float16 this is the factor, to prevent underflow.
         """
         if output.dtype == torch.float16:
             return float(terms)
         return self.options.weight * self._factors[layer] or 1.0
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
-        """Return the data that `losses` needs from one call of a layer. This runs once, without autocast.
+        """Extract the data that `losses` needs from a layer's activations. Runs once per layer call, without autocast.
 
-        The tensors are copies in float32 or float64. If the batch has a mask, they are [tokens, D] without the padding.
+        The tensors are float32 or float64 copies. For padded sequences, they are [tokens, features] without padding.
 
         Args:
             layer: name of the layer.
             inputs: inputs of the call.
-            output: the pre-activation or, with `at: layer`, the layer's direct output.
+            output: input of the activation function that follows the layer or, with `at="layer"`, the layer's output.
         """
         return output
 
@@ -278,14 +279,14 @@ class Regularizer(nn.Module):
         """Return the unweighted scalar loss of each layer that was called.
 
         Args:
-            seen: the results of `observe` for each layer, one for each call.
-            targets: [K] labels of the batch.
+            seen: maps a layer name to the values that `observe` returned, one per call of that layer.
+            targets: labels, shape [batch].
         """
 
     def update(self) -> None:
         """Hook for updating moving averages with the last batch, called after `losses`. The default does nothing.
 
-        On the CPU the call is omitted if the loss is not finite.
+        It is skipped if the loss is found to be NaN or infinite, which is checked at every step only on the CPU.
         """
 
     # ---- Gradient accumulation over micro-batches and workers
@@ -310,14 +311,15 @@ class Regularizer(nn.Module):
         return fraction
 
     def collect_over_passes(self) -> list[Tensor]:
-        """Defer moving average updates to `end_passes`, and return the accumulators that each micro-batch adds to.
+        """Prepare for gradient accumulation, and return the tensors in which micro-batches sum their statistics.
 
-        The caller zeroes them before each batch and sums them over the workers. The default has no accumulators.
+        The caller zeroes these tensors before each global batch, all-reduces them afterwards, and then calls
+        `end_passes` to update the moving averages once. By default there are no statistics.
         """
         return []
 
     def end_passes(self) -> None:
-        """Hook that every worker calls before its optimizer step, even if it ran no micro-batch. A no-op by default."""
+        """Hook called on every worker between gradient accumulation and the optimizer step, even if it had no data."""
 
     def forward(self, targets: Tensor) -> Tensor:
         """Return the weighted loss of the last forward pass and release its activations.
@@ -325,7 +327,7 @@ class Regularizer(nn.Module):
         After a pass in evaluation mode or without gradients the loss is 0, and moving averages are not updated.
 
         Args:
-            targets: [K] labels of the batch.
+            targets: labels, shape [batch].
 
         Raises:
             UserError: the model has not run since the last call.
@@ -346,8 +348,8 @@ class Regularizer(nn.Module):
                 self.update()
             return self.options.weight * total_loss
 
-    def _finite(self, found: dict[str, Tensor], total: Tensor) -> bool:
-        """Return whether the loss is finite, and warn once if it is not. Return True when the check is skipped."""
+    def _finite(self, layer_losses: dict[str, Tensor], total: Tensor) -> bool:
+        """Return False, and warn once, if the loss is NaN or infinite. On a GPU, most calls skip the check."""
         self._calls += 1
         if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _FINITE_CHECK_INTERVAL != 1):
             return True
@@ -356,7 +358,7 @@ class Regularizer(nn.Module):
             self._recorder.warn_once(
                 "activations of layer %r are NaN, infinite or too large for %s; lower the learning rate or clip"
                 " gradients",
-                next((name for name, loss in found.items() if not loss.isfinite()), "?"),
+                next((name for name, loss in layer_losses.items() if not loss.isfinite()), "?"),
                 type(self).__name__,
             )
         return is_finite

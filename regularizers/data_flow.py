@@ -1,8 +1,8 @@
 """Traces a forward pass to find the activation function that each layer's output feeds into.
 
-Every tensor is attributed to the layer that produced it. The attribution propagates through normalization, sums,
-pooling and other operations, and stops at an activation function or a matrix product. Where branches merge, as in a
-residual sum, the result is attributed to the deepest layer.
+The tracer tags each linear or convolution output with its layer. Operations such as normalization, addition and pooling
+pass the tag on to their result; activation functions and matrix products do not. If several inputs are tagged, as in a
+residual sum, the result gets the tag of the layer that is furthest from the model's input.
 """
 
 from __future__ import annotations
@@ -53,49 +53,50 @@ _NORMALIZATION_OPS = re.compile(r".*norm|r?sqrt")
 
 class _TracingState(threading.local):
     is_active = False
-    """True during the extra forward pass of `trace`, which regularizers must ignore."""
+    """True while `trace` runs the model to inspect its structure. Regularizers record no activations meanwhile."""
 
 
 tracing = _TracingState()
 
 Event = tuple[Literal["output", "input", "function"], str]
-"""(kind, module name): the module returns (output), is called (input), or calls an activation function."""
+"""A moment in the forward pass, as (kind, module name). The kind is `input` when the module is entered, `output` when
+it returns, and `function` when it calls an activation function such as `F.relu`."""
 
 
 class HookPoint(NamedTuple):
     """The point in the forward pass at which a hook can capture a tensor."""
 
     event: Event
-    skipped: int  # occurrences of `event` to skip after the layer's call, such as earlier uses of a shared `nn.ReLU`
+    skipped: int  # times that the hook fires for other tensors first, as when several layers share one `nn.ReLU`
     shape: tuple[int, ...]
-    axis: int  # feature dimension: 1, or -1 if it is the last of three or more dimensions
+    axis: int  # feature dimension: 1 for [batch, channels, ...], or -1 for [batch, seq, features]
 
 
 @dataclass
 class TracedModuleCall:
-    """One traced call of a module. Only the outputs of linear and convolution layers are tracked downstream."""
+    """Where hooks can capture the output of one module call: directly, after normalization, or at the activation."""
 
-    time: int  # index in the tracer's event list at which the call returned
+    time: int  # logical time at which the call returned, counted in module entries, exits and activation calls
     output: HookPoint
     normalized: HookPoint | None = None  # output of a normalization layer that directly follows
     activated: HookPoint | None = None  # input of the first activation function that follows
 
 
 ForwardTrace = dict[str, list[TracedModuleCall]]
-"""Maps each module name to its traced calls. Calls that returned no tensor are omitted."""
+"""Result of tracing a forward pass: for each module name, one record per call that returned a tensor."""
 
 
 @dataclass(eq=False)
 class _TensorInfo:
-    """Provenance of a tensor in the traced forward pass."""
+    """Records which layer a tensor comes from, and where a hook can capture it."""
 
     source: TracedModuleCall | None  # the layer call that produced the tensor
     depth: int  # number of layers on the longest path from the model's input
     axis: int | None  # feature dimension, if known
     is_normalized: bool = False
     place: HookPoint | None = None  # earliest point at which a hook can capture the tensor
-    # If this tensor is an elementwise function of a single tensor x, the provenance of x. This finds the input of a
-    # hand-written activation, such as GPT-2's GELU, which calls tanh(c (x + 0.044715 x³)).
+    # If this tensor was computed elementwise from a single tensor x, the record of x. A hand-written GELU calls
+    # tanh(c (x + 0.044715 x³)), and this link identifies x, rather than the input of tanh, as the pre-activation.
     argument: _TensorInfo | None = None
 
 
@@ -120,7 +121,7 @@ def _tensor_leaves(values: Any) -> list[Tensor]:
 
 
 def _feature_axis_after_op(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
-    """Return the feature dimension of an operation's result. In a view, it is identified by its size and stride."""
+    """Return which dimension of `result` holds the features, given that dimension `axis` of `operand` does."""
     if axis is None or axis >= operand.dim():
         return None
     if result._is_view():
@@ -141,7 +142,7 @@ class _Tracer(TorchFunctionMode):
         """Stack of the modules that are currently executing, with their inputs."""
 
     def _hook_point(self, event: Event, tensor: Tensor, info: _TensorInfo) -> HookPoint:
-        """Return the hook point for `event`, which must not have been appended to `_events` yet."""
+        """Describe how a hook can capture `tensor` in later passes. Call this before adding `event` to `_events`."""
         num_to_skip = self._events[info.source.time :].count(event) if info.source else 0
         features_last = tensor.dim() > 2 and info.axis == tensor.dim() - 1
         return HookPoint(event, num_to_skip, tuple(tensor.shape), -1 if features_last else 1)
@@ -200,7 +201,7 @@ class _Tracer(TorchFunctionMode):
         self._events += [("function", name) for name, _ in self._running]
 
     def _propagate(self, result: Tensor, op_name: str, operands: list[Tensor], stops_tracking: bool) -> _TensorInfo:
-        """Propagate provenance from an operation's operands to its result."""
+        """Determine which layer an operation's result comes from: the deepest layer that produced an operand."""
         tracked_inputs = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
         operand, deepest_info = max(tracked_inputs, key=lambda pair: (pair[1].source is not None, pair[1].depth))
         infos = [info for _, info in tracked_inputs]
@@ -226,13 +227,13 @@ def _without_side_effects(model: nn.Module) -> Iterator[None]:
         stack.callback(torch.clear_autocast_cache)  # weights cached under no_grad would get no gradient
         stack.enter_context(eval_mode(model))
         stack.enter_context(torch.random.fork_rng(list(gpus)))
-        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and the import takes a second
+        if "torch._dynamo" in sys.modules:  # without Dynamo loaded, nothing is compiled, so avoid its slow import
             stack.enter_context(torch.compiler.set_stance("force_eager"))
         yield
 
 
 def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: int | None = None) -> ForwardTrace:
-    """Run the model in evaluation mode, and return where the output of each module goes.
+    """Run the model once in eval mode to find the normalization and activation function that follow each layer.
 
     Args:
         samples: truncate the batch to this size. If that fails or skips a layer, the full batch is used.

@@ -1,4 +1,4 @@
-"""Gaussian densities and mixtures of two Gaussians, fitted to each coordinate of a batch."""
+"""Log densities of a Gaussian or a two-Gaussian mixture, fitted independently to each feature of a batch."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ def gaussian_log_density(z: Tensor, mean: Tensor, variance: Tensor) -> Tensor:
 
 
 def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], low: tuple[Tensor, Tensor]) -> Tensor:
-    """Compute log(α N(z; μ₁, σ₁²) + (1 − α) N(z; μ₀, σ₀²)) with log-sum-exp (thesis, eq. 5.11).
+    """Return the log density of the mixture α N(μ₁, σ₁²) + (1 − α) N(μ₀, σ₀²) (Blot's thesis, eq. 5.11).
 
     Args:
-        z: [..., D].
-        alpha: logits log(α / (1 − α)), [D].
-        high: μ₁ and σ₁², [D] each.
-        low: μ₀ and σ₀², [D] each.
+        z: points at which to evaluate the density, [..., features].
+        alpha: logit of the mixture weight α, [features].
+        high: mean μ₁ and variance σ₁², [features] each.
+        low: mean μ₀ and variance σ₀², [features] each.
     """
     mean, variance = (torch.stack(pair) for pair in zip(high, low, strict=True))
     log_weights = functional.logsigmoid(torch.stack([alpha, -alpha]))
@@ -34,7 +34,7 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
 
 
 def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
-    """(z − mean)², with one kernel in the forward pass and one in the backward pass."""
+    """Compute (z − mean)² with `mse_loss`, which fuses the subtraction and the square into one kernel."""
     z, mean = torch.broadcast_tensors(z, mean)  # type: ignore[no-untyped-call]
     return functional.mse_loss(z, mean, reduction="none")
 
@@ -50,21 +50,19 @@ def _weighted_moments(z: Tensor, weights: Tensor, floor: float) -> tuple[Tensor,
 def log_density(z: Tensor, mixture: bool = True, floor: float = VARIANCE_FLOOR) -> Tensor:
     """Fit a density q to the samples, and return log q(z). No gradient flows through the fitted parameters.
 
-    π = sigmoid(z), α = mean π; μ₁ and σ₁² are the π-weighted, μ₀ and σ₀² the (1 − π)-weighted moments.
+    The mixture is fitted in one step: each value belongs to the upper Gaussian with probability sigmoid(z), and to the
+    lower Gaussian otherwise (Blot's thesis, eqs. 5.10 and 5.11).
 
     Args:
-        z: samples, [N, D].
-        mixture: whether q is a mixture of two Gaussians (thesis, eq. 5.11) or a single Gaussian.
+        z: [samples, features]. Each feature is fitted separately, and the result has the same shape.
+        mixture: whether q is a mixture of two Gaussians or a single Gaussian.
         floor: minimum variance.
-
-    Returns:
-        Log density of each coordinate, [N, D] (thesis, eq. 5.10).
     """
     z_detached = z.detach()
     if not mixture:
         variance, mean = torch.var_mean(z_detached, 0, correction=0)
         return gaussian_log_density(z, mean, variance.clamp_min(floor))
-    # sigmoid(−z) is more precise than 1 − sigmoid(z) if the lower mode is almost empty.
+    # Use sigmoid(−z) instead of 1 − sigmoid(z), which rounds to 0 for large z.
     responsibilities = torch.stack([z_detached, -z_detached], 1).sigmoid_()
     mode_weights, means, variances = _weighted_moments(z_detached.unsqueeze(1), responsibilities, floor)
     log_high, log_low = mode_weights.log()

@@ -25,7 +25,7 @@ class EdmConfig(RegularizerConfig):
 
 
 def group_means(activations: Tensor, groups: int) -> Tensor:
-    """Mean of each group of consecutive units, [samples, groups].
+    """Split the features into `groups` contiguous chunks, and return each chunk's mean, shape [samples, groups].
 
     Args:
         activations: [batch, features], or [batch, channels, ...] with each spatial position counted as a sample.
@@ -45,7 +45,7 @@ def edm_loss(means: Tensor) -> Tensor:
     """Return ½ Σ_{i≠j} C_ij², where C is the unbiased covariance matrix of the group means.
 
     Args:
-        means: [K, groups], K >= 2.
+        means: mean activation of each group of neurons, [samples, groups], with at least two samples.
     """
     centred = means - means.mean(0)
     squared_cov = (centred.mT @ centred / (len(means) - 1)).square()
@@ -54,7 +54,7 @@ def edm_loss(means: Tensor) -> Tensor:
 
 @REGULARIZERS.register(EdmConfig)
 class Edm(Regularizer):
-    """Decorrelates groups of units; the positions of a convolution count as samples."""
+    """Penalizes the covariance between groups of a layer's neurons. Each spatial position counts as a sample."""
 
     Options = EdmConfig
     options: EdmConfig
@@ -66,10 +66,10 @@ class Edm(Regularizer):
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers in the `layers` option, or else the default layers with at least `groups` units.
+        """Select the layers to regularize. Unless the user named them, skip layers with fewer neurons than `groups`.
 
         Raises:
-            UserError: there is no such layer.
+            UserError: every layer has fewer neurons than `groups`.
         """
         layers = super().find(model)
         if self.options.layers is not None:
@@ -92,7 +92,7 @@ class Edm(Regularizer):
         return group_means(at_least_float32(activations), self.options.groups)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Loss of each layer over the samples of all its calls.
+        """Return each layer's covariance penalty. If a layer ran several times, its samples are concatenated.
 
         Raises:
             UserError: there is only one sample.

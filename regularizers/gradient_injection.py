@@ -65,7 +65,7 @@ def loss_with_gradient(
         gradient: d(scale * loss) / d(output), in the output's dtype or a wider one.
         parameter: an optional parameter that the loss also depends on.
         parameter_gradient: d(loss) / d(parameter).
-        scale: expected weight of the loss; if it is correct, the backward pass does not scale the gradient.
+        scale: factor already multiplied into `gradient`. If it equals `grad_output`, backward skips rescaling on CPUs.
     """
     return _LossWithGradient.apply(  # type: ignore[no-any-return, no-untyped-call, unused-ignore]
         output, parameter, value, gradient, parameter_gradient, scale

@@ -13,7 +13,8 @@ from torch import Tensor
 Item = TypeVar("Item")
 
 BUCKET_ELEMENTS = {"cuda": 1 << 24}
-"""Maximum elements that are concatenated for one kernel, by device type. On CPUs, single layers cache better."""
+"""Maximum number of activations to concatenate across layers, by device type. CPUs are omitted, because processing one
+layer at a time makes better use of their cache."""
 
 
 def is_worth_bucketing(tensor: Tensor) -> bool:
@@ -22,7 +23,7 @@ def is_worth_bucketing(tensor: Tensor) -> bool:
 
 
 def make_buckets(items: Iterable[Item], tensor_and_key: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
-    """Group items whose tensors can be concatenated to one matrix [rows, columns] of a bounded size.
+    """Group items into size-limited buckets whose tensors share row count, dtype and device, ready for concatenation.
 
     Args:
         tensor_and_key: maps an item to its tensor [rows, ...] and to an extra key that must match within a bucket.
@@ -84,7 +85,7 @@ def _cached_vector(
 def column_to_neuron_index(
     neuron_counts: tuple[int, ...], position_counts: tuple[int, ...], device: torch.device
 ) -> Tensor:
-    """Map each column to its neuron index, for layers [batch, neurons, positions] concatenated column-wise."""
+    """Return the neuron index of each column, after outputs [batch, neurons, positions] are flattened and joined."""
     columns_per_neuron = _cached_vector(position_counts, neuron_counts, torch.int32, torch.device("cpu"))
     return _to_device(torch.repeat_interleave(columns_per_neuron), device)
 
@@ -106,7 +107,7 @@ def sum_tensors(values: Iterable[Any]) -> Any:
 
 
 def layer_means(calls: Mapping[str, Sequence[tuple[Tensor, float | Tensor]]]) -> dict[str, Tensor]:
-    """Return each layer's mean loss from the (sum, count) pairs of its calls."""
+    """Return each layer's mean loss, given a (summed loss, element count) pair for each time that the layer ran."""
     totals = torch.stack([sum_tensors(total for total, _ in layer_calls) for layer_calls in calls.values()])
     counts = [sum_tensors(count for _, count in layer_calls) for layer_calls in calls.values()]
     return dict(zip(calls, (totals / device_vector(counts, totals.dtype, totals.device)).unbind(), strict=True))

@@ -1,4 +1,4 @@
-"""Hooks that capture one tensor per layer call, at the hook point found by tracing the model."""
+"""Forward hooks that capture a layer's output, either directly or later, such as after its normalization layer."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from gosgd.regularizers.layer_selection import Layers, extract_tensor
 from gosgd.utils.errors import UserError
 
 HookPointsByLayer = Mapping[str, Sequence[HookPoint | None]]
-"""Maps a layer name to one hook point per call (None skips the call). Extra calls reuse the last entry."""
+"""Maps a layer name to where its activations are captured, with one entry per call of the layer in a forward pass.
+None skips that call. If the layer is called more often than there are entries, the last entry applies."""
 
 
 def make_module_hook(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None]:
@@ -56,16 +57,16 @@ class _ActivationInterceptor(TorchFunctionMode):
 
 
 class LayerHooks:
-    """Captures one tensor per layer call, at the layer's output or at a later hook point, and passes it to a callback.
+    """Captures one activation tensor each time a layer runs, and passes it to a callback.
 
     Args:
-        places: hook points by layer name. A layer without an entry is captured at its output.
+        places: where to capture each layer's tensor, such as at the next ReLU's input. The default is its output.
         wants: called with a layer name; returns whether to capture the current call.
-        receive: called with the layer name, the layer's inputs, the captured tensor and the hook point.
+        receive: called with the layer name, the layer's inputs, the tensor and where it was captured.
 
     Attributes:
-        functions_of_model: intercepts the root module's functional activations. The caller starts and stops it, because
-            a pre-hook that is registered during a forward pass would miss that pass.
+        functions_of_model: intercepts calls such as `F.relu` in the root module. The caller starts and stops it,
+            because this object may be created during a forward pass, too late to add a pre-hook to the root module.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class LayerHooks:
         self._places, self._wants, self._receive = places, wants, receive
         self._calls: dict[str, int] = {}  # index of each layer's next call in this forward pass
         self._waiting: list[tuple[str, tuple[Any, ...], HookPoint, int]] = []
-        """Pending captures, as (layer name, inputs, hook point, remaining events to skip)."""
+        """Layers that ran but await a downstream hook: (name, inputs, where to capture, hook calls left to skip)."""
         self.functions_of_model: _ActivationInterceptor | None = None
         self._handles: list[RemovableHandle] = []
         for name, layer in layers.items():
@@ -149,7 +150,7 @@ class LayerHooks:
         self._receive(name, inputs, tensor, point)
 
     def unfinished(self) -> list[str]:
-        """Return the layers that were called but whose hook point was not reached."""
+        """Return the layers that ran, but whose activations were not captured because a downstream hook never fired."""
         return [name for name, *_ in self._waiting]
 
     def reset(self) -> None:

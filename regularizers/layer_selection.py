@@ -1,6 +1,6 @@
 """Selection of a model's layers, automatically or by name pattern, and their output shapes.
 
-Names are those of `model.named_modules()`. A module that the model calls twice has one name and two outputs.
+Layers are named as in `model.named_modules()`, so a module that runs twice in a forward pass has only one name.
 """
 
 from __future__ import annotations
@@ -86,13 +86,13 @@ def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] 
 def named_layers(
     model: nn.Module, patterns: Iterable[str], among: Callable[[nn.Module], Layers] = linear_layers
 ) -> Layers:
-    """Select modules by name or glob. A pattern that matches linear or convolution layers selects only those.
+    """Select modules by name or glob. If a glob matches linear or convolution layers, other module types are ignored.
 
     Raises:
         UserError: a pattern matches no layer.
     """
     all_modules, candidates = dict(model.named_modules()), among(model)
-    # Globs skip nn.Flatten: in an MLP, `features.*` would match only the flattened input, where a loss has no effect.
+    # Exclude nn.Flatten from globs: in an MLP its output is just the input data, so regularizing it has no effect.
     glob_names = [name for name, module in all_modules.items() if not isinstance(module, nn.Flatten)]
     selected_names: set[str] = set()
     for pattern in patterns:
@@ -169,7 +169,7 @@ def to_channels_first(layer: nn.Module, output: Tensor) -> Tensor:
 
 
 def device_and_dtype(layer: nn.Module, model: nn.Module) -> tuple[torch.device, torch.dtype]:
-    """Device of a layer, and dtype for its statistics: float64 for float64 layers, else float32."""
+    """Return the device and dtype for a regularizer's state for this layer: float32, unless the layer is float64."""
     tensor = next(chain(layer.parameters(), model.parameters()), torch.empty(0, device="cpu"))
     dtype = torch.float64 if tensor.dtype == torch.float64 else torch.float32
     return tensor.device, dtype

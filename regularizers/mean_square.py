@@ -35,7 +35,7 @@ class MeanSquare(Regularizer):
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
         """Return the sum of squares, with a precomputed gradient, and the number of non-padding elements."""
         numel = output.numel()
-        scale = self.scale(layer, output, numel) / numel  # the loss is this sum divided by `numel`
+        scale = self.scale(layer, output, numel) / numel  # the sum is later divided by numel to get the mean
         y, mask = output.detach(), self._token_mask
         if mask is not None:
             y = torch.where(broadcastable_mask(mask, y), y, 0.0)

@@ -20,7 +20,7 @@ from gosgd.regularizers.padding import broadcastable_mask
 from gosgd.utils.errors import UserError
 
 MAX_INPUT_RESOLUTION = 32
-"""Larger input images are average-pooled to this side length before they are passed to the critic."""
+"""Input images are average-pooled to at most this height and width before mutual information is estimated."""
 
 
 class MutualInformationConfig(RegularizerConfig):
@@ -61,10 +61,10 @@ def flatten_for_critic(batch: Tensor, side: int) -> Tensor:
 
 @REGULARIZERS.register(MutualInformationConfig)
 class MutualInformation(Regularizer):
-    """Lowers or raises the Donsker-Varadhan bound on the mutual information of noisy representations.
+    """Minimizes a layer's mutual information with the input, or maximizes its mutual information with the label.
 
-    Each layer has one critic. After each batch the critics take steps with their own optimizer on the detached
-    representations. The loss of the model uses the critics from before these steps.
+    A small critic network per layer estimates it from noisy activations, using the Donsker-Varadhan bound. After the
+    loss of a batch is computed, the critics are trained on the detached activations with their own optimizer.
 
     Raises:
         UserError: `example_inputs` is missing, or the model has more than one input tensor.
@@ -83,7 +83,7 @@ class MutualInformation(Regularizer):
                 "mutual_information: got a model with several inputs, expected a model with a single input tensor"
             )
         ((x, logits),) = probe(model, {"": model}, example_inputs)[""]
-        self._classes = logits.shape[1]  # number of classes
+        self._classes = logits.shape[1]
         x_dim = (
             flatten_for_critic(x, MAX_INPUT_RESOLUTION).shape[1] if self.options.toward == "input" else self._classes
         )
@@ -99,7 +99,7 @@ class MutualInformation(Regularizer):
                 critics[name] = Critic(x_dim, feature_dim, self.options.hidden, self.options.rank).to(device, dtype)
             self._trainers[name] = CriticTrainer(critics[name], self.options.rate, self.options.critic_lr)
         if self.options.exchange_critic:
-            # Register buffers, because parameters would also be handled by DDP and trained by the model's optimizer.
+            # Store the critics' weights as buffers, so that DDP and the model's optimizer do not try to train them.
             critic_modules = nn.ModuleDict({attribute_name(name): critic for name, critic in critics.items()})
             for name, parameter in critic_modules.named_parameters():
                 self.register_buffer(attribute_name(name), parameter)
@@ -137,7 +137,7 @@ class MutualInformation(Regularizer):
         return features + noise_std * torch.randn_like(features)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Return each layer's mutual information bound, averaged over calls and negated for `toward: label`.
+        """Return each layer's mutual information estimate, negated if it is to be maximized (`toward="label"`).
 
         Raises:
             UserError: the batch has only one sample.
@@ -170,7 +170,7 @@ class MutualInformation(Regularizer):
         return donsker_varadhan(*split_joint_marginal(scores))
 
     def update(self) -> None:
-        """Train the critics on the last batch."""
+        """Train the critic networks, which estimate the mutual information, on the last batch's activations."""
         pairs, self._pairs = self._pairs, {}
         for name, calls in pairs.items():
             for x, t in calls:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 EVAL_BATCHES = 10
-"""Number of batches over which an estimate is averaged."""
+"""Number of batches over which a mutual information estimate is averaged."""
 NUM_VALIDATIONS = 10
 """Number of times that `estimate` evaluates the critic on held-out samples during training."""
 
@@ -45,13 +45,13 @@ def update_log_ema(log_average: Tensor, marginal: Tensor, rate: float) -> Tensor
 
 
 def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Tensor:
-    """Donsker-Varadhan bound with the gradient E_joint[∇T] − E_marginal[∇T exp T] / average.
+    """Return the Donsker-Varadhan bound on mutual information, with MINE's bias-corrected gradient (section 3.2).
 
-    The moving average as denominator gives a smaller bias than the mean of the batch (MINE, section 3.2).
+    The gradient of log(mean(exp(marginal))) divides by the batch mean. Using a moving average instead reduces its bias.
 
     Args:
-        joint, marginal: see `donsker_varadhan`.
-        log_average: logarithm of the moving average of mean exp(marginal), updated with this batch.
+        joint, marginal: critic scores of matching and of mismatched sample pairs.
+        log_average: logarithm of the moving average of mean(exp(marginal)), including this batch.
     """
     bound = donsker_varadhan(joint, marginal).detach()
     surrogate = joint.mean() - (marginal - log_average).exp().mean()
@@ -67,10 +67,10 @@ def split_joint_marginal(scores: Tensor) -> tuple[Tensor, Tensor]:
 
 
 class Critic(nn.Module):
-    """T_θ(x, t) = u(x) + v(t) − ½‖φ(x) − ψ(t)‖² for all pairs of two batches, computed by one matrix product.
+    """Network that scores how well an input or label x matches a layer's activations t, for all pairs in a batch.
 
-    φ and ψ are each the sum of a linear map and a network with one hidden layer. The log density ratio of Gaussian
-    variables has this form.
+    The score is u(x) + v(t) − ½‖φ(x) − ψ(t)‖², with learned scalars u, v and embeddings φ, ψ. This form needs only one
+    matrix product for all pairs, and it can represent the optimal score for Gaussian variables.
 
     Args:
         inputs: dimension of x.
@@ -153,7 +153,7 @@ def estimate(
     best held-out bound during training (at least 0), which guards against overfitting.
 
     Args:
-        sample: returns a new random batch (x [K, F], t [K, G]) of size K.
+        sample: given a batch size, returns paired random samples of X and T, each of shape [batch, features].
         steps: number of training steps, with a cosine learning rate schedule.
         unseen: like `sample`, but draws from held-out data.
     """

@@ -44,7 +44,7 @@ class PaddingMaskTracker:
             mask = args[arg_index] if arg_index is not None and arg_index < len(args) else kwargs.get(MASK_ARGUMENT)
             if mask is None:
                 self._argument = None
-            elif isinstance(mask, Tensor) and mask.dim() == 2:  # ignore masks expanded from an earlier 2D mask
+            elif isinstance(mask, Tensor) and mask.dim() == 2:  # skip 4D masks that the model derives from the 2D one
                 self._argument = mask != 0
                 self._is_passed = self.has_seen_mask = True
 
@@ -56,7 +56,7 @@ class PaddingMaskTracker:
         return self._argument if self._is_passed else self.given
 
     def select_tokens(self, tensor: Tensor, mask: Tensor) -> Tensor:
-        """Gather the non-padding positions: [batch, seq, ...] -> [tokens, ...]. Synchronizes once per mask."""
+        """Drop the padding: [batch, seq, ...] -> [tokens, ...]. The indices are cached to avoid repeated GPU syncs."""
         if self._indexed is None or self._indexed[0] is not mask:
             self._indexed = mask, mask.nonzero(as_tuple=True)
         return tensor[self._indexed[1]]

@@ -1,4 +1,4 @@
-"""Uses a traced forward pass to choose the default layers to regularize and their hook points."""
+"""Chooses which layers to regularize by default, and where in the forward pass to capture their activations."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def activated_layers(model: nn.Module, flow: ForwardTrace) -> Layers:
 
 
 def choose_hook_points(calls: Sequence[TracedModuleCall], at_activation: bool) -> list[HookPoint | None]:
-    """Return the hook point for each call of a layer.
+    """Choose where to capture a layer's activations, for each time that it runs. None means to skip that call.
 
     Args:
         at_activation: capture the pre-activation instead of the layer's output. If no activation function follows
@@ -34,7 +34,7 @@ def choose_hook_points(calls: Sequence[TracedModuleCall], at_activation: bool) -
 
 
 def describe_hook_point(model: nn.Module, layer: str, place: HookPoint) -> str:
-    """Describe a hook point, for example `16 num_units, the output of bn1 (BatchNorm2d)`."""
+    """Describe the captured tensor for the user, for example `16 units, the output of bn1 (BatchNorm2d)`."""
     kind, name = place.event
     label = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"
     location = f"the input of an activation function in {label}" if kind == "function" else f"the {kind} of {label}"

@@ -30,7 +30,9 @@ class Observation(NamedTuple):
 
 
 class Recorder:
-    """Calls `observe` once for each call of a layer in a training pass, outside compiled and checkpointed code.
+    """Captures layer activations during training, and passes each to the `observe` callback exactly once.
+
+    Under `torch.compile` or activation checkpointing, the callback is postponed until after the forward pass.
 
     Attributes:
         before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
@@ -43,12 +45,12 @@ class Recorder:
         self.masked: set[str] = set()  # layers that had a padding mask in the last forward pass
         self._observe = observe
         self._layers: Layers = {}
-        self._untraced: Layers = {}  # layers that the traced forward pass did not call
+        self._untraced: Layers = {}  # layers that did not run on the example batch, and so are not regularized
         self._includes_frozen = False  # whether to also record layers that are in eval mode
         self._hooks = LayerHooks(model, {}, {}, self._wants, self._receive)
-        self._seen: dict[str, list[Any]] = {}  # results of `observe`, by layer name
-        self._deferred: list[Observation] = []  # captured in compiled or checkpointed code, and processed afterwards
-        self._missed: dict[str, None] = {}  # ordered set of the untraced layers that this pass called
+        self._seen: dict[str, list[Any]] = {}  # layer name -> what the `observe` callback returned in this pass
+        self._deferred: list[Observation] = []  # activations from compiled or checkpointed code, for `collect`
+        self._missed: dict[str, None] = {}  # layers to warn about: they ran on this batch but not on the example batch
         self._has_run = self._has_gradients = False
         self._warned: set[str] = set()  # warning messages that were already logged
         self._handles = [
@@ -60,7 +62,7 @@ class Recorder:
         """Install hooks on `layers`, replacing the previous layer hooks.
 
         Args:
-            untraced: layers that tracing did not reach. They are not recorded, and calling them logs a warning.
+            untraced: layers that did not run on the example batch. If they run later, a warning says they are skipped.
             includes_frozen: whether to record layers that are in eval mode while the model is training.
         """
         self._hooks.remove()
@@ -108,7 +110,8 @@ class Recorder:
 
     def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, point: HookPoint | None) -> None:
         features_last = is_features_last(self._layers[name], output) if point is None else point.axis == -1
-        # Defer `observe` under activation checkpointing, because the recomputation would skip it and so differ.
+        # Under activation checkpointing, process the activations after the forward pass. The recomputation does not
+        # run the regularizer, so running it here would make the two passes save different tensors.
         if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():
             self._deferred.append(Observation(name, inputs, output.clone(), features_last, self.padding.mask))
         else:
@@ -117,7 +120,7 @@ class Recorder:
     def _record(self, observation: Observation) -> None:
         if not observation.output.numel():
             return  # a mixture-of-experts layer that received no samples
-        # Disable torch function modes, so that `LayerHooks` ignores activation functions in the regularizer itself.
+        # Disable torch function modes, so that the regularizer's own ReLU calls are not mistaken for the model's.
         with torch.autocast(observation.output.device.type, enabled=False), torch._C.DisableTorchFunction():
             observation = self._align_mask(observation)
             if observation.mask is not None:
@@ -140,7 +143,7 @@ class Recorder:
         return observation._replace(mask=None)
 
     def collect(self) -> dict[str, list[Any]]:
-        """Return and clear the results of `observe`, by layer. The result is empty after a pass in eval mode.
+        """Return and clear the data recorded for each layer in the last forward pass. It is empty in eval mode.
 
         Raises:
             UserError: the model has not run since the last call.
@@ -184,7 +187,7 @@ class Recorder:
 def _assume_constant_result(function: Function) -> Function:
     """Let `torch.compile` call a function with real tensors, and leave it out of the graph.
 
-    This is `torch.compiler.assume_constant_result` without its import of the compiler, which takes a second.
+    Equivalent to `torch.compiler.assume_constant_result`, but avoids importing Dynamo, which takes a second.
     """
     vars(function)["_dynamo_marked_constant"] = True
     return function

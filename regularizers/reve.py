@@ -1,6 +1,6 @@
 """The REVE regularizer (Blot's thesis, chapter 5), which minimizes an upper bound on the entropies H(Z) + H(C | Z).
 
-Z is the part of the representation that the classifier uses, and C is the class. Equation numbers refer to the thesis.
+C is the class label, and Z is the classifier's input projected onto the row space of the classifier's weight matrix.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ PER_TOKEN_TARGETS_MESSAGE = (
 
 
 def max_plus_min(scores: Tensor) -> Tensor:
-    """WELDON pooling: the sum of each class's maximum and minimum score over all positions (thesis 5.4.3).
+    """Pool class scores over spatial positions by adding their maximum and minimum (WELDON pooling).
 
     Args:
-        scores: [..., positions, C].
+        scores: [..., positions, classes].
     """
     return scores.amax(-2) + scores.amin(-2)
 
@@ -54,10 +54,10 @@ def reve_loss_from_samples(
     floor: float = VARIANCE_FLOOR,
     pooling: Literal["none", "max_plus_min", "mean"] = "none",
 ) -> Tensor:
-    """Compute the REVE loss (eq. 5.13) from noisy samples z: −1/(KS) Σ [log softmax(W z + b)_c + Σ_i log q(z_i)].
+    """Return the REVE loss of noisy features z: cross-entropy plus an entropy estimate (Blot's thesis, eq. 5.13).
 
-    The logits are recomputed from z, so the gradient of W involves z rather than the full representation. As in SHADE,
-    each channel has one density, with spatial positions counted as samples.
+    The cross-entropy uses logits recomputed from z. The entropy estimate is the mean of −log q(z), where the density q
+    is fitted to each feature separately, with spatial positions counted as samples.
 
     Args:
         z: [S noise draws, K samples, D features], or [S, K, positions, D] with pooling.
@@ -85,16 +85,16 @@ def reve_loss(
     mixture: bool = True,
     floor: float = VARIANCE_FLOOR,
 ) -> Tensor:
-    """Unweighted REVE loss (5.13) for y = h + ε and z = P y, where P is the detached projection onto W's row space.
+    """Add noise to the classifier's input, and return the unweighted REVE loss (Blot's thesis, eq. 5.13).
 
     Args:
-        h: penultimate representation, [K, D].
-        weight, bias: parameters of the last linear layer, [C, D] and [C].
-        targets: class labels, [K].
-        noise: S draws of ε, of variance σ², [S, K, D].
-        variable: whether to regularize z or y.
-        mixture: whether the density of a coordinate is a mixture of two Gaussians or a single one.
-        floor: smallest variance of a fitted Gaussian.
+        h: input of the classifier, [batch, features].
+        weight, bias: parameters of the classifier, [classes, features] and [classes].
+        targets: class labels, [batch].
+        noise: Gaussian noise to add to `h`, [draws, batch, features].
+        variable: `z` projects the noisy features onto the row space of the detached `weight`; `y` uses them as is.
+        mixture: whether to model each feature with a mixture of two Gaussians instead of a single Gaussian.
+        floor: minimum variance of a fitted Gaussian.
     """
     y = h + noise
     if variable == "z":
@@ -129,7 +129,7 @@ class ReveConfig(RegularizerConfig):
 
 
 class _PerTokenLogits(NamedTuple):
-    """The tensors of a classifier that is applied to every token."""
+    """The input and output of a classification head that computes logits for every token of a sequence."""
 
     h: Tensor  # classifier input, [batch, seq, features]
     scores: Tensor  # logits, [batch, seq, classes]
@@ -138,9 +138,10 @@ class _PerTokenLogits(NamedTuple):
 
 @REGULARIZERS.register(ReveConfig)
 class Reve(Regularizer):
-    """Computes the REVE loss (thesis, eq. 5.13) on the input of the classifier.
+    """Penalizes the entropy of the features that the classifier uses (REVE; Blot's thesis, eq. 5.13).
 
-    A `FactoredLinear` classifier needs no decomposition.
+    The features are projected onto the row space of the classifier's weights. This needs a matrix decomposition, unless
+    the classifier is a `FactoredLinear`, which stores its weights in SVD form.
     """
 
     Options = ReveConfig
@@ -151,7 +152,7 @@ class Reve(Regularizer):
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
         (self._name,) = self.layers  # name of the classifier layer
-        self._batches = 0  # number of batches seen
+        self._batches = 0
         self._last_called: str | None = None  # name of the most recently called linear layer
         self._order_hooks: list[RemovableHandle] = []  # used to verify that the classifier is called last
         if self.options.layers is None:
@@ -160,9 +161,10 @@ class Reve(Regularizer):
                 for name, layer in linear_layers(model).items()
             ]
             self._handles += self._order_hooks
-        self._basis: Tensor | None = None  # classifier's row-space basis; as a buffer, workers would average it
+        # Basis of the row space of the classifier's weights. It is not a buffer, because workers average their buffers.
+        self._basis: Tensor | None = None
         self._logits: Tensor | None = None
-        self._selects_token: bool | None = None  # whether the model returns one token's logits; None until known
+        self._selects_token: bool | None = None  # True if the model classifies a sequence by a single token's logits
         self._handles.append(model.register_forward_hook(make_module_hook(model, self._keep_logits)))
 
     @property
@@ -182,11 +184,11 @@ class Reve(Regularizer):
 
     @property
     def smallest_batch(self) -> int:
-        """Fitting the density needs at least two samples per micro-batch."""
+        """REVE estimates each feature's variance within a micro-batch, which needs at least two samples."""
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the classifier: the layer in the options, else the last linear layer.
+        """Return the classification head: the layer named in the `layers` option, or else the last linear layer.
 
         Raises:
             UserError: the model has no linear layer, or the options contain several layers.
@@ -239,7 +241,7 @@ class Reve(Regularizer):
         if self._logits is not None and self._logits.shape == token_logits[:, 0].shape:
             matches = (token_logits == self._logits[:, None]).all(2)
             if self._selects_token is None and token_logits.isfinite().all() and not matches.all():
-                self._selects_token = bool(matches.any(1).all())  # checked only once, because it synchronizes
+                self._selects_token = bool(matches.any(1).all())  # cached, because `bool()` forces a GPU sync
             if self._selects_token is not False:
                 # In half precision, several positions may have equal logits. Take the last one that is not padding.
                 priority = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
@@ -252,7 +254,7 @@ class Reve(Regularizer):
         return h
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Loss of the batch, averaged over the calls of the classifier.
+        """Return the REVE loss, keyed by the classifier's name. If the classifier ran several times, use the mean.
 
         Raises:
             UserError: another layer was called after the classifier, or there is a target for each token.
@@ -266,7 +268,7 @@ class Reve(Regularizer):
                 f"cannot identify the classifier: layer {self._last_called!r} is called after {self._name!r}, which"
                 " was assumed to be the last; name the layer that returns the logits with layers: [NAME]"
             )
-        for handle in self._order_hooks:  # the order of the layers is known after one pass
+        for handle in self._order_hooks:  # the classifier is confirmed to run last, so stop tracking the call order
             handle.remove()
         self._order_hooks = []
         call_losses = [self._loss(self._classifier_input(call), targets.flatten()) for call in seen[self._name]]
@@ -302,7 +304,7 @@ class Reve(Regularizer):
         return self._basis
 
     def update(self) -> None:
-        """Count batches, so that the row-space basis is recomputed every `refresh` batches."""
+        """Count batches, because the classifier's weights are decomposed only once every `refresh` batches."""
         self._batches += 1
 
     def get_extra_state(self) -> dict[str, Any]:

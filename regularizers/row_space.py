@@ -1,4 +1,4 @@
-"""Basis of the row space of a classifier's weights, by decomposition or from factored weights."""
+"""Computes an orthonormal basis of a weight matrix's row space, and provides a linear layer stored in SVD form."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from torch.nn import functional
 from gosgd.utils.errors import UserError
 
 NEWTON_SCHULZ_STEPS = 5
-"""A few Newton-Schulz iterations suffice, because convergence is quadratic and one SGD step adds little error."""
+"""Iterations to re-orthogonalize a matrix after an optimizer step. Few are needed, as it is still nearly orthogonal."""
 
 
 @torch.no_grad()
 def row_space(weight: Tensor) -> Tensor:
-    """Orthonormal basis V of the row space of a matrix, so that V Vᵀ projects onto it (thesis 5.3).
+    """Return an orthonormal basis V of the row space of `weight`, so that V Vᵀ projects onto that space.
 
-    It is computed from the C×C Gram matrix in float64, which is faster than an SVD. Weights in float64 need the SVD,
-    because a Gram matrix halves the precision. Directions below the numerical rank are columns of zeros, so that the
-    shape does not depend on the rank. On CUDA, the columns are orthonormal only at full rank, but V Vᵀ is the same.
+    Where possible, this decomposes W Wᵀ in float64, which is faster than an SVD but too imprecise for float64 weights.
+    If `weight` is rank-deficient, V keeps its shape and the surplus columns are zero. On CUDA, the columns are then not
+    orthonormal, but V Vᵀ is still the projection.
 
     Args:
-        weight: [C, D].
+        weight: the matrix W, [classes, features].
 
     Returns:
-        [D, min(C, D)], in the dtype of `weight`.
+        V, of shape [features, min(classes, features)] and the dtype of `weight`.
     """
     num_classes, num_features = weight.shape
-    # Tolerance as in numpy.linalg.matrix_rank, but never with half-precision eps, which could drop all directions.
+    # Rank tolerance as in numpy.linalg.matrix_rank. Half-precision eps is so large that the rank could come out as 0.
     rtol = max(num_classes, num_features) * torch.finfo(torch.promote_types(weight.dtype, torch.float32)).eps
-    # Replace NaN so that divergence is reported by the loss check instead of failing here. MPS has no float64.
+    # Replace NaN, so that a diverged model yields a NaN loss rather than a linalg error. MPS lacks float64: use a CPU.
     weight64 = (weight.cpu() if weight.device.type == "mps" else weight).nan_to_num().double()
     if weight.is_cuda and weight.dtype != torch.float64:
         return _row_space_without_sync(weight64, rtol).to(weight)
@@ -45,10 +45,10 @@ def row_space(weight: Tensor) -> Tensor:
 
 
 def _row_space_without_sync(weight: Tensor, rtol: float) -> Tensor:
-    """`row_space` by a Cholesky factorization. `eigh` and `svd` would make the host wait for the GPU in every step.
+    """Compute a row-space basis by Cholesky factorization, because `eigh` and `svd` would force a GPU sync.
 
-    With W Wᵀ + εI = L Lᵀ, the singular values of L⁻¹ W are σ / sqrt(σ² + ε): almost 1 above the numerical rank and
-    almost 0 below. The map s -> (5s³ − 3s⁵) / 2 then rounds them. Directions near the cutoff are kept in part.
+    With W Wᵀ + εI = L Lᵀ, each singular value σ of W becomes σ / sqrt(σ² + ε) in L⁻¹ W, which is near 1 unless σ is
+    negligible. Two iterations of s -> (5s³ − 3s⁵) / 2 push these values to 0 or 1, except where σ² is close to ε.
     """
     is_wide = len(weight) <= weight.shape[1]
     gram = weight @ weight.mT if is_wide else weight.mT @ weight
@@ -56,7 +56,7 @@ def _row_space_without_sync(weight: Tensor, rtol: float) -> Tensor:
     identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
     cholesky_factor, _ = torch.linalg.cholesky_ex(torch.addcmul(gram, epsilon, identity))
     rows: Tensor = torch.linalg.solve_triangular(cholesky_factor, weight if is_wide else gram, upper=False)
-    if not is_wide:  # (Wᵀ W + εI)⁻¹ Wᵀ W has the singular values σ² / (σ² + ε)
+    if not is_wide:  # a second solve gives (Wᵀ W + εI)⁻¹ Wᵀ W, which approximates the row-space projection
         rows = torch.linalg.solve_triangular(cholesky_factor.mT, rows, upper=True)
     for _ in range(2):
         row_gram = rows @ rows.mT
@@ -69,7 +69,7 @@ def orthogonalize(matrix: Tensor) -> Tensor:
     """Nearest matrix with orthonormal columns, by Newton-Schulz iterations instead of an SVD.
 
     Args:
-        matrix: [N, R] of rank R <= N, close to orthonormal for full accuracy.
+        matrix: a tall or square matrix of full rank. The result is accurate only if it is already nearly orthonormal.
     """
     gram = matrix.mT @ matrix
     # Scale the eigenvalues to at most 1, so that the iteration converges. The largest absolute row sum bounds them.
@@ -81,10 +81,10 @@ def orthogonalize(matrix: Tensor) -> Tensor:
 
 
 class FactoredLinear(nn.Linear):
-    """Classifier with the weights U diag(s) Vᵀ, so that REVE needs no decomposition (thesis, chapter 6).
+    """A linear layer stored in SVD form, U diag(s) Vᵀ, which saves the REVE regularizer a decomposition per step.
 
-    U and V are orthogonalized before each forward pass in training. The layer starts with the weights of the linear
-    layer that it replaces, and has C² + C more parameters.
+    U and V are orthogonalized before each forward pass in training (Blot's thesis, chapter 6). The layer starts with
+    the weights of `linear`, and has C² + C more parameters.
 
     Args:
         linear: the layer to replace, with D inputs and C <= D outputs.
@@ -109,7 +109,7 @@ class FactoredLinear(nn.Linear):
 
     @property
     def weight(self) -> Tensor:  # type: ignore[override]
-        """U diag(s) Vᵀ, [C, D]."""
+        """The weight matrix [out_features, in_features], reconstructed from its SVD factors."""
         return (self.left * self.scale) @ self.right.mT
 
     @torch.no_grad()
@@ -119,7 +119,7 @@ class FactoredLinear(nn.Linear):
         Writing to `.data` bypasses autograd's version check. Otherwise a second forward pass, which changes the factors
         only by rounding errors, would invalidate the tensors that the first pass saved for backward.
         """
-        # Autocast, and TF32 on a GPU, would round the weights themselves and so erase small updates.
+        # Avoid autocast and TF32 (by using float64 on GPUs): rounding the stored weights would erase small updates.
         with torch.autocast(self.left.device.type, enabled=False):
             for factor in (self.left, self.right):
                 if factor.requires_grad:

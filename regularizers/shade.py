@@ -1,4 +1,4 @@
-"""The SHADE regularizer (Blot's thesis, chapter 4): penalizes a neuron's variance when active and when inactive."""
+"""The SHADE regularizer (Blot's thesis, chapter 4), which clusters each neuron's pre-activations around two means."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class ShadeConfig(RegularizerConfig):
 
 
 def mode_probabilities(y: Tensor, form: Form = "exp") -> tuple[Tensor, Tensor]:
-    """Return the probabilities p(B = 0 | y) and p(B = 1 | y) that each pre-activation is inactive or active."""
+    """Return the probabilities that a neuron is inactive and that it is active, given its pre-activation `y`."""
     if form == "sigmoid":
         return torch.sigmoid(-y), torch.sigmoid(y)
     p_inactive = torch.exp(-torch.relu(y))
@@ -56,14 +56,14 @@ def mode_probabilities(y: Tensor, form: Form = "exp") -> tuple[Tensor, Tensor]:
 
 
 def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reduction: Reduction = "mean") -> Tensor:
-    """Omega = sum over neurons of mean_k sum_b p(b | y_k) (y_k - mu^b)^2 (thesis, eq. 4.10).
+    """Return the squared distance of pre-activations from their neuron's inactive and active means (SHADE loss).
 
-    Gradients flow through y and p(b | y), never through mu.
+    Each distance is weighted by the probability of that state, and summed over neurons (Blot's thesis, eq. 4.10).
 
     Args:
-        y: pre-activations [K, D], or [K, C, H, W] with each spatial position counted as a sample.
-        mu0, mu1: E(Y | B = b) of each neuron [D] or channel [C]; with [C, H, W] each position is a neuron.
-        form: formula for p(B = 1 | y); see `ShadeConfig`.
+        y: pre-activations [N, C], or [N, C, H, W] with each spatial position counted as a sample.
+        mu0, mu1: mean pre-activation when inactive and when active, [C] or [C, H, W]. They get no gradient.
+        form: probability that a neuron is active: `exp` for 1 - exp(-relu(y)), or `sigmoid` for sigmoid(y).
         reduction: how to reduce over the samples.
     """
     inactive_mean, active_mean = (_broadcastable(mu.detach(), y) for mu in (mu0, mu1))
@@ -73,7 +73,7 @@ def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reductio
 
 
 def _broadcastable(mu: Tensor, y: Tensor) -> Tensor:
-    """Reshape mu [D...] so that it broadcasts with y [K, D..., positions...]."""
+    """Append singleton spatial dimensions to the per-neuron means `mu`, so that they broadcast with the batch `y`."""
     return mu.reshape(mu.shape + (1,) * (y.dim() - 1 - mu.dim()))
 
 
@@ -86,18 +86,18 @@ def _loss_and_statistics(
     use_sigmoid: bool,
     row_mask: Tensor | None,
 ) -> Tensor:
-    """Compute loss, gradient and statistics in one pass over the activations.
+    """Compute the SHADE loss, its gradient and the sums for the moving averages in one pass over the activations.
 
     Args:
-        y: [K, D] or [K, C, positions], of any floating dtype.
-        mu0, mu1: running means of the two modes, [D] or [C].
+        y: pre-activations, [rows, neurons] or [rows, neurons, positions], of any floating dtype.
+        mu0, mu1: each neuron's running mean when inactive and when active, [neurons].
         scale: factor for the gradient; None means 1.
         gradient: output buffer, shaped like y, for the scaled gradient of the loss.
-        row_mask: [K, 1], 1 for tokens and 0 for padding.
+        row_mask: [rows, 1], 1 for tokens and 0 for padding.
 
     Returns:
-        For each neuron, the sums over samples of the loss sum_b p(b | y) (y - mu^b)^2, and of p(0 | y), p(1 | y),
-        p(0 | y) y and p(1 | y) y; [5, D].
+        A [5, neurons] tensor with the sums over samples of the loss, p0, p1, p0 * y and p1 * y, where p0 and p1 are the
+        probabilities that the neuron is inactive and active.
     """
     x = y.to(mu0.dtype)
     if row_mask is not None:
@@ -105,7 +105,7 @@ def _loss_and_statistics(
     p0, p1 = mode_probabilities(x, "sigmoid" if use_sigmoid else "exp")
     if row_mask is not None:
         p0, p1 = p0 * row_mask, p1 * row_mask  # this masks every term below, since each has p0 or p1 as a factor
-    dp1_dy = p0 * p1 if use_sigmoid else p0 * (x > 0)  # derivative of p(1 | y) with respect to y
+    dp1_dy = p0 * p1 if use_sigmoid else p0 * (x > 0)
     diff0, diff1 = x - _broadcastable(mu0, y), x - _broadcastable(mu1, y)
     sq_diff0, sq_diff1 = diff0.square(), diff1.square()
     expected_diff = torch.addcmul(p0 * diff0, p1, diff1)
@@ -125,7 +125,7 @@ _CPU_CHUNK_NUMEL = 1 << 20
 def _chunked_loss(
     y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form, row_mask: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Return the gradient and the sums of `_loss_and_statistics`, computed in cache-sized chunks on the CPU."""
+    """Return the loss gradient and the per-neuron sums. On the CPU, process `y` in chunks that fit in the cache."""
     gradient = torch.empty_like(y)
     chunk_rows = len(y) if y.device.type != "cpu" else max(1, _CPU_CHUNK_NUMEL * len(y) // max(1, y.numel()))
     scale_tensor = None if scale == 1 else torch.full((), scale, dtype=mu0.dtype, device=y.device)
@@ -153,7 +153,7 @@ class _Activations(NamedTuple):
         return self.y.shape[2] if self.y.dim() == 3 else 1
 
     def row_mask_and_count(self) -> tuple[Tensor | None, int | Tensor]:
-        """Return a [K, 1] row mask that is 0 for padding (None without a mask), and the number of valid rows."""
+        """Return a [rows, 1] mask that is 0 for padding (None without padding), and the number of unpadded rows."""
         if self.mask is None:
             return None, len(self.y)
         rows_per_token = len(self.y) // self.mask.numel()
@@ -162,15 +162,15 @@ class _Activations(NamedTuple):
 
 
 class _ModeSums(NamedTuple):
-    """The loss and statistics of one layer call, summed over its samples."""
+    """A layer's SHADE loss and the statistics for its moving averages, both summed over the samples."""
 
     loss: Tensor
-    statistics: Tensor  # [4, neurons]: the probabilities of both modes, then the probability-weighted pre-activations
+    statistics: Tensor  # [4, neurons]: sums of P(inactive), P(active), and each of them times the pre-activation
     samples: int | Tensor  # number of samples summed
 
 
 def _process_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
-    """Compute one layer call's loss and statistics without copying activations. `scale` pre-scales the gradient."""
+    """Compute the summed loss and statistics of a single layer. `scale` is folded into the precomputed gradient."""
     row_mask, num_rows = call.row_mask_and_count()
     with torch.no_grad():
         gradient, sums = _chunked_loss(call.y.detach(), call.mu[0], call.mu[1], scale, form, row_mask)
@@ -179,7 +179,7 @@ def _process_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
 
 
 def _process_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums]:
-    """Compute the losses and statistics of several layer calls at once, by concatenating them column-wise."""
+    """Compute the summed losses and statistics of several layers on one concatenated tensor, to save kernels."""
     row_mask, num_rows = calls[0].row_mask_and_count()
     widths = [call.y.shape[1] for call in calls]
     spatial_sizes = tuple(call.positions for call in calls)
@@ -200,7 +200,7 @@ def _process_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums
 
 
 class Averages(NamedTuple):
-    """Per-neuron moving averages: the mean (mu) and probability (p) of the inactive (0) and active (1) mode."""
+    """Each neuron's running mean pre-activation when inactive (mu0) and active (mu1), and both states' frequencies."""
 
     mu0: Tensor
     mu1: Tensor
@@ -210,15 +210,15 @@ class Averages(NamedTuple):
 
 @REGULARIZERS.register(ShadeConfig)
 class Shade(Regularizer):
-    """SHannon DEcay: pulls each pre-activation towards the mean of its mode (thesis, eq. 4.10, algorithm 5).
+    """SHADE (SHannon DEcay): pulls each pre-activation towards its neuron's mean in the active or inactive state.
 
-    The loss uses the moving averages of the previous batches, which are updated afterwards. Each worker has its own
-    averages, which are part of its checkpoint.
+    These means are moving averages over the previous batches (Blot's thesis, eq. 4.10 and algorithm 5). Each worker has
+    its own averages, which are part of its checkpoint.
 
     Args:
         model: the model to regularize. It gets forward hooks.
-        example_inputs: a batch of inputs [N, ...]. It is needed for `statistics: position`, and with `at: layer` for
-            modules whose output width cannot be read from an attribute such as `out_features`.
+        example_inputs: an input batch for inferring output shapes. It is required with `statistics="position"`, and
+            with `at="layer"` if a module has no attribute such as `out_features`.
         options: the fields of `ShadeConfig`.
 
     Raises:
@@ -231,8 +231,9 @@ class Shade(Regularizer):
 
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
-        self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}  # last batch's (statistics, sample count) per layer
-        self._collected: dict[str, tuple[Tensor, Tensor]] = {}  # (statistics, sample count) summed over micro-batches
+        # Pending input for the moving averages, as layer name -> (per-neuron sums, sample count).
+        self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}  # from the last forward pass
+        self._collected: dict[str, tuple[Tensor, Tensor]] = {}  # accumulated over the micro-batches of one step
         lacks_width = None in map(output_width, self.layers.values()) and self._recorder.before_first_pass is None
         if self.options.statistics == "position" or lacks_width:
             self._require_shapes(example_inputs)
@@ -248,7 +249,7 @@ class Shade(Regularizer):
             shape, buffer = self._statistics_shape(name), self._buffers.get(attribute_name(name))
             if buffer is None or buffer.shape[1:] != shape:
                 device, dtype = device_and_dtype(layer, self._recorder.model)
-                # Initial means of the inactive and the active mode, followed by their probabilities.
+                # Initial values per neuron: mean when inactive, mean when active, P(inactive), P(active).
                 defaults = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
                 self.register_buffer(attribute_name(name), defaults.reshape(4, *[1] * len(shape)).repeat(1, *shape))
 
@@ -261,7 +262,7 @@ class Shade(Regularizer):
         )
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *arguments: Any) -> None:
-        """Adopt the checkpoint's buffer shapes before tracing, when the layers and their widths are only a guess."""
+        """Resize the buffers to match the checkpoint, because their shapes are provisional until the model has run."""
         if self._recorder.before_first_pass is not None:
             model = self._recorder.model
             for name, layer in model.named_modules():
@@ -278,7 +279,7 @@ class Shade(Regularizer):
         return Averages(*self.get_buffer(attribute_name(layer)))
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _ModeSums | _Activations:
-        """Process a large layer immediately. Defer small layers to `losses`, which batches them into fewer kernels."""
+        """Compute a large layer's loss now. Save a small layer's activations, to process many layers in one kernel."""
         averages = self.get_buffer(attribute_name(layer))
         call = _Activations(
             self._reshape_to_samples(layer, output, averages), averages[:2].flatten(1), self._token_mask
@@ -286,7 +287,8 @@ class Shade(Regularizer):
         if is_worth_bucketing(output):  # clone, because an in-place activation could overwrite the output
             return call._replace(y=call.y.clone(memory_format=torch.contiguous_format))
         num_terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
-        # Pre-scale the gradient only on the CPU, where backward can verify the scale without a device sync.
+        # Folding the loss coefficient into the gradient saves a multiplication in backward. That requires reading the
+        # value of `grad_output`, which would force a sync on a GPU, so do it only on the CPU.
         scale = self.scale(layer, output, num_terms) / num_terms if output.device.type == "cpu" else 1.0
         return _process_call(call, self.options.form, scale)
 
@@ -314,7 +316,7 @@ class Shade(Regularizer):
         return samples
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Return each layer's SHADE loss over the samples of all its calls."""
+        """Return each layer's SHADE loss, and save the batch statistics for the next moving average update."""
         layer_sums = {name: [call for call in calls if isinstance(call, _ModeSums)] for name, calls in seen.items()}
         deferred = [(name, call) for name, calls in seen.items() for call in calls if isinstance(call, _Activations)]
         for bucket in make_buckets(deferred, lambda entry: (entry[1].y, id(entry[1].mask))):
@@ -335,7 +337,7 @@ class Shade(Regularizer):
         return fraction if self.options.reduction == "mean" else 1.0
 
     def collect_over_passes(self) -> list[Tensor]:
-        """Return one flat accumulator that holds the statistics and the sample counts of all layers."""
+        """Allocate one flat tensor in which micro-batches sum all layers' statistics, for the caller to all-reduce."""
         states = [self.get_buffer(attribute_name(name)) for name in self.layers]
         sizes = [state.numel() + 1 for state in states]
         accumulator = states[0].new_zeros(sum(sizes))
@@ -346,7 +348,7 @@ class Shade(Regularizer):
         return [accumulator]
 
     def end_passes(self) -> None:
-        """Update the moving averages with the whole batch."""
+        """Update the moving averages with the statistics accumulated over all micro-batches of this step."""
         self._update_averages(self._collected)
 
     @torch.no_grad()
@@ -362,7 +364,7 @@ class Shade(Regularizer):
 
     @torch.no_grad()
     def _update_averages(self, batch: Mapping[str, tuple[Tensor, int | Tensor]]) -> None:
-        """Update the moving averages of each mode's probability p^b, then of its mean mu^b (thesis, algorithm 5)."""
+        """Update how often each neuron is inactive and active, then its mean in each state (Blot's algorithm 5)."""
         decay, momentum = self.options.decay, 1 - self.options.decay
         buffers = {name: self.get_buffer(attribute_name(name)).view(4, -1) for name in batch}
         for dtype in {state.dtype for state in buffers.values()}:
@@ -375,8 +377,8 @@ class Shade(Regularizer):
             new_averages = decay * old_averages
             mu, p = new_averages[:2], new_averages[2:]
             p.add_(means[:2], alpha=momentum)
-            # Clamp to avoid dividing by zero: the probability of a mode without samples eventually underflows.
+            # Avoid dividing by zero: if a neuron is always (or never) active, one of its probabilities decays to 0.
             mu.addcdiv_(means[2:], p.clamp_min(torch.finfo(dtype).tiny), value=momentum)
-            # Discard non-finite updates (such as a float16 overflow), because on GPUs `forward` seldom checks for them.
+            # Keep the old average where the new one is NaN or infinite, so that one float16 overflow cannot corrupt it.
             new_averages = torch.where(new_averages.abs() < torch.inf, new_averages, old_averages)
             copy_columns(new_averages, states)

@@ -1,4 +1,4 @@
-"""Variance constancy loss, which compares the variances of each unit in two small samples (Littwin and Wolf 2018)."""
+"""Variance constancy loss (Littwin and Wolf 2018): makes a neuron's variance agree between two subsets of a batch."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
 
     Args:
         x: pre-activations [N, ...]; each element of a sample is a unit, including each position of a convolution.
-        beta: positive stabilizer for each unit, shaped like one sample.
-        n: size of a subset; 2n <= N.
+        beta: positive term that keeps the denominator away from 0, shaped like one sample.
+        n: number of samples per variance estimate; 2n <= N.
 
     Raises:
         UserError: n is below 2, or the batch has fewer than 2n samples.
@@ -65,11 +65,11 @@ def _variance(x: Tensor) -> Tensor:
 
 
 def _losses_and_gradients(x: Tensor, beta: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the per-unit loss and its gradients for x and beta, in half as many tensor passes as autograd needs.
+    """Return the per-unit loss (1 - var1 / (var2 + beta))^2 and its gradients for x and beta, faster than autograd.
 
     Args:
-        x: [2n, units].
-        beta: [units].
+        x: pre-activations, [2n, units]. var1 and var2 are the variances of the first and the last n rows.
+        beta: positive term that keeps the denominator away from 0, [units].
     """
     n = len(x) // 2
     subsets = x.reshape(2, n, *x.shape[1:])
@@ -89,13 +89,13 @@ class _SavedActivations(NamedTuple):
     """The activations saved from one call of a layer."""
 
     layer: str
-    rows: Tensor  # copy of the first 2n samples of the layer's output
-    beta: Tensor  # learned per-unit stabilizer of the variance ratio
-    complete: Tensor | None  # positions that are padding in none of these samples; `rows` is 0 elsewhere
+    rows: Tensor  # copy of the layer's output for the two subsets of samples whose variances are compared
+    beta: Tensor  # learned per-unit offset in the variance ratio var1 / (var2 + beta)
+    complete: Tensor | None  # mask of the sequence positions at which no sample in `rows` is padded
 
 
 def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor, int | Tensor]]:
-    """Process several layer calls in one concatenated tensor. Yield each call's summed loss and its unit count."""
+    """Yield (summed loss, number of units) for each layer output, computing them all on one concatenated tensor."""
     shapes = [call.rows.shape[1:] for call in calls]
     with torch.no_grad():
         (beta,) = concat_columns([call.beta.expand(1, *shape) for call, shape in zip(calls, shapes, strict=True)])
@@ -112,9 +112,10 @@ def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor
 
 @REGULARIZERS.register(VarianceConstancyConfig)
 class VarianceConstancy(Regularizer):
-    """Concentrates the pre-activations of each unit around few modes, with a learned beta for each unit (eq. 17).
+    """Penalizes differences in a neuron's variance between two subsets of the batch (Littwin and Wolf 2018, eq. 17).
 
-    beta is a parameter with initial value 1. Workers exchange it like weights. It should have no weight decay:
+    The loss is (1 - var1 / (var2 + beta))^2, which concentrates the pre-activations around a few values. Each neuron's
+    beta is a learned parameter that starts at 1 and is exchanged like the model's weights. Give it no weight decay:
     `SGD([{"params": model.parameters()}, {"params": regularizer.parameters(), "weight_decay": 0}])`. The paper also
     clips the norm of each layer's gradient at 1 (`train.clip_layers`).
 
@@ -157,11 +158,11 @@ class VarianceConstancy(Regularizer):
         return 2 * self.options.n
 
     def share_of(self, start: int, fraction: float) -> float:
-        """Return 1 for the first micro-batch and 0 otherwise, because the loss uses only the first 2n samples."""
+        """Give only the first micro-batch a nonzero weight, because the loss uses only the start of a global batch."""
         return float(start == 0)
 
     def end_passes(self) -> None:
-        """Clamp beta here too, so that workers that ran no micro-batch stay consistent with the other workers."""
+        """Clamp the `beta` parameters on every worker. A worker without data never runs the clamp in `losses`."""
         self._clamp_beta()
 
     @torch.no_grad()
@@ -169,7 +170,7 @@ class VarianceConstancy(Regularizer):
         torch._foreach_clamp_min_(list(self.parameters()), MIN_BETA)
 
     def beta(self, layer: str, output: Tensor) -> Tensor:
-        """Return beta for the units of a layer's output [N, ...].
+        """Return the learned offset `beta` in var1 / (var2 + beta) for this layer and output shape.
 
         Raises:
             UserError: the output shape differs from the shape traced with `example_inputs`.
@@ -185,7 +186,7 @@ class VarianceConstancy(Regularizer):
         return parameter
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _SavedActivations:
-        """Copy the first 2n samples, so that `losses` can process all layers together."""
+        """Save a copy of the activations of the first `2 * n` samples, the only ones that the loss uses."""
         self._check_batch(output)
         beta = self.beta(layer, output)
         rows = output[: 2 * self.options.n].to(beta.dtype, memory_format=torch.contiguous_format, copy=True)
@@ -195,7 +196,7 @@ class VarianceConstancy(Regularizer):
         return _SavedActivations(layer, torch.where(valid_positions, rows, 0.0), beta, valid_positions)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Return each layer's loss, averaged over its units and calls."""
+        """Return each layer's variance constancy loss, averaged over its neurons."""
         self._clamp_beta()
         loss_sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
         for bucket in make_buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
@@ -205,5 +206,5 @@ class VarianceConstancy(Regularizer):
 
 
 def _beta_name(layer: str, shape: tuple[int, ...]) -> str:
-    """Return the parameter name of beta. A layer has a separate beta for each distinct output shape."""
+    """Return the name under which a layer's `beta` parameter is registered. Each output shape has its own."""
     return f"{attribute_name(layer)} {'x'.join(str(size) for size in shape)}"

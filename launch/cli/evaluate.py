@@ -54,7 +54,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Print the new metrics next to those stored with the run, and a classifier's per-class results.
+    """Evaluate a trained model, and print its metrics next to the metrics that were saved during training.
 
     Raises:
         UserError: the run has no final model, or the data cannot be read or does not fit the model.

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from gosgd.trainers.config import RunConfig
 
 _MAX_FULL_MATRIX_SIZE = 9
-"""Larger matrices are abbreviated when printed."""
+"""Mixing matrices with more rows than this are printed with their middle rows and columns omitted."""
 _LEADING_ROWS_SHOWN = 4
 _BANDWIDTH_PATTERN = re.compile(r"(\d+\.?\d*|\.\d+) ?([kMG]?)(bit|bit/s|bps|B/s)")
 _SI_PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
@@ -169,7 +169,7 @@ def _check_network_options(args: Namespace, job: RunConfig) -> None:
 
 
 def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
-    """Apply the command-line options to the job's `simulate` section. Return None if neither describes a cluster."""
+    """Return the job's simulated-cluster settings with --step-time, --bandwidth and --hosts applied; None if unset."""
     from gosgd.gossip.simulation.options import SimulateConfig
 
     changes: dict[str, Any] = {}
@@ -191,7 +191,7 @@ def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
 def _bandwidth_advice(
     bytes_per_s: float, hosts: int | None, estimates: dict[str, Any], load_error: str
 ) -> dict[str, Any]:
-    """Return the network capacity in model copies per step, and the methods recommended for that capacity."""
+    """Compute how many copies of the model a host can send per training step, and recommend methods accordingly."""
     if estimates["model_bytes"] is None:
         raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {load_error}")
     step_s = estimates["compute_s"]
@@ -202,7 +202,7 @@ def _bandwidth_advice(
 
 
 def _weights_and_memory(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
-    """Return the flat parameters, a worker's memory use by component, and an error message if they are unavailable."""
+    """Return the flattened model parameters, a worker's memory breakdown in bytes, and the error text, if any."""
     from gosgd.launch.jobs.load_config import build_flat_parameters
     from gosgd.launch.jobs.memory_check import add_replica_memory, memory_per_worker
     from gosgd.trainers.run_data import load_run_data

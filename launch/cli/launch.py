@@ -18,7 +18,7 @@ from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
 class _TargetParser(Parser):
-    """Parser for `gosgd launch TARGET` that forwards the arguments after `--` to the user's training script, if any."""
+    """Parser for `gosgd launch slurm|kubernetes` that reserves the arguments after `--` for the training script."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         argv, script_arguments = list(args), []

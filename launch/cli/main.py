@@ -83,7 +83,7 @@ def _is_stdout_closed() -> bool:
 
 
 def _discard_output() -> None:
-    """Discard buffered output, which the interpreter would fail to write when it exits."""
+    """Redirect stdout to /dev/null after a write error, so that flushing it at exit does not fail again."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, sys.stdout.fileno())
     os.close(devnull)

@@ -34,10 +34,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Write the merged model.
+    """Merge the LoRA adapter into its base model's weights, and save the result with the tokenizer.
 
     Raises:
-        UserError: there is no adapter, its base cannot be loaded, or the output exists.
+        UserError: no adapter is found, the base model cannot be loaded, or the output directory already exists.
     """
     from gosgd.trainers.evaluation.merged_model import save_merged_model
     from gosgd.trainers.evaluation.text_model import ModelFolder

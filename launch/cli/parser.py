@@ -41,11 +41,11 @@ COMMANDS = {
     "extras for DDP scripts and language models": (run, sample, merge),
     "setup": (doctor, completion),
 }
-"""The sections of `gosgd --help`. Each module's docstring is its help: "`gosgd NAME`: summary", then examples."""
+"""Subcommand modules, by their section title in `gosgd --help`. Each module's docstring is used as its help text."""
 
 
 class _GroupedHelpFormatter(WideHelpFormatter):
-    """Groups the subcommands into sections in `--help`, without changing the parser's structure."""
+    """Help formatter that lists the subcommands under section titles instead of in one flat list."""
 
     def add_argument(self, action: Action) -> None:
         if not isinstance(action, _SubParsersAction):
@@ -96,7 +96,7 @@ def parser() -> Parser:
 def parse(arguments: Sequence[str] | None) -> Namespace:
     """Parse a command line; exits if it is invalid."""
     args, unknown_args = parser().parse_known_args(arguments)
-    # argparse does not accept positional arguments after an option: `gosgd train digits --workers 4 run.dir=here`.
+    # argparse leaves key=value overrides unparsed if they follow an option such as `--workers 4`, so add them here.
     if hasattr(args, "overrides") and all("=" in arg and not arg.startswith("-") for arg in unknown_args):
         args.overrides += unknown_args
     elif unknown_args:

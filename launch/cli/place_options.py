@@ -25,7 +25,7 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
 
 
 def launch_target_from_args(args: Namespace) -> LaunchTarget:
-    """Return the launch target selected by `--listen` or `--join`.
+    """Decide whether to start a local job, start a multi-host job (`--listen`) or join a running job (`--join`).
 
     Raises:
         UserError: both options are given, the address is invalid, or `--join` is used with `--workers` below 1.

@@ -91,7 +91,7 @@ def _load_data(run: RunConfig, read_all: bool) -> Data:
     config = run.data
     if isinstance(config, TextConfig) and config.name == "text" and not read_all and config.partition is None:
         return text_preview(config)
-    # With `data.partition`, keep `in_memory` as in training: it drops corrupt images, which changes each worker's data.
+    # In-memory loading drops corrupt images. Leave it on for partitioned data, so the per-worker counts match training.
     disabled_options = ("normalize", "in_memory") if config.partition is None else ("normalize",)
     overrides = {name: False for name in disabled_options if name in type(config).model_fields}
     train_cfg = run.train.model_copy(update={"keep_encoding": False})  # do not reuse saved normalization

@@ -63,6 +63,6 @@ def run(args: Namespace) -> int:
 
 
 def _first_sentence(text: str) -> str:
-    """The first sentence of the comment at the top of a recipe."""
+    """Return the first sentence of a YAML file's header comment, for use as its description."""
     comment = " ".join(line.lstrip("# ") for line in takewhile(lambda line: line.startswith("#"), text.splitlines()))
     return re.split(r"[.:](?:\s|$)", comment, maxsplit=1)[0]

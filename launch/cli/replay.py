@@ -34,11 +34,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Replay a run and compare the result with its final weights.
+    """Recompute a run's final weights from its recorded updates and exchanges, and compare with the actual weights.
 
     Raises:
         UserError: the run has no traces, or the workers' traces are inconsistent.
-        RunFailedError: the results differ.
+        RunFailedError: the recomputed weights differ from the actual weights by more than `TOLERANCE`, or are NaN.
     """
     import numpy as np
 
@@ -65,7 +65,7 @@ def run(args: Namespace) -> int:
             f"{path}: no worker of this run ended normally, so there are no final weights to compare the replay"
             " with; expected a finished run"
         )
-    max_error = float(np.max([worker.relative for worker in replay_result.deviations]))  # np.max keeps NaN
+    max_error = float(np.max([worker.relative for worker in replay_result.deviations]))  # unlike max, keeps NaN
     results: dict[str, Any] = {
         "moves": dict(replay_result.moves),
         "workers": [dataclasses.asdict(worker) for worker in replay_result.deviations],

@@ -23,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Run a `TCPStore` server until interrupted. It only stores encrypted values, so it needs no encryption key."""
+    """Run a `TCPStore` for rendezvous until interrupted. Clients encrypt their values, so the server needs no key."""
     from gosgd.launch.rendezvous.address import Address
     from gosgd.launch.rendezvous.tcp_store import serve
     from gosgd.launch.supervisor.interruption import StopSignalRecorder

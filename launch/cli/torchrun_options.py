@@ -53,7 +53,7 @@ _ALIASES = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_pe
 """torchrun's short flags and commonly used abbreviations."""
 _ENV_VAR_BY_OPTION = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
 _EXIT_MARGIN_S = 5
-"""Added to torchrun's shutdown timeout, so that the launcher has time to exit after its workers."""
+"""Seconds added to the workers' shutdown timeout, so that torchrun does not kill gosgd while it is still exiting."""
 
 
 def add_torchrun_options(parser: ArgumentParser) -> None:
@@ -152,7 +152,7 @@ class TorchrunOptions:
             print_message(f"these torchrun options have no effect here: {', '.join(map(_to_flag, names))}{logs_hint}")
 
     def script_env(self) -> dict[str, str]:
-        """Return the environment variables to set for the script. Port 0 is omitted, so that a free port is chosen."""
+        """Return MASTER_ADDR, MASTER_PORT and ROLE_NAME, if given. Port 0 means any free port, so it is omitted."""
         env = {variable: self._values.get(name) for name, variable in _ENV_VAR_BY_OPTION.items()}
         return {name: value for name, value in env.items() if value and (name, value) != ("MASTER_PORT", "0")}
 
@@ -174,8 +174,8 @@ class TorchrunOptions:
         for name, value in self._values.items():
             if name in (*_FORWARDED_OPTIONS, "max_restarts"):
                 argv.append(_to_flag(name) if name in _BOOLEAN_OPTIONS else f"{_to_flag(name)}={value}")
-        for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):  # hide these from torchrun
-            os.environ.pop(f"PET_{name.upper()}", None)
+        for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):
+            os.environ.pop(f"PET_{name.upper()}", None)  # otherwise torchrun would read the option from this variable
         os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _EXIT_MARGIN_S))
         try:
             torchrun_args = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
@@ -199,7 +199,7 @@ def _options_from_env() -> dict[str, str]:
 
 
 def _workers_per_node(nproc_per_node: str, group_size: int) -> int:
-    """Convert `--nproc-per-node` to a worker num_processes, where each worker has `group_size` processes."""
+    """Convert `--nproc-per-node` to the number of workers, where each worker consists of `group_size` processes."""
     if nproc_per_node.isdecimal():
         num_processes = int(nproc_per_node)
     else:

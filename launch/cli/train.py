@@ -87,7 +87,7 @@ def run(args: Namespace) -> int:
     if args.detach and not target.torchrun:
         from gosgd.launch.supervisor.detach import DetachCallback
 
-        detach_callback = DetachCallback()  # this forks, so it must happen before the fork server starts
+        detach_callback = DetachCallback()  # forks into the background, so it must precede any child process
     return launch(lambda: _job_definition(args, target, detach_callback), target)
 
 
@@ -99,7 +99,7 @@ def _check_options_with_address(args: Namespace) -> None:
         )
     if args.listen is not None:
         return
-    if args.config is not None:  # argparse parses the first key=value override as CONFIG
+    if args.config is not None:  # --join takes no config file, so this is really the first key=value override
         args.overrides = [args.config, *args.overrides]
         args.config = None
     if args.resume != NOT_RESUMED or not all("=" in override for override in args.overrides):

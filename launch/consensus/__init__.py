@@ -1,1 +1,1 @@
-"""`gosgd consensus`: measures the consensus error of methods in simulation and on real worker processes."""
+"""`gosgd consensus`: measures how far the workers' weights drift apart under each communication method."""

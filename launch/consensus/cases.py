@@ -47,17 +47,17 @@ class PairwiseConfig(MethodConfig):
 
 @dataclass(frozen=True)
 class Case:
-    """An exchange method at one communication rate, as compared by `gosgd consensus`."""
+    """One row of the `gosgd consensus` comparison: a communication method, such as GoSGD, at a given rate."""
 
     method: str  # name given on the command line
-    live: str | None  # registry name for running on real processes; None if the method can only be simulated
-    rho: float | None  # communication rate; None if the method has no adjustable rate
+    live: str | None  # method name to pass to `gossip.build` in real workers; None if it can only be simulated
+    rho: float | None  # exchanges per worker and step; None if the method has no adjustable rate
     config: MethodConfig
-    messages: float | None  # model copies sent per worker and step; None for custom code
+    messages: float | None  # expected model copies sent per worker and step; None if user-defined code decides that
     custom_code: str = ""  # name of a custom class that cannot be simulated and must run on real processes
 
     def note(self) -> str:
-        """Return a footnote on how a custom method or rule was measured, or "" for a built-in method."""
+        """Return a table footnote that says whether user-defined code was run or simulated; "" if there is none."""
         if self.custom_code:
             return f"{self.custom_code} was executed on real worker processes, in one run with a learning rate of 1"
         if self.live and (custom_cls := custom_class(METHODS.get(self.live))):
@@ -72,14 +72,14 @@ class Case:
 
 
 def build_cases(args: argparse.Namespace) -> list[Case]:
-    """Build the cases from `--methods`, `--option`, `--rhos` and `--alpha`. Raise `UserError` for invalid values."""
+    """Return one case per requested method and communication rate. Raise `UserError` for invalid arguments."""
     names = _split_list(args.methods, "--methods", "gosgd,persyn")
     rates = {rate_text: _parse_rate(rate_text) for rate_text in _split_list(args.rhos, "--rhos", "0.01,0.1,0.4")}
     methods = _apply_options({name: _resolve_variant(name) for name in names}, args.option, args.workers)
     all_cases = []
     for name, variant in methods.items():
         alpha_option = {"alpha": args.alpha} if "alpha" in variant.config.model_fields else {}
-        # The simulator has no model of GoSGD's `compensate` option, so turn it off for the real workers too.
+        # Turn off GoSGD's `compensate` option, which the simulator lacks, so that real and simulated runs match.
         no_compensation = {"compensate": False} if "compensate" in variant.config.model_fields else {}
         for rate_text, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
             auto_options = variant.config.automatic() if rate_text == AUTO else {}
@@ -122,7 +122,7 @@ def _resolve_variant(name: str) -> Variant:
 
 
 def _apply_options(methods: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
-    """Apply each `--option KEY=VALUE`. A method is repeated for every value of `rule` or `overlap_steps`."""
+    """Apply each `--option KEY=VALUE` to the methods. Several `rule` or `overlap_steps` values give one copy each."""
     topologies = {
         name: sources.resolve_topology(name, workers)
         for name, variant in methods.items()
@@ -179,16 +179,17 @@ def _expand_variants(methods: dict[str, Variant], key: str, values: list[Any]) -
 
 
 def _variants_accepting(methods: dict[str, Variant], key: str, value: Any) -> list[str]:
-    """Return the methods that accept `key`. A rule with a merge hook goes to GoSGD, any other rule to topologies."""
+    """Return the names of the methods to which `--option key=value` applies."""
     method_names = [name for name, variant in methods.items() if key in variant.config.model_fields]
     if key != "rule":
         return method_names
+    # Only GoSGD calls an update rule's `merge` method, so rules without it are meant for mixing-matrix topologies.
     preferred_config = GoSGDConfig if has_merge_hook(value) else MatrixConfig
     return [name for name in method_names if methods[name].config is preferred_config] or method_names
 
 
 def _rule_label(rule: Any) -> str:
-    """Return the name of a rule with its options."""
+    """Format an update rule for the results table, as `name key=value ...`."""
     options = dict(rule) if isinstance(rule, dict) else {"name": rule}
     return " ".join([str(options.pop("name", "")), *(f"{key}={value}" for key, value in options.items())])
 
@@ -201,7 +202,7 @@ def _split_list(text: str, option: str, example: str) -> list[str]:
 
 
 def _parse_rate(rate_text: str) -> float:
-    """Parse one entry of `--rhos`. `auto` maps to the initial rate of `rho: auto`."""
+    """Parse a communication rate between 0 and 1. For `auto` (an adaptive rate), return its starting value."""
     if rate_text == AUTO:
         return INITIAL_RHO
     try:

@@ -9,12 +9,12 @@ from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.launch.consensus.curve import Curve, second_half_start
 
 _TOLERANCE = 0.02
-"""Relative change within the second half of the steps that still counts as stationary."""
+"""The consensus error counts as converged if it drifts by at most this fraction over the second half of the run."""
 _ROUNDING_ERROR = 1e-6
 
 
 def has_converged(curve: Curve, settings: ConsensusSimConfig) -> bool:
-    """Return whether the error is stationary over the second half of the run, up to the tolerance or the noise."""
+    """Return whether the consensus error has levelled off: its drift in the run's second half is small or noise."""
     if curve.level < _ROUNDING_ERROR * settings.dimension * settings.variance:
         return True
     second_half = curve.steps >= second_half_start(settings)
@@ -24,11 +24,12 @@ def has_converged(curve: Curve, settings: ConsensusSimConfig) -> bool:
     num_periods = int(settings.steps / 4 / period)
     if num_periods == 0:
         return False
-    # The error drops at each exchange, so average over whole periods. The Hann window smooths longer cycles.
+    # The error is a sawtooth that drops whenever workers communicate, so average over whole communication periods.
+    # The Hann window also suppresses oscillations that last longer than one period.
     window_size = max(1, round(num_periods * period / (steps[1] - steps[0])))
     window = np.hanning(window_size + 1)[:-1] if min(num_periods, window_size) > 1 else None
     error_drift = np.average(errors[-window_size:], weights=window) - np.average(errors[:window_size], weights=window)
-    # Noise from a random topology is the same in all repeats, so estimate it from the variation over time.
+    # All repeats use the same random graphs, so their spread understates the noise. Use the variation over time too.
     kernel = np.hanning(min(window_size, round(4 * period)) + 2)[1:-1]
     noise_std = _detrended_std(np.convolve(errors, kernel / kernel.sum(), "valid"))
     if curve.theory is None:

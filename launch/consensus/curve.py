@@ -23,11 +23,11 @@ class Curve:
     level: float  # steady-state error: the mean over the second half of the run
     level_sem: float | None  # standard error of `level`; None with a single repeat
     messages: float | None  # model copies sent per local step; None if the method does not count them
-    effective: float  # effective worker count, 1 / sum(push-sum weight^2), over the second half of the run
+    effective: float  # effective number of workers in the weighted average, 1 / sum(weight^2), at steady state
 
     @property
     def reported_messages(self) -> float | None:
-        """Model copies sent per worker and step: measured for custom code, otherwise derived from the schedule."""
+        """Model copies sent per worker and step: the measured value for user-defined code, else the expected value."""
         return self.messages if self.case.custom_code else self.case.messages
 
 

@@ -1,7 +1,6 @@
 """Measures the consensus error of real worker processes with random gradients (`gosgd consensus --real`).
 
-The workers step in lockstep, like the simulator with `--clock round`. Within a step, they synchronize only if the
-exchange method does.
+Every worker finishes a step before any worker starts the next, so that the results are comparable with the simulator's.
 """
 
 from __future__ import annotations
@@ -38,13 +37,13 @@ class RandomModel(nn.Module):
 
 
 class LiveWorker:
-    """A worker process that is reused to measure several methods in turn."""
+    """Runs in a worker process, applying random weight updates and communicating with the method under test."""
 
     def __init__(self, rank: int, settings: ConsensusSimConfig) -> None:
         self._rank, self._settings = rank, settings
 
     def build(self, case: Case, directory: ShmDirectory) -> None:
-        """Build and start the case's exchange method on a zero-initialized model."""
+        """Create a zero-initialized model, and start the communication method that `case` describes."""
         settings = self._settings
         job = Job(self._rank, settings.workers, self._rank, directory, supervised=True)
         options = case.config.model_dump(exclude={"method"}, exclude_none=True) | (case.config.model_extra or {})
@@ -54,14 +53,14 @@ class LiveWorker:
         self._wrapped_model = self._exchange.wrap(self._model)
         self._rng = np.random.default_rng([settings.seed, self._rank])
         self._optimizer: torch.optim.SGD | None = None
-        if case.custom_code:  # custom code may rely on optimizer hooks, so it needs a real optimizer
+        if case.custom_code:  # a user-defined method may rely on optimizer hooks, so use a real optimizer
             self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1.0)
             self._exchange.overlap(self._optimizer)
         self._exchange.start()
 
     def step(self, number: int) -> tuple[bytes, float]:
-        """Take a random step and return the weights and push-sum mass. The straggler (rank 0) skips some steps."""
-        if self._rank or number % self._settings.slow == 0:
+        """Apply a random update, and return the model's parameters and this worker's push-sum weight."""
+        if self._rank or number % self._settings.slow == 0:  # rank 0 emulates a straggler by skipping steps
             self._take_random_step()
         exchange = self._exchange
         mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # lr_factor is 1 / push-sum weight
@@ -85,7 +84,7 @@ class LiveWorker:
         stats = self._exchange.stats()
         messages_sent = stats.get("sent")
         if self._optimizer is not None and (sent_bytes := stats.get("sent_bytes")) is not None:
-            # A full GoSGD message includes the alignment padding of the flat parameter vector.
+            # GoSGD sends the flat parameter buffer including its padding, so use that size as one model copy.
             full_vector = self._exchange.flat.vector if self._exchange.kind.has_mass else self._model.weight
             messages_sent = sent_bytes / full_vector.nbytes  # a compressed message counts as a fraction of a model copy
         self._exchange.close()
@@ -93,7 +92,7 @@ class LiveWorker:
 
 
 def check_supported(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
-    """Raise a `UserError` if real worker processes do not support the methods, the clock or the worker count.
+    """Raise a `UserError` if the requested experiment can only be simulated, not run on real worker processes.
 
     Args:
         reason: why real workers are needed; used as the prefix of the error message.
@@ -117,7 +116,7 @@ def check_supported(cases: Sequence[Case], settings: ConsensusSimConfig, reason:
 
 
 def measure(cases: Sequence[Case], settings: ConsensusSimConfig) -> list[Curve]:
-    """Run each case once on real worker processes, recording the consensus error after every step."""
+    """Run each method once on real worker processes, recording the consensus error after every step."""
     with exit_on_sigterm(), WorkerPool(settings.workers, LiveWorker, settings) as pool:
         return [_measure(pool, case, settings) for case in cases]
 
@@ -150,7 +149,7 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
 
 
 def _error_and_effective_workers(worker_states: list[tuple[bytes, float]]) -> tuple[float, float]:
-    """Return the consensus error and the effective worker count. Without push-sum mass, workers count equally."""
+    """Return the workers' summed squared distance from their mean, and 1 / sum(normalized push-sum weight^2)."""
     all_weights = np.stack([np.frombuffer(weights, np.float32) for weights, _ in worker_states]).astype(np.float64)
     masses = np.array([mass for _, mass in worker_states], np.float64)
     effective_workers = masses.sum() ** 2 / (masses**2).sum() if masses.any() else len(worker_states)

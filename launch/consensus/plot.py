@@ -16,7 +16,7 @@ from gosgd.launch.output import load_pyplot
 
 _PANELS_PER_ROW = 3
 _MAX_SAWTOOTH_TEETH = 30
-"""A curve that drops (once per exchange) more often than this is too dense to read, so it is smoothed."""
+"""The error drops whenever workers communicate. A curve with more drops than this is smoothed to stay readable."""
 _DOTS_PER_CURVE = 100
 _THEORY_COLOR = "0.8"
 
@@ -35,7 +35,7 @@ def draw(path: Path, curves: list[Curve], live_curves: list[Curve], settings: Co
     figure, axes = pyplot.subplots(
         nrows, ncols, figsize=figsize, sharex=True, sharey=True, squeeze=False, constrained_layout=True
     )
-    # Normalize the errors in the same way as the printed table.
+    # Divide the errors by parameter count times update variance, so that the plot matches the printed table.
     scale = settings.dimension * settings.variance
     y_min, y_max = (limit / scale for limit in _y_limits(curves + live_curves))
     title = describe_experiment(settings).capitalize()

@@ -13,7 +13,7 @@ from gosgd.launch.output import table
 
 
 def describe_experiment(settings: ConsensusSimConfig) -> str:
-    """Return the heading of the table and the plot."""
+    """Return a title such as `consensus error of 8 workers, one of them 5 times slower`."""
     text = f"consensus error of {settings.workers} workers"
     if settings.slow > 1:
         text += f", one of them {settings.slow} times slower"

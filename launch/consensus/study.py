@@ -22,7 +22,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_memory import available_memory
 
 _MAX_MEASUREMENTS = 2000
-"""Measuring the error costs as much as simulating a round, so long runs are subsampled to this many points."""
+"""Maximum number of steps at which the consensus error is computed, because that costs as much as the step itself."""
 _PRIMES = [2, 3, 5, 7, 11, 13]
 _VARIANCE_RANGE = (1e-20, 1e20)
 
@@ -115,7 +115,7 @@ def _check_memory(settings: ConsensusSimConfig, num_methods: int) -> None:
 
 
 def _measurement_steps(selected_cases: list[Case], settings: ConsensusSimConfig) -> range:
-    """Return the steps at which to measure. To avoid aliasing, the stride divides no method's communication period."""
+    """Return evenly spaced steps at which to measure the error, avoiding aliasing with periodic communication."""
     stride = settings.steps // _MAX_MEASUREMENTS + 1
     periods = [settings.workers, *(round(1 / case.rho) for case in selected_cases if case.rho)]
     while stride > 1 and (

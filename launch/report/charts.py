@@ -50,7 +50,7 @@ class RenderedFigure(NamedTuple):
 
 
 def draw_chart(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
-    """Draw the named chart. Return no figure if the runs lack the data, and several if there are many groups."""
+    """Draw the chart `name`. Return no figure if the runs lack its data, and several if the curves do not fit one."""
     with matplotlib.rc_context(_STYLE):
         chart_figures = list(_CHARTS[name](groups))
     for line in (line for figure in chart_figures for axis in figure.axes for line in axis.get_lines()):
@@ -68,7 +68,7 @@ def render_charts(runs: Sequence[RunData]) -> Iterator[tuple[str, list[RenderedF
 
 
 def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
-    """Render each comparison subplot as a separate PDF for use in a paper, keyed by file name."""
+    """Render each subplot as a separate PDF, sized for a paper. Return a mapping from file name to PDF contents."""
     pdfs = {}
     name_counts: Counter[str] = Counter()
     with matplotlib.rc_context(_PAPER_STYLE):
@@ -83,7 +83,7 @@ def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
 def _render(figure: Figure, style: Any, *formats: str) -> list[bytes]:
     buffers = {file_format: io.BytesIO() for file_format in formats}
     with matplotlib.rc_context(style), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # the HTML table still shows the label correctly
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # run names may contain characters that the font lacks
         # Layout dominates the rendering time, so compute it once and disable the layout engine for `savefig`.
         figure.get_layout_engine().execute(figure)
         with matplotlib.rc_context({"figure.constrained_layout.use": False, "figure.autolayout": False}):

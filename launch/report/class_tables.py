@@ -33,7 +33,7 @@ def sum_confusion_matrices(matrices: Sequence[ConfusionMatrix | None]) -> Confus
 
 
 def class_table(matrix: ConfusionMatrix) -> ClassTable:
-    """Return the whole matrix or, if it is too large to read, the worst classes with their most common mistake."""
+    """Tabulate the confusion matrix. With many classes, list only the least accurate ones and their top mistake."""
     names = [clip(one_line(name), 30) for name in matrix.classes]
     labels = range(len(names))
     predictions: list[Counter[int]] = [Counter() for _ in labels]

@@ -33,7 +33,7 @@ class ErrorBand(NamedTuple):
 
 def lines_by_step(run: RunData, lines: Sequence[MetricsLine]) -> dict[int, MetricsLine]:
     """Index metrics records by global step, in order. If a restart repeated a step, keep the last record."""
-    # In a simulated run, a repeated step is a straggler's late evaluation, so keep the first record instead.
+    # In simulated runs, a slow worker can log the same step again at a later time, so keep the first record instead.
     ordered_lines = reversed(lines) if run.is_simulated else lines
     return dict(sorted({global_step(line): line for line in ordered_lines}.items()))
 
@@ -50,7 +50,7 @@ def metric_curve(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve 
 
 
 def evaluation_curve(run: RunData, key: str) -> Curve | None:
-    """Return the curve of an evaluation metric of the consensus model or the local models."""
+    """Return the curve of an evaluation metric, such as `test_loss`, or None if the run did not log it."""
     return metric_curve(run, run.all_evaluations, key)
 
 
@@ -74,7 +74,7 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
 
 
 def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
-    """Return the time and the bytes sent per worker to reach the target metric, or None if it was not reached."""
+    """Return the seconds and bytes per worker that the run needed to reach `--target`; None if it never did."""
     evaluation = None if run.target is None else run.target.first_eval_reaching(run.all_evaluations)
     if evaluation is None:
         return None

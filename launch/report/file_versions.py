@@ -10,11 +10,11 @@ from gosgd.launch.jobs.file_digests import DIGEST_SEPARATOR
 from gosgd.launch.report.run_reader import RunData
 
 FILE_VERSIONS_KEY = "changed files"
-"""Synthetic configuration key that holds the versions of a run's code and data files."""
+"""Key added to a run's configuration, with a value such as `model.py v2`, so that the report separates versions."""
 
 
 def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
-    """Map each file that changed between or during the runs to its digests, oldest first."""
+    """Map each code or data file that changed between or during the runs to its content hashes, oldest first."""
     versions: defaultdict[str, list[str]] = defaultdict(list)
     for run in sorted(runs, key=lambda run: run.began):
         for name, digests in run.files.items():
@@ -23,7 +23,7 @@ def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
 
 
 def with_file_versions(runs: Sequence[RunData]) -> list[RunData]:
-    """Add a label such as `model.py v2` to each run's configuration, so that versions are grouped separately."""
+    """Tag each run with its file versions, such as `model.py v2`, so that different versions are not averaged."""
     digests_by_file = changed_files(runs)
 
     def version_label(run: RunData, name: str) -> str:

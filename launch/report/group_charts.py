@@ -21,20 +21,20 @@ from gosgd.launch.report.run_reader import RunData
 
 _CHAR_WIDTH_EM = 0.62
 _MARKERS = "os^vDP<>X*"
-"""Markers keep the groups distinguishable in greyscale print."""
+"""Matplotlib marker styles, one per colour, so that curves remain distinguishable in greyscale print."""
 _MAX_MARKERS = 30
 
 
 class _PlotColumn(NamedTuple):
-    """A column of subplots, defined by the `Curve` field on the x-axis and the indices of the groups to plot."""
+    """A column of subplots that share an x-axis."""
 
-    field: str
+    field: str  # `Curve` attribute on the x-axis: `steps`, `seconds` or `sent_bytes`
     title: str
-    groups: set[int]
+    groups: set[int]  # indices of the configurations to plot in this column
 
 
 def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_PlotColumn]:
-    """Return one column per x-axis: steps, time, then bytes. Simulated and wall-clock time get separate columns."""
+    """Return one subplot column per x-axis quantity: steps, simulated time, wall-clock time and bytes sent."""
     all_ids = {group.number for group in groups}
     simulated_ids = {group.number for group in groups if group.is_simulated}
     columns = [
@@ -47,7 +47,7 @@ def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_PlotColumn]:
 
 
 class _PlotRow(NamedTuple):
-    """A row of subplots for one metric. `bands` maps a group's index to its mean curve and error band."""
+    """A row of subplots for one metric. `bands` holds each configuration's mean and standard deviation over seeds."""
 
     key: str
     title: str
@@ -56,7 +56,7 @@ class _PlotRow(NamedTuple):
 
 
 def plot_final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Plot the final metrics, with a dot per run and an error bar (mean and standard deviation) per group."""
+    """Plot each configuration's final metrics, with a dot per seed and a bar for the mean and standard deviation."""
     if columns := _final_columns(groups):
         labels, height = _group_ticks(groups, 50)
         figure, (row,) = axes.subplot_grid(1, len(columns), height, sharey=True)
@@ -85,7 +85,7 @@ def plot_losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def plot_training_metrics(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Draw the metrics of the training batches. A report of one run also shows each worker."""
+    """Plot the training loss and accuracy, averaged over workers. For a single run, add a faint line per worker."""
     rows = [row for row in _training_rows(groups) if row.bands]
     run, *other_runs = (run for group in groups for run in group.runs)
     for figure in _draw_figures(groups, rows):
@@ -133,7 +133,7 @@ def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
 
 
 def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
-    """Return the groups' y-axis tick labels and the subplot height in inches that they need."""
+    """Return a y-axis tick label for each configuration, and the subplot height in inches that fits all labels."""
     labels = [axes.wrap_label(_legend_label(group), width) for group in groups]
     num_lines = 1 + max(label.count("\n") for label in labels)
     return labels, 0.6 + (0.08 + 0.16 * num_lines) * len(groups)
@@ -208,7 +208,7 @@ def _error_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
     after_row = _metric_row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
     if not any((band.mean.values > 0).any() for band in after_row.bands.values()):
         return [_metric_row(groups, "consensus error", get_curve, "consensus_error")]
-    # Plot both: the error before an exchange mostly reflects the last local step and hides the topology's effect.
+    # Also plot the error after communication: before it, the last local step dominates and topologies look alike.
     return [_metric_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after_row]
 
 
@@ -241,7 +241,7 @@ def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iter
 
 
 def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iterator[list[SeedGroup]]:
-    """Split the groups that have data into chunks of at most ten, so that colours are unique within a chunk."""
+    """Split the configurations to plot into chunks of at most ten, one per figure, so that no colour repeats."""
     groups_with_data = [group for group in groups if any(group.number in row.bands for row in rows)]
     for _, shown_groups in itertools.groupby(groups_with_data, lambda group: group.number // PALETTE_SIZE):
         yield list(shown_groups)
@@ -265,7 +265,7 @@ def _draw_row(
     panels: Sequence[Axes], columns: Sequence[_PlotColumn], row: _PlotRow, shown_groups: Sequence[SeedGroup]
 ) -> None:
     shown_indices = {group.number for group in shown_groups}
-    opacity = min(0.18, 0.7 / len(shown_groups))  # bands that overlap must not hide the curves
+    opacity = min(0.18, 0.7 / len(shown_groups))  # fade the error bands, so that many of them do not hide the curves
     for axis, column in zip(panels, columns, strict=True):
         for group_index, (mean, deviation) in row.bands.items():
             if group_index not in column.groups:

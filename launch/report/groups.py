@@ -15,18 +15,18 @@ from gosgd.launch.report.run_reader import FINISHED, RunData
 Config = dict[str, Any]
 _PER_RUN_KEYS = ("seed", "name", "run.dir")
 _COMPONENT_NAME_KEYS = ("name", "method")
-"""Keys that choose a component, as in `model.name` or `exchange.method`."""
+"""Configuration keys whose value selects an implementation, as in `model.name` or `exchange.method`."""
 _VALUE_ONLY_LABEL_KEYS = (*_COMPONENT_NAME_KEYS, "schedule", "variant", "first run", FILE_VERSIONS_KEY)
-"""Keys with self-explanatory values, which labels show without the `key=` prefix."""
+"""Configuration keys for which a legend shows only the value, such as `gosgd` instead of `method=gosgd`."""
 
 
 @dataclass(frozen=True)
 class SeedGroup:
     """Runs with the same configuration and different seeds."""
 
-    number: int  # index in the report, which determines the colour
+    number: int  # position of this group of runs in the report, which determines its plot colour
     label: str  # unique name shown in legends
-    settings: Config  # configuration values that differ between groups; None for a key that this group lacks
+    settings: Config  # values of the configuration keys that vary within the report; None for an unset key
     runs: list[RunData]
 
     @property
@@ -49,7 +49,7 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     seed_counts: Counter[tuple[str, str]] = Counter()
     for run in runs:
         config_key = format_value([run.variant, sorted(_shared_config(run).items())])
-        # A repeated seed starts a new group, because the user is probably comparing a change of code or hardware.
+        # Do not average runs with identical configuration and seed: the user is probably comparing code or hardware.
         seed_key = config_key, format_value(run.config.get("seed"))
         runs_by_group[config_key, seed_counts[seed_key]].append(run)
         seed_counts[seed_key] += 1
@@ -65,20 +65,20 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
 
 
 def evaluation_split(groups: Sequence[SeedGroup]) -> str:
-    """Return the name of the evaluation split, or `held-out` if the groups used different splits."""
+    """Return the name of the data split that all runs were evaluated on, or `held-out` if their splits differ."""
     first_split, *other_splits = {group.runs[0].split for group in groups}
     return "held-out" if other_splits else first_split
 
 
 def differing_keys(runs: Sequence[RunData]) -> list[str]:
-    """Return the configuration keys that differ between runs. An option that only one method has does not count."""
+    """Return the configuration keys that differ between runs, except keys specific to one model, method, etc."""
     configs = list(map(_shared_config, runs))
     keys = dict.fromkeys(key for config in configs for key in config)
     return [key for key in keys if _key_differs(key, configs)]
 
 
 def format_value(value: Any) -> str:
-    """Format a configuration value as the user would write it."""
+    """Format a configuration value for display: strings unchanged, other values as JSON."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
 
 
@@ -92,20 +92,20 @@ def _key_differs(key: str, configs: Sequence[Config]) -> bool:
     if len(values) > 1:
         return True
     if values <= {"[]", "{}"} and any(other.startswith(f"{key}.") for config in configs for other in config):
-        return False  # an empty container; the nested keys already show the difference
+        return False  # an empty list or dict here; other runs have entries in it, which are reported as separate keys
     components_with_key = {_enclosing_components(key, config) for config in configs if key in config}
     return any(_enclosing_components(key, config) in components_with_key for config in configs if key not in config)
 
 
 def _enclosing_components(key: str, config: Config) -> str:
-    """Return the `name` and `method` values of the configuration sections that enclose `key`."""
+    """Identify the component that an option belongs to: for `optimizer.lr`, this is the value of `optimizer.name`."""
     parts = key.split(".")
     name_keys = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _COMPONENT_NAME_KEYS]
     return format_value([config.get(name_key) for name_key in name_keys if name_key != key])
 
 
 def _distinguishing_settings(first_runs: Sequence[RunData]) -> list[Config]:
-    # Sort component names first, so that a group is labelled by its method rather than by its learning rate.
+    # Earlier keys are preferred in legend labels, so put keys such as `exchange.method` before hyperparameters.
     keys = sorted(differing_keys(first_runs), key=lambda key: key.rpartition(".")[2] not in _VALUE_ONLY_LABEL_KEYS)
     # Sort automatically tuned hyperparameters last: the user did not choose their values, so they make poor labels.
     tuned_prefixes = tuple(f"{key}." for run in first_runs for key in run.tuning.values)
@@ -119,7 +119,7 @@ def _distinguishing_settings(first_runs: Sequence[RunData]) -> list[Config]:
 
 
 def _make_labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[str]:
-    """Label each group with only the settings that are needed to distinguish it from the other groups."""
+    """Return a short legend label per configuration, using only the settings needed to tell it from the others."""
     if len(first_runs) == 1:
         return [first_runs[0].variant or first_runs[0].method]
     leaf_counts = Counter(key.rpartition(".")[2] for key in settings[0])

@@ -11,7 +11,7 @@ from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.notes import notes
 
 _MAX_COLUMNS = 7
-"""Number of columns that fit on a page. A wider table keeps only the first metric and the target metric."""
+"""Number of columns that fit on a page. A wider table drops all metrics but the first and the one in `--target`."""
 # pdfLaTeX cannot typeset Greek letters in text, and names such as "ρ=0.1" are common.
 _GREEK_NAMES = {
     letter: unicodedata.name(letter).split()[-1].replace("LAMDA", "LAMBDA")
@@ -20,7 +20,7 @@ _GREEK_NAMES = {
 _ESCAPES = {
     **{letter: rf"$\{name.lower() if letter.islower() else name.title()}$" for letter, name in _GREEK_NAMES.items()},
     **{character: rf"\{character}" for character in "&%$#_{}"},
-    **{character: f"{{{character}}}" for character in "[]*"},  # or LaTeX reads them as options of a preceding \\
+    **{character: f"{{{character}}}" for character in "[]*"},  # unbraced, LaTeX would parse them as \\[...] or \\*
     **{character: f"${character}$" for character in "<>|"},
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",

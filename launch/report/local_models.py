@@ -1,4 +1,4 @@
-"""Averages the workers' evaluations of their local models."""
+"""Averages evaluation metrics across workers, each of which evaluates its own copy of the model."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _FINAL_STEP = math.inf
 class LocalEvaluations(NamedTuple):
     """Evaluation metrics averaged over the workers' local models."""
 
-    lines: Sequence[MetricsLine] = ()  # per evaluation: the step, the slowest worker's time and `test_local_*` metrics
-    final: MetricsLine | None = None  # metrics before the final weight averaging; None unless all workers have them
+    lines: Sequence[MetricsLine] = ()  # one record per evaluation, with its step, completion time and mean metrics
+    final: MetricsLine | None = None  # metrics after the last training step; None unless every worker reported them
     num_incomplete: int = 0  # evaluations that were skipped because a worker's result is missing
 
 
@@ -31,7 +31,7 @@ def average_local_models(
     summary: MetricsLine,
     events: Sequence[MetricsLine],
 ) -> LocalEvaluations:
-    """Average the workers' local metrics at each evaluation step. See `RunData` for the arguments."""
+    """Average the metrics that the workers logged for their own model copies, separately for each evaluation step."""
     by_step: dict[float, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in workers.items():
         eval_lines = [line for line in lines if "test_loss" in line]
@@ -39,7 +39,7 @@ def average_local_models(
             is_final = line is eval_lines[-1] and _is_final_evaluation(line, config, environment, summary)
             by_step[_FINAL_STEP if is_final else _evaluation_step(line, config)][rank] = line
     if not events and not environment.get("job"):
-        # One step of a slow worker can span several evaluation points, so fill the gaps with its next evaluation.
+        # A slow worker can miss scheduled evaluations. Substitute its next result for each evaluation that it missed.
         for next_step, step in itertools.pairwise(sorted(by_step, reverse=True)):
             by_step[step] = by_step[next_step] | by_step[step]
 
@@ -74,13 +74,13 @@ def _is_final_evaluation(
 
 
 def _evaluation_step(line: MetricsLine, config: MetricsLine) -> int:
-    """Return the record's `eval_step`, or infer it for run directories older than format version 9."""
+    """Return the step at which this evaluation was scheduled. Older logs lack it, so infer it from `eval_every`."""
     eval_every = config.get("run.eval_every") or 1
     return int(line.get("eval_step", line["job_step"] // eval_every * eval_every))
 
 
 def _weighted_mean(lines: Sequence[MetricsLine]) -> MetricsLine:
-    """Average metrics, weighted by each worker's sample count. A metric is None if any worker's is not finite."""
+    """Average metrics over workers, weighted by sample count. A non-finite value (logged as None) gives None."""
     sample_counts = [line.get("eval_count", 1) for line in lines]
     mean_metrics = {}
     for key in lines[0]:

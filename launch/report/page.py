@@ -63,7 +63,7 @@ def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) 
 
 
 def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, why_no_plots: str) -> int:
-    """Write the tables first, because plotting is slow, then the plots and the page. Return the number of plots."""
+    """Write the report files, the tables first because plotting is slow. Return the number of plots written."""
 
     def write_file(name: str, content: bytes) -> None:
         try:

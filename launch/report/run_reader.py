@@ -29,10 +29,10 @@ MetricsLine = dict[str, Any]
 FINISHED = "finished"
 SIMULATED_TIME_KEY = "simulated_seconds"
 FIGURES_DIR_SUFFIX = "-figures"
-"""Name suffix of the directory next to the HTML page that holds the single-panel figures."""
+"""Suffix of the directory with one PDF per subplot: `report.html` gets `report-figures/`."""
 _FAULT_EVENTS = ("failure", "restart", "restart_all", "leave")
 _MIN_PAUSE_S = 0.2
-"""Minimum gap between logging intervals that counts as downtime before a resume. Shorter gaps are logging overhead."""
+"""A gap in a resumed run's metrics log counts as downtime if it exceeds this. Shorter gaps are logging overhead."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class Tuning:
     """The hyperparameter values that a sweep's grid search selected for a run."""
 
     values: dict[str, Any] = field(default_factory=dict)
-    edges: list[str] = field(default_factory=list)  # keys whose selected value is the smallest or largest one tried
+    edges: list[str] = field(default_factory=list)  # hyperparameters whose best value is at an end of the search range
     criterion: str = ""  # human-readable description of how the values were selected
 
 
@@ -52,7 +52,7 @@ class PlannedRun:
     config: dict[str, Any]  # resolved configuration, as nested dictionaries
     settings: dict[str, Any]  # this run's value of each swept key
     variant: str | None = None  # name of the run's entry under `variants` in the sweep file
-    state: str | None = None  # why the run has no result, such as `failed`; None to read it from the run directory
+    state: str | None = None  # overrides the state read from the run directory, for example with `failed`
     files: dict[str, str] = field(default_factory=dict)  # digests of the user's code and data files
     tuning: Tuning = field(default_factory=Tuning)
     best_on_test: MetricsLine = field(default_factory=dict)  # test metrics of the best validation checkpoint
@@ -61,26 +61,27 @@ class PlannedRun:
 
 @dataclass(frozen=True)
 class RunData:
-    """The parsed contents of a run directory. Timestamps exclude the downtime before each resume."""
+    """The parsed files of one training run. Timestamps are shifted to omit the time between a stop and a resume."""
 
-    name: str  # unique within the report
+    name: str  # display name of the run, unique within the report
     config: dict[str, Any]  # resolved configuration, flattened to dotted keys
-    environment: dict[str, Any] = field(default_factory=dict)  # contents of env.json
+    environment: dict[str, Any] = field(default_factory=dict)  # env.json: package versions, worker count, etc.
     evaluations: list[MetricsLine] = field(default_factory=list)  # evaluations of the consensus model, sorted by time
     workers: dict[int, list[MetricsLine]] = field(default_factory=dict)  # logged metrics by rank
     events: list[MetricsLine] = field(default_factory=list)  # worker failures, restarts and departures
     summary: MetricsLine = field(default_factory=dict)  # results of the final model; empty until the run ends
-    shards: dict[str, Any] = field(default_factory=dict)  # per-worker data statistics; empty without `data.partition`
+    shards: dict[str, Any] = field(default_factory=dict)  # sample and class counts of each worker's data, if split
     began: float = 0.0  # Unix time at which training started
     planned: PlannedRun | None = None  # the sweep's metadata for this run; None outside a sweep
     confusion: ConfusionMatrix | None = None  # None unless the final model is a classifier
-    timelines: dict[int, dict[str, list[list[float]]]] = field(default_factory=dict)  # simulated activity spans by rank
-    target: Target | None = None  # metric value for which time-to-target and bytes-to-target are reported
+    # For simulated runs: rank -> activity (`compute` or `send`) -> [start, end] intervals in simulated seconds.
+    timelines: dict[int, dict[str, list[list[float]]]] = field(default_factory=dict)
+    target: Target | None = None  # a goal such as accuracy=0.9; the report shows the time and bytes to reach it
     local: LocalEvaluations = field(default_factory=LocalEvaluations)  # mean metrics of the workers' local models
 
     @property
     def split(self) -> str:
-        """Name of the evaluation split. It is `held-out` for a user script, whose split is unknown."""
+        """Name of the evaluation split, such as `test`. User scripts do not declare it, so they get `held-out`."""
         return str(self.config.get("data.held_out") or ("held-out" if "script.path" in self.config else "test"))
 
     @property
@@ -89,7 +90,7 @@ class RunData:
 
     @property
     def all_evaluations(self) -> list[MetricsLine]:
-        """The evaluation records of the consensus model, then the averaged records of the local models."""
+        """The evaluation records of the averaged model, followed by the mean results of the workers' own models."""
         return [*self.evaluations, *self.local.lines]
 
     @property
@@ -111,7 +112,7 @@ class RunData:
 
     @property
     def state(self) -> str:
-        """`finished`, or the reason why the run has no result."""
+        """The run's outcome, such as `finished`, `diverged`, `interrupted` or `not ended`."""
         if self.planned is not None and self.planned.state is not None:
             return self.planned.state
         if not self.summary:
@@ -125,7 +126,7 @@ class RunData:
 
     @property
     def figures(self) -> MetricsLine:
-        """Task metrics of the final model, or of the latest evaluation if the run has not ended."""
+        """The final model's metrics, such as loss and accuracy, or the latest evaluation's if the run has not ended."""
         if self.summary:
             metrics = task_metrics(self.summary)
             return {name: value for name, value in metrics.items() if isinstance(value, int | float | None)}
@@ -134,7 +135,7 @@ class RunData:
 
     @property
     def best(self) -> MetricsLine:
-        """The step, criterion and metrics of the model that `train.monitor` selected; empty without one."""
+        """The step and metrics of the best checkpoint by the `train.monitor` metric; empty if none was tracked."""
         return self.summary.get("best") or {}
 
     @property
@@ -170,7 +171,7 @@ def read_all(paths: Sequence[Path]) -> list[RunData]:
     Raises:
         UserError: a path has no run, or no run has metrics yet.
     """
-    # A pattern such as runs/* also matches the files of an earlier report.
+    # A shell glob such as runs/* also matches the output of an earlier report, so skip files and figure directories.
     folders = [path for path in paths if not path.is_file() and not _is_figures_dir(path)] or paths
     run_dirs = [run for folder in folders for run in _find_runs(folder)]
     if len({path.resolve() for path in run_dirs}) < len(run_dirs):
@@ -265,7 +266,7 @@ def _read_run(path: Path, name: str) -> RunData:
 
 
 def _apply_simulated_time(run: RunData) -> None:
-    """Add simulated timestamps to the events, and drop metrics records that a restart rolled back."""
+    """Add simulated timestamps to failure and restart events, and drop the metrics of steps that a restart undid."""
     time_pairs = sorted((line["time"], line[SIMULATED_TIME_KEY]) for line in run.worker_lines) or [(0.0, 0.0)]
     times, simulated_times = np.array(time_pairs).T
     for event in run.events:
@@ -281,7 +282,7 @@ def _apply_simulated_time(run: RunData) -> None:
 
 
 def _remove_pauses(run: RunData) -> None:
-    """Shift timestamps to exclude the downtime before each resume. Time spent on automatic restarts still counts."""
+    """Shift timestamps to omit the time between a stop and a manual resume. Automatic restarts are not omitted."""
     lines = run.worker_lines
     if not run.environment.get("job") or not all("seconds" in line for line in lines):
         return
@@ -312,7 +313,7 @@ def _upgrade_version_1(
 
 
 def _start_time(first_lines: list[MetricsLine], config: dict[str, Any], environment: dict[str, Any]) -> float:
-    """Return when training started, from the duration of the first logging interval or else from the throughput."""
+    """Estimate the Unix time at which training started, by working back from each worker's first metrics record."""
     if all("seconds" in line for line in first_lines):
         return float(min(line["time"] - line["seconds"] for line in first_lines))
 

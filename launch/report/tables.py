@@ -1,4 +1,4 @@
-"""Builds per-run and per-group result tables for the HTML page, the terminal and CSV files."""
+"""Builds result tables, per run and averaged over seeds, for the HTML page, the terminal and CSV files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gosgd.utils.byte_sizes import size
 
 
 class Column(NamedTuple):
-    """A table column. A title such as `best model: step` is split into a shared heading and a subtitle."""
+    """A table column. A title such as `best model: step` puts `step` under the multi-column heading `best model`."""
 
     key: str
     title: str
@@ -49,7 +49,7 @@ _TIME_TO_TARGET_COLUMNS = {
     False: Column("seconds_to_target", "to target: wall-clock seconds", "{:,.1f}".format),
     True: Column("simulated_seconds_to_target", "to target: simulated seconds", "{:,.2f}".format),
 }
-"""Keyed by `is_simulated`, because simulated and wall-clock times must not share a column."""
+"""Columns for the time needed to reach `--target`: wall-clock time (key False) and simulated time (key True)."""
 _BYTES_TO_TARGET_COLUMN = Column("bytes_to_target", "to target: sent/worker", size)
 _NOT_REACHED = "not reached"
 _LOST_MASS_COLUMN = Column("mass_lost", "mass lost", "{:.4g}".format)
@@ -57,7 +57,7 @@ _BEST_STEP_COLUMN = Column("best_step", "best model: step", "{:,.0f}".format)
 
 
 def run_results(run: RunData) -> dict[str, Any]:
-    """Return a run's summary, plus its total time and traffic across resumes, best model and time to target."""
+    """Return all results of a run by column key, including its final metrics, training time and bytes sent."""
     never_resumed = run.summary and not run.summary.get("job")
     seconds = run.summary.get("seconds") if never_resumed else run.elapsed
     return (
@@ -84,7 +84,7 @@ def _target_results(run: RunData) -> dict[str, float | str | None]:
 
 
 def metric_values(group: SeedGroup, key: str) -> list[float]:
-    """Return the finite values of the result `key` from the group's finished runs."""
+    """Return the metric `key` of each finished run in `group`, skipping missing and non-finite values."""
     return list(_values_by_run(group.finished, key).values())
 
 
@@ -94,14 +94,14 @@ def _values_by_run(runs: Sequence[RunData], key: str) -> dict[str, float]:
 
 
 def statistic(group: SeedGroup, key: str) -> Statistic:
-    """Return the mean, standard deviation and count of the result `key` over the group's finished runs."""
+    """Return the mean, standard deviation and count of the metric `key` over the finished runs in `group`."""
     run_values = metric_values(group, key)
     mean = statistics.fmean(run_values) if run_values else None
     return Statistic(mean, statistics.stdev(run_values) if len(run_values) > 1 else None, len(run_values))
 
 
 def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[str]:
-    """Return the names of the first `most` task metrics (all by default), plus the target metric."""
+    """Return the names of up to `most` evaluation metrics to show, plus the metric that `--target` refers to."""
     all_names = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
     names = [
         name
@@ -113,7 +113,7 @@ def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[s
 
 
 def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
-    """Return the metric columns of the consensus model, and of the local models if they were evaluated."""
+    """Return table columns for the evaluation metrics of the averaged model and, if logged, the per-worker models."""
     all_names = {name for group in groups for run in group.runs for name in run.figures}
     return [
         _metric_column(prefix, name, model, evaluation_split(groups))
@@ -160,7 +160,7 @@ def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
 
 
 def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
-    """Return the header and a row for each group: its settings, its number of runs and its results."""
+    """Return a header row and one row per configuration, with its settings, run count and mean results over seeds."""
     columns = [*_model_columns(groups), *_target_columns(groups), _ERROR_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
     tuned_keys = _tuned_keys(groups)
     keys = [key for key in groups[0].settings if key not in tuned_keys]
@@ -173,7 +173,7 @@ def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
 
 
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
-    """Return the main results: a row of shared headings, a row of titles, and a row for each group."""
+    """Return a compact results table: two header rows, then one row per configuration, averaged over its seeds."""
     time_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
     best_columns = _best_model_columns(groups, only_monitored=True)
     columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or time_columns)]
@@ -190,7 +190,7 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
 
 
 def terminal_table(groups: Sequence[SeedGroup]) -> str:
-    """Format the summary table for the terminal, followed by the footnotes and the best groups."""
+    """Format the results table and its footnotes, and name the configurations with the best accuracy and loss."""
     return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_describe_winners(groups)])])
 
 
@@ -206,12 +206,12 @@ def _tuned_cell(group: SeedGroup, key: str) -> str:
 
 
 def _describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
-    """Yield one line each that names the configuration with the highest accuracy and with the lowest loss."""
+    """Yield a line that names the configuration with the highest mean accuracy, and another for the lowest loss."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
     for word, name, pick_best in (("highest", "accuracy", max), ("lowest", "loss", min)):
         has_test_metrics = any(metric_values(group, f"best_test_{name}") for group in groups)
-        # With `train.monitor`, prefer the best checkpoint, because the final model is usually past its optimum.
+        # Compare best checkpoints where available, because the final model of such a run has usually overfitted.
         main_models = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
         winners = []
         for models in [main_models] if has_test_metrics else [main_models, {LOCAL_PREFIX: LOCAL_MODELS}]:
@@ -222,7 +222,11 @@ def _describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
 
 
 def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
-    """Return a metric's mean and label for the first model with results. `models` maps key prefixes to model names."""
+    """Return the mean of the metric `name` over seeds and a display text, or None if no run has that metric.
+
+    Args:
+        models: maps a metric prefix to a label, as in `{"best_": "best model"}`. The first prefix with data is used.
+    """
     for prefix, model in models.items():
         mean, _, num_runs = statistic(group, prefix + name)
         if mean is not None:
@@ -293,7 +297,7 @@ def _format_mean_std(group: SeedGroup, column: Column) -> str:
 
 
 def _identifying_cells(runs: Sequence[RunData]) -> Iterator[dict[str, Any]]:
-    """Yield the name, the state and the settings of each run."""
+    """Yield the leading CSV columns of each run: its name, its outcome and the settings that vary between runs."""
     swept_keys = dict.fromkeys(key for run in runs if run.planned for key in run.planned.settings)
     keys = [*(swept_keys or differing_keys(runs)), *(key for run in runs for key in run.tuning.values), "seed"]
     has_variants = any(run.variant for run in runs)
@@ -333,7 +337,7 @@ def curves_csv(runs: Sequence[RunData]) -> bytes:
 
 
 def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
-    """Return a CSV file with each group's settings and the mean, standard deviation and count of its results."""
+    """Return a CSV file with one row per configuration: each metric's mean, std and count over seeds."""
     rows = []
     columns = [
         *_model_columns(groups),
@@ -374,7 +378,7 @@ def _to_csv(rows: Sequence[dict[str, Any]], first_keys: Sequence[str] = ()) -> b
 
 
 def _csv_cell(value: Any) -> str | float | None:
-    """Return a value for CSV. An apostrophe keeps a spreadsheet from running text as a formula."""
+    """Convert a value to a CSV cell, escaping text that a spreadsheet would execute as a formula."""
     if value is None or isinstance(value, int | float):
         return value
     return escape_formula(format_value(value))

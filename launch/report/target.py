@@ -1,4 +1,4 @@
-"""Parses the `--target` metric value and finds the first evaluation that reaches it."""
+"""Parses a goal such as `--target accuracy=0.9`, and finds the first evaluation that reaches it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _TARGET_PATTERN = re.compile(r"\s*(?:test_)?([^<>=\s]+)\s*(>=|<=|=)\s*(\S+?)\s*(
 
 
 class Target(NamedTuple):
-    """A value that a metric has to reach on held-out data; `local_NAME` is the mean over the local models."""
+    """A goal for an evaluation metric, such as accuracy >= 0.9. `local_*` metrics are means over per-worker models."""
 
     metric: str
     value: float

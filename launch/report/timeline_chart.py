@@ -35,7 +35,7 @@ def draw_timeline(run: RunData, axis: Axes) -> None:
 
 
 def _time_axis_limit(run: RunData) -> float:
-    """Return an x-axis limit that covers the compute time of the first steps and at least one message."""
+    """Return where to end the time axis, so that it shows about `_STEPS_SHOWN` steps and at least one whole send."""
     timelines = run.timelines.values()
     recorded_s = min(activity["compute"][-1][1] for activity in timelines)
     compute_s = min(sum(end - start for start, end in activity["compute"][:_STEPS_SHOWN]) for activity in timelines)

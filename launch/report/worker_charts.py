@@ -37,7 +37,7 @@ class WorkerChart(NamedTuple):
     columns: int = 1
 
     def figures(self, groups: Sequence[SeedGroup]) -> list[Figure]:
-        """Draw one row per run. If there are too many runs, draw only the first run of each group, up to the limit."""
+        """Draw one subplot row per run, up to `_MAX_RUNS`. With more runs, show only one seed per configuration."""
         runs_by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
         runs = [run for group_runs in runs_by_group for run in group_runs]
         if not runs:
@@ -113,7 +113,7 @@ def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: 
     _plot_workers(speed_ax, run, "exchange.speed")
     _set_time_axis(speed_ax, run, "samples/s while computing")
     speed_ax.set_ylim(bottom=0)
-    if run.is_simulated:  # `waited_s` is wall-clock time; the timeline chart shows simulated waiting
+    if run.is_simulated:  # omit the waiting-time plot, because wall-clock waits are meaningless in simulated time
         wait_ax.set_axis_off()
         axes.add_side_legend(speed_ax)
         return
@@ -131,7 +131,7 @@ def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
         for line in lines:
             if get_metric(line, "exchange.part") is not None:
                 by_step[line["step"]][rank] = line
-    # Skip the extra record that a departing worker logs, because all other workers would count as 0 at that step.
+    # Plot only the regular logging steps. An exiting worker also logs in between, when no other worker has a record.
     regular_steps = [lines for step, lines in by_step.items() if step % run.config.get("run.log_every", 1) == 0]
     shown_steps = sorted(regular_steps or by_step.values(), key=lambda lines: min(run.seconds(lines.values())))
     times = [0.0, *(min(run.seconds(lines.values())) for lines in shown_steps)]
@@ -207,7 +207,7 @@ def _set_time_axis(axis: Axes, run: RunData, label: str) -> None:
 
 
 def _worker_style(run: RunData, rank: int) -> dict[str, Any]:
-    """Return a worker's line colour and legend label. The colours are unique and differ from the group palette."""
+    """Return the `color` and `label` arguments for a worker's line. With many workers, only some get a label."""
     index, num_workers = list(run.workers).index(rank), len(run.workers)
     palette = matplotlib.colormaps["Dark2"]
     color = palette(index) if num_workers <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / num_workers)

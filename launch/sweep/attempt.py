@@ -25,7 +25,7 @@ _EXIT_CODES = {State.FINISHED: DONE, State.DIVERGED: FAILED, State.FAILED: FAILE
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Train the run unless it has a result. The exit code is EX_TEMPFAIL if it was interrupted."""
+    """Train the run unless it has already finished or diverged. Return the exit code, EX_TEMPFAIL if interrupted."""
     folder, name, *sweep_pid = arguments
     restore_python_path()
     run = SweepRun(Path(folder), name)

@@ -31,7 +31,7 @@ def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool 
 
     Args:
         max_gpus: maximum number of GPUs per run.
-        on_this_host: whether the runs must also fit into this machine.
+        on_this_host: whether to also check that this machine has the resources for the runs; False for SLURM.
 
     Raises:
         UserError: a run cannot start.
@@ -51,8 +51,8 @@ def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool 
 
 
 def _validation_cache_key(run: RunConfig) -> str:
-    """Return a validation cache key. It ignores the seed, unless a random data split could leave a worker no data."""
-    if getattr(run.data, "partition", None) is None:
+    """Return a cache key that lets runs that differ only in their seed be validated once."""
+    if getattr(run.data, "partition", None) is None:  # with a random partition, some seeds may leave a worker no data
         run = run.model_copy(update={"seed": 0})
     return config_key(run)
 

@@ -1,8 +1,11 @@
 """Expands a YAML file and a command line to the configurations of a sweep.
 
-A sweep file is a job configuration with five extra keys. `base` is the configuration to inherit from, `variants` holds
-named overrides, and `sweep` lists the values of each swept key. They apply in this order, before the command line.
-`target` is the default for `--target`. `tune`, at the top level or in a variant, is a grid searched on validation data.
+A sweep file is a training configuration with five extra keys. The first three apply in order, before the command line:
+    base: the configuration file to inherit from.
+    variants: named sets of overrides to compare.
+    sweep: the values to try for each key. Every combination is trained.
+    tune: a hyperparameter grid, global or per variant, from which the best values on validation data are selected.
+    target: a goal such as `accuracy=0.9`. The report shows how long each run takes to reach it.
 """
 
 from __future__ import annotations
@@ -47,14 +50,14 @@ class Combination:
     """The configuration of one run of a sweep."""
 
     name: str  # proposed name of the run directory
-    loaded: LoadedConfig[RunConfig]  # until the grid search ends, this holds the first candidate's values
+    loaded: LoadedConfig[RunConfig]  # any tuned hyperparameters are placeholders until the grid search has finished
     settings: Settings = field(default_factory=dict)  # this run's value of each swept key
     variant: str | None = None
-    target: Target | None = None  # metric value for time-to-target, from `--target` or the sweep file
-    lacks_eval_every: bool = False  # `run.eval_every` is unset, so the sweep may choose it
+    target: Target | None = None  # a goal such as accuracy=0.9; the report shows the time needed to reach it
+    lacks_eval_every: bool = False  # True if the user set no evaluation interval, so that the sweep picks a default
     tests_best_model: bool = False  # whether to evaluate the best checkpoint on test data after training
     search: GridSearch | None = None  # hyperparameter search from the sweep file's `tune` section
-    alternatives: Sequence[LoadedConfig[RunConfig]] = ()  # one configuration per grid search candidate
+    alternatives: Sequence[LoadedConfig[RunConfig]] = ()  # a config per grid search point; the best replaces `loaded`
     tuning: Tuning = field(default_factory=Tuning)  # result of the grid search
 
 
@@ -77,9 +80,9 @@ def combinations(config: str, overrides: Sequence[str], target: Target | None = 
     """Return the configuration of every run of the sweep. As in nested loops, the last key changes fastest.
 
     Args:
-        config: a YAML file or the name of a recipe.
+        config: path of a YAML file, or the name of a bundled configuration.
         overrides: command-line overrides of the form `key=a,b`.
-        target: overrides the sweep file's `target`.
+        target: a metric goal such as accuracy=0.9, which takes precedence over the `target` key in the file.
 
     Raises:
         UserError: the file, an override or a combination is invalid, or two combinations are equal.
@@ -138,7 +141,7 @@ def _variant_combinations(
 
 
 def _merge_tuned_values(point: _GridPoint, tuned_point: _GridPoint) -> _GridPoint:
-    """Combine swept and tuned overrides. If a whole section is tuned, apply it first so that keys inside it survive."""
+    """Merge two lists of overrides, ordered so that a tuned `optimizer` does not overwrite a swept `optimizer.lr`."""
     prefixes = tuple(f"{axis.key}." for axis, _ in tuned_point)
     return sorted([*point, *tuned_point], key=lambda setting: setting[0].key.startswith(prefixes))
 
@@ -196,7 +199,7 @@ class _SweepFile:
         return {key: self._make_axis(("sweep",), key, values, "seed: [0, 1]") for key, values in value_lists.items()}
 
     def tune_grid(self, variant: str | None, sweep_axes: dict[str, Axis]) -> list[Axis]:
-        """Return the hyperparameter grid of a variant's `tune` section, without keys set on the command line."""
+        """Return the hyperparameter grid from the file's `tune` sections, except keys that the command line sets."""
         example = "optimizer.lr: [0.03, 0.1]"
         sections: list[KeyPath] = [(_TUNE_KEY,)]
         if variant is not None and _TUNE_KEY in self._variant_settings(variant):
@@ -224,7 +227,7 @@ class _SweepFile:
         return self._get_mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
 
     def variants(self, chosen: Axis | None) -> Sequence[str | None]:
-        """Return the selected variant names (all by default), or `[None]` if the file defines no variants."""
+        """Return the names under the file's `variants` key, filtered by `chosen`, or `[None]` if there are none."""
         names = list(
             self._get_mapping(("variants",), "overrides for each variant name, as in slow: {optimizer.lr: 0.01}")
         )
@@ -254,7 +257,7 @@ class _SweepFile:
             run = loaded.config
             tests_best_model = uses_test_split and run.train.monitor is not None
             implied_overrides = self._overrides_for_target(run, is_trial)
-            if is_trial or tests_best_model:  # neither `tune` nor `train.monitor` may select on test data
+            if is_trial or tests_best_model:  # never select hyperparameters or checkpoints on test data
                 implied_overrides[_SPLIT_KEY] = "validation"
             elif uses_test_split:
                 implied_overrides[_SPLIT_KEY] = "test"
@@ -294,7 +297,7 @@ class _SweepFile:
             raise ConfigError(f"{self._source_location(('base',))}: base: {error}") from None
 
     def _apply_overrides(self, document: Document, overrides: Settings, key_path: KeyPath) -> None:
-        """Merge overrides into `document`, keeping their source lines. Dotted keys work as on the command line."""
+        """Merge overrides such as `optimizer.lr: 0.1` into `document`, keeping line numbers for error messages."""
         sections = {key: value for key, value in overrides.items() if "." not in key}
         document.data = merge_settings(document.data, copy.deepcopy(sections))
         for path, location in self._document.places.items():
@@ -342,6 +345,6 @@ def _run_name(variant: str | None, settings: Settings) -> str:
         leaf_values = list(flatten(value).values())
         if not isinstance(leaf_values[0], str):
             leaf_values.insert(0, key.rpartition(".")[2])
-        parts.append("-".join(map(str, leaf_values)).replace("e+", "e"))  # 1e+30 must not become 1e-30
+        parts.append("-".join(map(str, leaf_values)).replace("e+", "e"))  # the next line would turn 1e+30 into 1e-30
     safe_parts = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_MAX_NAME_PART_LENGTH].strip("-.") for part in parts]
     return "_".join(filter(None, safe_parts))[:_MAX_NAME_LENGTH] or "base"

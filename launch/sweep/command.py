@@ -24,7 +24,7 @@ from gosgd.utils.errors import UserError
 
 CheckFn = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
 TrainFn = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], int | None]
-"""Trains runs. Returns the interrupting signal's number, 0 if not interrupted, or None if SLURM will train them."""
+"""Callback that trains runs. It returns 0, the signal number if interrupted, or None if the runs are left to SLURM."""
 
 
 def run_locally(args: Namespace) -> int:
@@ -60,11 +60,11 @@ def plan(args: Namespace) -> tuple[SweepFolder, list[Combination]]:
 def run_sweep(
     folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
 ) -> int:
-    """Train the tuning trials, if any, and then the final runs. Return the exit code."""
+    """Run the hyperparameter search, if any, then train all runs with the best values found. Return the exit code."""
     if trials := tuning_trials(planned):
         tuning_folder = folder.trials_folder()
         entries = tuning_folder.assign(trials, folder.ignore_changed_files)
-        if runs := check(entries):  # also validate the final runs now, to fail before tuning starts
+        if runs := check(entries):  # also validate the runs that follow the search, so that errors surface early
             check(folder.assign(planned, ignore_changed_files=True))
         runs_text = f"{pluralize(len(planned), 'run')} with the selected values"
         if dry_run:
@@ -124,7 +124,7 @@ def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
 
 
 def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
-    """Write and print the comparison. The exit code is 0 only if every run has finished."""
+    """Write the sweep's report and print its results table. Return exit code 0 only if every run has finished."""
     print(update_comparison(folder.path))
     files = [folder.path / name for name in ("runs.csv", "curves.csv", "table.tex", "report-figures", "report.html")]
     print("", _status_line(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)

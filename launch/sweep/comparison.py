@@ -26,13 +26,13 @@ def update_comparison(path: Path, plots: bool = True) -> str:
 
 
 def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_changed_files: bool = False) -> list[RunData]:
-    """Read runs for `gosgd report`. For a sweep directory, read all runs of its last invocation, even failed ones."""
+    """Read the runs under `paths`. A sweep directory yields the runs of the latest `gosgd sweep`, even failed ones."""
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
         runs = read_sweep_runs([_to_planned_run(entry, folder.tuning_failures) for entry in folder.listed_runs()])
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
-    else:  # the glob DIR/* also matches a sweep's jobs/ directory, which holds no runs
+    else:  # skip a sweep's jobs/ directory (configs and logs), which a shell glob such as DIR/* also matches
         runs = read_all([path for path in paths if not (path.name == JOBS_DIR and is_sweep(path.parent))] or paths)
     if not ignore_changed_files:
         runs = with_file_versions(runs)

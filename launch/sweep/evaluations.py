@@ -46,7 +46,7 @@ def _steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
 
 
 def evaluate_best_on_test(run: SweepRun) -> None:
-    """Evaluate the best model (see `train.monitor`) on test data, unless the result is already recorded."""
+    """Evaluate the run's best validation checkpoint on test data and save the metrics, unless they already exist."""
     if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
         return
     with prefix_errors_with_run(run.name):

@@ -1,11 +1,11 @@
-"""The output directory of a sweep. Existing runs are matched by configuration, never by name.
+"""The output directory of a sweep. A repeated sweep reuses existing runs whose configuration is identical.
 
-sweep.json                        the format version, and the last command's runs, swept keys and report options
-NAME/                             a run directory
-jobs/NAME.yaml  jobs/NAME.log     the run's configuration, and the output of all attempts
-jobs/NAME.json                    the failure of the last attempt, and the test metrics of a best model
-*.csv  table.tex  report*         the comparison report
-tuning/                           the tuning trials, as a nested sweep
+sweep.json                        the list of runs and the settings of the latest `gosgd sweep` command
+NAME/                             the metrics and checkpoints of the run NAME
+jobs/NAME.yaml  jobs/NAME.log     that run's configuration and console output
+jobs/NAME.json                    that run's last error, and the test metrics of its best checkpoint
+*.csv  table.tex  report*         tables and plots that compare the runs
+tuning/                           the runs of the hyperparameter search, in the same layout
 """
 
 from __future__ import annotations
@@ -63,8 +63,9 @@ class SweepFolder:
     """A sweep's output directory, which accumulates runs across invocations of `gosgd sweep`.
 
     Attributes:
-        target, ignore_changed_files: report options, initially those saved by the previous invocation.
-        tuning_failures: a message for each variant that was skipped because tuning failed.
+        target: a metric goal such as accuracy=0.9. The report shows how long each run takes to reach it.
+        ignore_changed_files: whether to reuse and average runs even if the user's code or data has changed.
+        tuning_failures: an error message for each hyperparameter search that produced no result.
 
     Raises:
         UserError: the sweep would overwrite unrelated files, or a newer gosgd version wrote the directory.
@@ -90,7 +91,7 @@ class SweepFolder:
         self.tuning_failures: list[str] = saved_index.get("tuning_failures", [])
 
     def trials_folder(self) -> SweepFolder:
-        """Return the subdirectory for tuning trials, which inherits this sweep's report options."""
+        """Return the nested sweep directory that holds the runs of the hyperparameter search."""
         trials_dir = SweepFolder(self.path / _TRIALS_DIR)
         trials_dir.target, trials_dir.ignore_changed_files = self.target, self.ignore_changed_files
         return trials_dir
@@ -106,9 +107,10 @@ class SweepFolder:
         return [SweepRun(self.path, name) for name in sorted(names)]
 
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
-        """Match each configuration to an identical existing run, or else to a new run. Writes no files."""
+        """Choose a run directory for each configuration, reusing that of an identical earlier run. Writes no files."""
         existing_runs = self._runs_by_config()
-        # Older gosgd versions set no default `run.eval_every`. Omit it if their runs exist, so that they are reused.
+        # Sweeps from older gosgd versions have no default evaluation interval. Do not add one when continuing such a
+        # sweep, or the configurations would no longer match and all runs would be trained again.
         legacy_configs = (
             with_periodic_checkpoints(combo.loaded.config) for combo in combinations if combo.lacks_eval_every
         )
@@ -184,7 +186,7 @@ class SweepFolder:
             yield
 
     def listed_runs(self) -> list[ListedRun]:
-        """Return the runs that the latest invocation listed in sweep.json."""
+        """Return the runs of the most recent `gosgd sweep` command, as saved in sweep.json."""
         return [
             ListedRun(
                 SweepRun(self.path, run["name"]),

@@ -44,7 +44,7 @@ class SweepRun:
         self.name = name
         self.directory = RunDirectory(folder / name)
         self.job_file = folder / JOBS_DIR / f"{name}.yaml"  # configuration passed to `gosgd train`
-        self.log = folder / JOBS_DIR / f"{name}.log"  # output of all attempts
+        self.log = folder / JOBS_DIR / f"{name}.log"  # stdout and stderr, appended to on every launch of the run
         self.lock = folder / JOBS_DIR / f"{name}.lock"  # locked while the run trains
         self._record_file = folder / JOBS_DIR / f"{name}.json"
 
@@ -62,7 +62,7 @@ class SweepRun:
         return stored_config(self.directory) or load(self.job_file, [], RunConfig).config
 
     def may_have_changed_on_resume(self) -> bool:
-        """Return whether the run may have been resumed manually with other settings, so that it cannot be reused."""
+        """Return whether the user may have resumed the run with other settings. A sweep must not reuse such a run."""
         if not self.has_begun:
             return False
         if not self.job_file.is_file():
@@ -70,11 +70,11 @@ class SweepRun:
         planned_key, stored_key = (
             config_key(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
         )
-        # Also compare with `config()`, which fills in legacy defaults for keys that older versions did not store.
+        # A run saved by an older version lacks newer keys. `config()` fills them in, so accept a match with it too.
         return planned_key != stored_key and planned_key != config_key(self.config())
 
     def state(self) -> State:
-        """Read the run's state from its summary file, or else from the failure that its last attempt recorded."""
+        """Determine the run's state from its summary file or, if training did not complete, from any saved error."""
         summary = self.directory.summary_of_last_job()
         if summary.get("interrupted") is False:
             return State.DIVERGED if summary.get("diverged") else State.FINISHED
@@ -92,7 +92,7 @@ class SweepRun:
         return failure if failure.get("job") == self.directory.job_number() else {}
 
     def files(self) -> dict[str, str]:
-        """Return the digests of the code and data files used for training. Older sweeps keep them in jobs/NAME.json."""
+        """Return the content hash of each code and data file that the run was trained with, by file name."""
         if not self._has_trained():
             return {}
         return merge_digests(read_json_object(self._record_file).get("files", {}), recorded_digests(self.directory))
@@ -105,7 +105,7 @@ class SweepRun:
         return self.state().is_final or any(self.directory.checkpoints.glob("*/step-*"))
 
     def record_start(self) -> None:
-        """Clear the recorded failure. When training from scratch, also clear any legacy file digests."""
+        """Clear the previous launch's error. If training starts from scratch, clear the rest of jobs/NAME.json too."""
         record = read_json_object(self._record_file) if self._has_trained() else {}
         write_text(self._record_file, to_json(record | {"failure": None}, indent=2) + "\n")
 
@@ -113,7 +113,7 @@ class SweepRun:
         self._update_record(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:
-        """Return the test metrics of the best model, if the sweep has evaluated it."""
+        """Return the test metrics of the best validation checkpoint, or {} if they have not been computed."""
         return dict(read_json_object(self._record_file).get("best_on_test", {}))
 
     def record_best_on_test(self, metrics: dict[str, float]) -> None:
@@ -146,6 +146,6 @@ def file_lock(path: Path, wait: bool = True) -> Iterator[bool]:
 def _acquire_lock(fd: int, wait: bool) -> bool:
     try:
         fcntl.lockf(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:  # proceed if the file system does not support locks; each run warns about that
+    except OSError as error:  # if the file system does not support locks, proceed as if the lock was acquired
         return not isinstance(error, BlockingIOError | PermissionError)
     return True

@@ -36,14 +36,14 @@ class Machine(NamedTuple):
 
     @classmethod
     def detect(cls) -> Machine:
-        """Detect this machine's resources. This initializes CUDA, so start the fork server first."""
+        """Detect this machine's resources. This initializes CUDA, after which this process cannot safely fork."""
         accelerators = find_accelerators()
         visible_ids = os.environ.get(_VISIBLE_DEVICES_ENV) if accelerators.kind == "cuda" else None
         gpus = [visible_ids.split(",")[index].strip() if visible_ids else str(index) for index in accelerators.names]
         return cls(usable_processors(), free_memory(), gpus, allows_parallel_runs=accelerators.kind in ("cpu", "cuda"))
 
     def has_room_for(self, runs: Sequence[Resources]) -> bool:
-        """Return whether the runs fit concurrently. GPU runs reserve only one CPU per GPU, to keep the GPUs busy."""
+        """Return whether the runs fit at once. GPU runs count one CPU per GPU, so CPU demand leaves no GPU idle."""
         return (
             self.allows_parallel_runs
             and sum(run.gpus for run in runs) <= len(self.gpus)
@@ -52,7 +52,7 @@ class Machine(NamedTuple):
         )
 
     def cpus_per_run(self, resources: Resources, max_runs: int) -> int:
-        """Return the CPUs per run when the machine is filled with up to `max_runs` runs with these requirements."""
+        """Divide the CPUs evenly among as many runs of this size as fit at once (at most `max_runs`)."""
         num_runs = 1
         while num_runs < max_runs and self.has_room_for([resources] * (num_runs + 1)):
             num_runs += 1
@@ -69,7 +69,7 @@ class Scheduler:
     """Runs each sweep run in a separate process.
 
     Args:
-        fork_server: avoids repeating imports for each run. It must be started before any user code is imported.
+        fork_server: forks each run from a process with torch preloaded. Start it before importing any user code.
         parallel: maximum number of concurrent runs, or None for as many as fit.
     """
 
@@ -82,10 +82,10 @@ class Scheduler:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
     def train(self, runs: Sequence[CheckedRun], total: int) -> int:
-        """Train each run, without retries. Return the number of the interrupting signal, or 0.
+        """Train each run once. Return 0, or the signal number if a signal such as SIGINT interrupted the sweep.
 
         Args:
-            total: number of runs in the sweep, including those that have a result.
+            total: total for the progress bar, which includes runs that were completed earlier.
         """
         pending_runs = deque(runs)
         max_runs = min(len(runs), self._max_parallel_runs or len(runs))
@@ -132,7 +132,7 @@ class Scheduler:
             progress.ended(run)
 
     def _stop(self, progress: SweepProgress, interruption: StopSignalRecorder) -> None:
-        """Send SIGTERM to the active runs and wait. A second Ctrl-C sends it again, which kills their workers."""
+        """Send SIGTERM to the active runs and wait for them. Another Ctrl-C repeats it, forcing an immediate exit."""
         forwarded_repeat = None
         while self._active_runs:
             if forwarded_repeat != interruption.repeat_count:

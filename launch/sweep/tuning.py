@@ -28,7 +28,7 @@ class _Metric(NamedTuple):
     is_monitored: bool = False
 
     def cost(self, runs: Sequence[RunData]) -> float:
-        """Return the mean over the runs, with the sign that makes smaller values better."""
+        """Return this metric's mean over the runs, negated if it is maximized, so that lower is always better."""
         metrics = [run.best.get("metrics", {}) if self.is_monitored else run.summary for run in runs]
         values: list[Any] = [run_metrics.get(self.name) for run_metrics in metrics]
         if None in values:
@@ -40,7 +40,7 @@ class _Metric(NamedTuple):
 
 
 def tuning_trials(combinations: Sequence[Combination]) -> list[Combination]:
-    """Return the trials of all grid searches, counting a search that several seeds share only once."""
+    """Return the trial runs of all hyperparameter searches, without duplicates."""
     searches = dict.fromkeys(combo.search for combo in combinations if combo.search)
     return [trial for search in searches for candidate in search.candidates for trial in candidate.trials]
 
@@ -52,7 +52,7 @@ def apply_best_candidates(combinations: Sequence[Combination], results: Sequence
         results: one result per trial, in the order of `tuning_trials(combinations)`.
 
     Raises:
-        UserError: no trial has evaluated the metric of the target.
+        UserError: no trial logged the metric that `--target` refers to.
     """
     result_iter = iter(results)
     winners: dict[GridSearch, tuple[int, Tuning]] = {}
@@ -62,7 +62,7 @@ def apply_best_candidates(combinations: Sequence[Combination], results: Sequence
         finished_trials = {
             index: trials for index, trials in enumerate(runs) if all(run.state == FINISHED for run in trials)
         }
-        # A crashed trial might have been the best, so it blocks the selection. A diverged trial does not.
+        # Select no winner if a trial crashed, because it might have been the best. Diverged trials simply lose.
         if failed_names := [run.name for trials in runs for run in trials if run.state not in (FINISHED, "diverged")]:
             failures.append(f"{search.name} is left out, because its trial {failed_names[0]} has no result")
         elif not finished_trials:
@@ -80,7 +80,11 @@ def apply_best_candidates(combinations: Sequence[Combination], results: Sequence
 
 
 def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, list[RunData]]) -> tuple[int, Tuning]:
-    """Select the best candidate by time to target, then by the metric, then by the loss, then by grid order."""
+    """Return the index and the values of the best hyperparameter set.
+
+    The set that reaches the `--target` value fastest wins. Without a target, or in a tie, the validation metric
+    decides, then the validation loss, then the order in the grid.
+    """
     first_index = min(finished_trials)
     first_run = finished_trials[first_index][0]
     monitor = candidates[first_index].trials[0].loaded.config.train.monitor
@@ -111,6 +115,6 @@ def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, 
 
 
 def _is_at_grid_edge(value: Any, grid: Sequence[Any]) -> bool:
-    """Return whether `value` is the minimum or maximum of a numeric grid. Zero is a natural limit, not an edge."""
+    """Return whether `value` is nonzero and at an end of the searched range, so that a wider range might do better."""
     numeric_values = {item for item in grid if type(item) in (int, float)}
     return len(numeric_values) > 1 and value != 0 and value in (min(numeric_values), max(numeric_values))

@@ -67,7 +67,7 @@ def _split_values(text: str) -> list[str]:
 
 
 def _expand_range(arguments: list[str], location: str) -> list[str]:
-    """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
+    """Expand `range(start,stop,step)`, allowing non-integers. `Decimal` avoids values such as 0.30000000000000004."""
     if len(arguments) > 3 or not all(map(_NUMBER_PATTERN.fullmatch, arguments)):
         raise ConfigError(f"{location}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
     if len(arguments) == 1:

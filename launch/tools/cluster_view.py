@@ -21,7 +21,7 @@ from gosgd.utils.errors import UserError
 def estimate_costs(
     run: RunConfig, exchange: MethodConfig | None, options: SimulateConfig, flat: FlatParameters | None
 ) -> dict[str, Any]:
-    """Return the `cluster` section of `gosgd explain --json`. `exchange` is None for a method with custom code."""
+    """Predict the inter-node bytes and the time per step for DDP and, unless it is None, for `exchange`."""
     workers = run.run.workers
     cluster = SimulatedCluster(options, workers, run.train.processes)
     step_times = StepTimes(options.model_copy(update={"jitter": 0.0}), workers, run.seed)

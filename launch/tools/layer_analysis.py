@@ -31,7 +31,7 @@ from gosgd.utils.atomic_files import to_json, write_atomically
 from gosgd.utils.errors import UserError
 
 ANALYSES = ("scores", "modes", "binary", "information")
-EDM_GROUPS = 8  # number of groups of units between which the EDM decorrelation score measures covariance
+EDM_GROUPS = 8  # the EDM score splits a layer's units into this many groups and measures their covariance
 SAMPLES_PER_LAYER = 5_000
 """Number of activation samples to collect per layer. Each spatial position of a convolution counts as a sample."""
 BIMODAL_THRESHOLD = 2.0
@@ -107,7 +107,7 @@ def selected_analyses(names: str | None) -> list[str]:
 
 
 def selected_layers(model: nn.Module, patterns: str | None) -> Layers:
-    """Return the layers that match `--layers`, or by default all layers that compute pre-activations."""
+    """Return the layers that match `--layers`; by default, all linear and convolution layers but the classifier."""
     if patterns is not None:
         return named_layers(model, [pattern.strip() for pattern in patterns.split(",")])
     return preactivation_layers(model)
@@ -151,7 +151,7 @@ def layer_metrics(values: Tensor) -> Metrics:
 
 
 def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: int) -> list[Metrics]:
-    """Measure the accuracy with each ReLU binarized in turn, before and after fine-tuning (thesis, table 4.2)."""
+    """Replace one ReLU at a time with a step function, and measure the accuracy before and after fine-tuning."""
     try:
         calls = probe(finished.model, {**relus(finished.model)}, batches[0][0][:2])
     except UserError as error:

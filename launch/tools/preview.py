@@ -30,7 +30,7 @@ _IMAGES_CHECKED = 10_000
 
 @dataclass
 class Sample:
-    """An entry of `gosgd preview --json`."""
+    """One training sample, as printed by `gosgd preview --json`."""
 
     text: str  # the model's input
     trained: list[str]  # training targets: the spans of `text` included in the loss, or a class label

@@ -23,7 +23,7 @@ _GAP_SOURCE_TEXT = {
 
 
 def mixing_stats(exchanges: ExchangeSequence[Mix], workers: int) -> dict[str, Any]:
-    """Return the `schedule` section of `gosgd explain --json`."""
+    """Return the period, spectral gap and maximum in-degree of a sequence of mixing matrices, ready for JSON."""
     rate = mixing_rate(exchanges)
     contraction = rate.factor if workers > 1 else 0.0
     num_exchanges = len(exchanges.moves)
@@ -70,7 +70,7 @@ def _pluralize(count: int, noun: str) -> str:
 
 
 def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
-    """Plot the first mixing matrices as graphs, with the workers on a circle around the central weights (row 0)."""
+    """Plot up to `_MAX_PANELS` mixing matrices as directed graphs: workers on a circle, any server in the middle."""
     pyplot = load_pyplot("--plot")
     shown_matrices = matrices[:_MAX_PANELS]
     ncols = min(_PANELS_PER_ROW, len(shown_matrices))

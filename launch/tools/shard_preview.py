@@ -17,7 +17,7 @@ _TOP_CLASSES_SHOWN = 3
 
 
 def describe_shards(run: RunConfig, data: Data) -> str | None:
-    """Return a table with one row for each worker, or None if the run has no partition."""
+    """Tabulate each worker's sample count per class. Return None if the `data.partition` option is not set."""
     partition = split_options(run.data).partition
     workers = run.run.workers
     if partition is None:

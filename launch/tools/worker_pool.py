@@ -35,8 +35,8 @@ class WorkerPool:
     def __init__(self, workers: int, make: Callable[..., Any], *arguments: Any) -> None:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["gosgd.gossip"])
-        # Workers inherit the blocked SIGINT, so that Ctrl-C does not interrupt their start.
-        resource_tracker.ensure_running()  # this unblocks SIGINT, so it must come first
+        # Block SIGINT while the fork server starts. Workers inherit the mask, so Ctrl-C cannot interrupt their imports.
+        resource_tracker.ensure_running()  # starting the tracker unblocks SIGINT, so do it before blocking
         old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             with _temporary_env(_WORKER_ENV):

@@ -1,1 +1,1 @@
-"""Analysis of a trained model's layers: covariances, modes of neurons, binary activations, mutual information."""
+"""Analyzes a trained model's activations: covariance, bimodality, binarization and mutual information."""

@@ -1,4 +1,4 @@
-"""Replaces a ReLU with a binary activation to measure accuracy with one bit per neuron (thesis 4.4.4, table 4.2)."""
+"""Replaces a ReLU with a step function to measure accuracy with one bit per neuron (Blot's thesis, table 4.2)."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ Batch = tuple[Tensor, Tensor]
 
 
 class BinaryActivation(nn.Module):
-    """m · 1(y >= m), where m is the mean of the positive values of each neuron or channel (thesis 4.4.4).
+    """A step function that outputs m if its input is at least m, and 0 otherwise (Blot's thesis, section 4.4.4).
 
     Args:
-        mean: the per-channel value m, shape [C], for inputs of shape [N, C, ...].
+        mean: the threshold m of each channel, which is its mean positive activation. Shape [C] for inputs [N, C, ...].
     """
 
     mean: Tensor
@@ -37,7 +37,7 @@ def relus(model: nn.Module) -> dict[str, nn.ReLU]:
     """ReLU modules of a model by name, in order.
 
     Raises:
-        UserError: there are none. Calls of `functional.relu` cannot be replaced.
+        UserError: the model has no `nn.ReLU` module, for example because it only calls `functional.relu`.
     """
     modules = {name: module for name, module in model.named_modules() if isinstance(module, nn.ReLU)}
     if not modules:
@@ -52,7 +52,7 @@ def relus(model: nn.Module) -> dict[str, nn.ReLU]:
 def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Tensor:
     """Return the per-channel mean of the positive inputs to the ReLU `name` in eval mode, or 0 if none is positive.
 
-    Zeros are excluded from the mean, following the SHADE paper. The thesis's "positive part" is ambiguous on this.
+    The sum is divided by the number of positive inputs, not of all inputs, as in the SHADE paper (Blot et al.).
     """
     relu = {name: model.get_submodule(name)}
     sums: list[Tensor] = []

@@ -13,7 +13,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 def flatten_positions(output: Tensor, positions: int | None = None) -> Tensor:
-    """Reshape [batch, channels, ...] to [rows, channels], keeping at most `positions` evenly spaced rows per sample."""
+    """Reshape [N, C, ...] to [N * positions, C], evenly subsampling the spatial positions if there are more."""
     if output.dim() == 2:
         return output
     flat = output.flatten(2)
@@ -23,10 +23,10 @@ def flatten_positions(output: Tensor, positions: int | None = None) -> Tensor:
 
 
 def collect(model: nn.Module, layers: Layers, batches: Iterable[Batch], most: int) -> dict[str, Tensor]:
-    """Outputs of each layer in evaluation mode, [samples, D].
+    """Run the model in eval mode, and return each layer's outputs with one row per sample and spatial position.
 
     Args:
-        most: row budget per layer, met by subsampling positions. Every sample contributes at least one row.
+        most: maximum rows per layer. Spatial positions are subsampled to fit, but every sample keeps at least one.
     """
     layer_outputs: dict[str, list[Tensor]] = {name: [] for name in layers}
     batch_list = list(batches)

@@ -61,7 +61,7 @@ class InformationPlane:
         self._steps = steps
 
     def measure(self, step: int) -> list[Point]:
-        """Measure one point for each layer with the current weights, and append it to `points`."""
+        """Estimate each layer's mutual information with the input and label, and append the results to `points`."""
         new_points = []
         for name, calls in probe(self._model, self._layers, self._inputs).items():
             features = flatten_for_critic(calls[-1][1], side=4)
@@ -92,7 +92,7 @@ class InformationPlane:
 
 
 def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
-    """Plot I(T; Y) over I(X; T) with one line for each layer, and log(classes) as a dashed line."""
+    """Plot each layer's information about the label against its information about the input, over training."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(6.2, 4.4), layout="constrained")

@@ -1,4 +1,4 @@
-"""Mixtures of two Gaussians fitted to the activations of single neurons (thesis, figure 5.1)."""
+"""Fits a mixture of two Gaussians to each neuron's activations to measure bimodality (Blot's thesis, figure 5.1)."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _PLOT_COLUMNS = 6
 class Modes(NamedTuple):
     """A mixture of two Gaussians per neuron. All tensors have shape [neurons]."""
 
-    share: Tensor  # mixture weight of the upper mode
-    high: tuple[Tensor, Tensor]  # (mean, variance) of the upper mode
-    low: tuple[Tensor, Tensor]  # (mean, variance) of the lower mode
+    share: Tensor  # mixture weight of the Gaussian with the larger mean
+    high: tuple[Tensor, Tensor]  # (mean, variance) of the Gaussian with the larger mean
+    low: tuple[Tensor, Tensor]  # (mean, variance) of the Gaussian with the smaller mean
 
     @property
     def separation(self) -> Tensor:
-        """Ashman's D = |μ₁ − μ₀| / √((σ₁² + σ₀²) / 2): above 2 the two modes are separated."""
+        """Distance between the two means in pooled standard deviations (Ashman's D). Above 2 indicates bimodality."""
         (mean1, variance1), (mean0, variance0) = self.high, self.low
         return (mean1 - mean0).abs() / ((variance1 + variance0) / 2).sqrt()
 
@@ -34,11 +34,11 @@ class Modes(NamedTuple):
 def fit_modes(values: Tensor) -> Modes:
     """Fit a mixture of two Gaussians to each neuron by expectation-maximization.
 
-    The values of each neuron are normalized first, so that the fit does not depend on their scale. Both modes of a
-    constant neuron are at its value.
+    The activations are standardized first, so that the fit does not depend on their scale. For a neuron with a constant
+    activation, both means equal that constant.
 
     Args:
-        values: [N, D].
+        values: activations, [samples, neurons].
     """
     variance, mean = torch.var_mean(values.double(), 0, correction=0)
     scale = torch.where(variance > 0, variance, 1.0).sqrt()
@@ -76,14 +76,14 @@ def density(values: Tensor, grid: Tensor) -> Tensor:
 
 
 def evenly_spaced_neurons(order: Tensor, count: int) -> list[int]:
-    """Sort the neurons by descending `order` [D], and return at most `count` evenly spaced neuron indices."""
+    """Rank the neurons by their score in `order`, and pick up to `count` of them, evenly from highest to lowest."""
     ranked_neurons = order.argsort(descending=True).tolist()
     count = min(count, len(ranked_neurons))
     return [ranked_neurons[index * (len(ranked_neurons) - 1) // max(1, count - 1)] for index in range(count)]
 
 
 def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "") -> None:
-    """Plot the densities of some neurons of each layer and the modes fitted to them (thesis, figure 5.1).
+    """Plot the activation distributions of a few neurons per layer, each with its two fitted Gaussians.
 
     Args:
         layers: activations [N, D] by layer name.

@@ -8,12 +8,12 @@ from gosgd.utils.errors import UserError
 
 
 def veca(activations: Tensor) -> Tensor:
-    """Var(eigenvalues of C) = ‖C‖²_F / D − (tr C / D)², where C is the covariance of the units over the samples.
+    """Return the variance of the eigenvalues of the activations' unbiased covariance matrix C.
 
-    The covariance is unbiased (divided by K − 1), while the variance of the eigenvalues is divided by D.
+    It is computed without an eigendecomposition, as ‖C‖²_F / D − (tr C / D)².
 
     Args:
-        activations: [K, D], K >= 2.
+        activations: [samples, D], with at least two samples.
 
     Raises:
         UserError: there are fewer than two samples.
@@ -24,7 +24,7 @@ def veca(activations: Tensor) -> Tensor:
         )
     num_samples, num_units = activations.shape
     centred = activations - activations.mean(0)
-    # ‖XᵀX‖_F = ‖XXᵀ‖_F, so the smaller matrix is sufficient.
+    # XᵀX and XXᵀ have the same Frobenius norm and trace, so compute whichever is smaller.
     gram = centred.mT @ centred if num_units <= num_samples else centred @ centred.mT
     squared_norm, trace = (gram / (num_samples - 1)).square().sum(), gram.diagonal().sum() / (num_samples - 1)
     return squared_norm / num_units - (trace / num_units).square()

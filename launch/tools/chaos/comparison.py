@@ -61,7 +61,7 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
         injector = FaultInjector(faults, last=bool(faults), seed=args.seed)
         supervisor = Supervisor(plan, fork_server, injector)
         exit_code = supervisor.run()
-        if supervisor.interrupted:  # SIGTERM shuts the job down cleanly, but must also abort the comparison
+        if supervisor.interrupted:  # SIGTERM can end the job with exit code 0, so check for a signal separately
             return 128 + supervisor.interrupted
         if exit_code != DONE:
             return exit_code
@@ -140,7 +140,7 @@ class _SpeedProbe(FaultInjector):
         snapshots = [snapshot for snapshot in self.snapshots if self.began is not None and snapshot.time >= self.began]
         if snapshots and not self.rate and (seconds := snapshots[-1].time - snapshots[0].time) >= self._measure_s:
             self.rate = (snapshots[-1].steps - snapshots[0].steps) / seconds / len(workers)
-            os.kill(os.getpid(), signal.SIGTERM)  # the supervisor handles it and ends the job
+            os.kill(os.getpid(), signal.SIGTERM)  # triggers this process's handler for a graceful job shutdown
 
 
 def _estimate_steps(job_config: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:

@@ -1,6 +1,6 @@
-"""Injects scheduled faults into the workers of a supervised job and records their recovery.
+"""Kills, suspends or disconnects workers on a schedule, and records how long they take to recover.
 
-The injector runs each time the supervisor polls, and reads the workers' step counters from shared memory.
+The injector runs in the launcher's monitoring loop, and reads the workers' step counters from shared memory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class ProgressSnapshot(NamedTuple):
 
     time: float  # Unix timestamp
     steps: int  # summed over all workers; decreases when the whole job restarts from a checkpoint
-    up: int  # workers that are not dead, rejoining or suspended
+    up: int  # number of healthy workers, which excludes killed, restarting and suspended ones
     finished: int  # number of workers that have completed all their steps
 
 
@@ -46,13 +46,13 @@ class WorkerRestart:
 
 
 class FaultInjector(SupervisorCallback):
-    """Supervisor callback that injects faults. With an empty schedule, it only records the job's progress.
+    """Injects faults from the launcher's monitoring loop. With an empty schedule, it only records the job's progress.
 
     Args:
-        schedule: faults sorted by time. The schedule starts once every worker has taken its first step.
-        prompt: start the schedule as soon as the first worker has joined.
-        last: also kill a random worker as soon as any worker finishes training.
-        seed: random seed for choosing that worker.
+        schedule: faults sorted by time, which is counted from when every worker has taken its first step.
+        prompt: if True, count the time from when the first worker joins, so that faults also hit the start-up.
+        last: if True, also kill a random worker when the first worker finishes training, to test the shutdown.
+        seed: random seed for choosing the worker that `last` kills.
     """
 
     def __init__(self, schedule: Sequence[Fault], prompt: bool = False, last: bool = False, seed: int = 0) -> None:
@@ -73,7 +73,7 @@ class FaultInjector(SupervisorCallback):
         self._job_view: JobView | None = None
 
     def prepare(self, job: ShmDirectory) -> None:
-        """Attach to the job's shared memory. This is called before the workers start and before each full restart."""
+        """Attach to the job's shared memory. Called before the workers start, and again whenever they all restart."""
         self._partition_sides = enable_partition_simulation(job)
         self._job_view = JobView.open(job)
         for recovery in self.recoveries:
@@ -142,7 +142,7 @@ class FaultInjector(SupervisorCallback):
             self.events.append({"time": now, "event": fault.kind, "workers": victims})
 
     def _find_victim(self, workers: Sequence[WorkerProcess], preferred_rank: int, victims: list[int]) -> int | None:
-        """Return the first rank, starting at `preferred_rank`, that is running and not already a victim."""
+        """Return the first rank from `preferred_rank` on, wrapping around, that is running and not in `victims`."""
         ranks = [(preferred_rank + offset) % len(workers) for offset in range(len(workers))]
         candidates = [
             rank for rank in ranks if workers[rank].pid and rank not in self._suspended and rank not in victims
@@ -179,7 +179,7 @@ class FaultInjector(SupervisorCallback):
                 self._update_recovery(recovery, view, workers[recovery.rank], now)
         if not self.snapshots or now - self.snapshots[-1].time >= _SNAPSHOT_PERIOD_S:
             steps = view.position()
-            if self.snapshots and len(view.members()) < len(workers):  # during a full restart, some ranks are missing
+            if self.snapshots and len(view.members()) < len(workers):  # restarting workers report no steps
                 steps = self.snapshots[-1].steps
             num_finished = sum(view.status(worker_id).finished for worker_id in view.members())
             self.snapshots.append(ProgressSnapshot(now, steps, len(workers) - len(self._down_since), num_finished))

@@ -44,7 +44,7 @@ class FaultRates:
     seed: int = 0
 
     def schedule(self, workers: int, duration_s: float) -> list[Fault]:
-        """Return the faults sorted by time. Each time is randomly jittered by up to 30% of its interval."""
+        """Return roughly periodic faults for `duration_s`, sorted by time, with a jitter of up to 30% of the period."""
         rng = random.Random(repr((self.seed, workers, duration_s)))
         faults: list[Fault] = []
 

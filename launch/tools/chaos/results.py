@@ -28,8 +28,9 @@ class JobRecord:
     events: list[dict[str, Any]]
     recoveries: list[WorkerRestart]
     down: list[tuple[int, float, float]]  # (rank, start, end) of each worker outage
-    waits: list[tuple[int, float, float, float]]  # (rank, start, end, longest exchange in ms) per logging interval
-    ledgers: list[bool]  # per evaluation, whether the push-sum weights were conserved; empty for other methods
+    # Per worker and logging interval: (rank, start time, end time, duration of the slowest weight exchange in ms).
+    waits: list[tuple[int, float, float, float]]
+    ledgers: list[bool]  # per evaluation, whether the push-sum weights summed to 1; empty without push-sum
     summary: dict[str, Any]
 
     @classmethod
@@ -52,7 +53,7 @@ class JobRecord:
         return end_times[0] - self.began
 
     def steps_within(self, seconds: float) -> float:
-        """Local steps of all workers in the first `seconds`, interpolated between snapshots."""
+        """Return the total steps that the workers took in the first `seconds` of training, by linear interpolation."""
         return self._steps_at(self.began + seconds) - self._steps_at(self.began)
 
     def _steps_at(self, timestamp: float) -> float:
@@ -71,7 +72,7 @@ class JobRecord:
         return sum(max(0.0, min(down_end, end) - max(down_start, self.began)) for _, down_start, down_end in self.down)
 
     def longest_pause(self) -> float:
-        """Return the longest time in seconds in which no worker took a step, at the resolution of the snapshots."""
+        """Return the longest time in seconds during which the sampled step count of the whole job stood still."""
         snapshots = [
             snapshot
             for snapshot in self.snapshots
@@ -84,7 +85,7 @@ class JobRecord:
         return max((times[-1] - times[0] for times in pauses), default=0.0)
 
     def longest_wait_ms_when_up(self) -> float:
-        """Return the longest exchange time in ms, ignoring intervals in which the worker itself was down."""
+        """Return the longest time in ms that a weight exchange blocked a worker that was not killed or suspended."""
         healthy_waits_ms = [
             wait_ms
             for worker, since, until, wait_ms in self.waits
@@ -97,10 +98,10 @@ class JobRecord:
 
 
 def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
-    """Compare throughput, exchange latency, recovery time, push-sum mass and task metrics of the two runs.
+    """Compare the throughput, communication delays and model quality of a run with faults and a run without.
 
-    `kept` is the throughput relative to the fault-free run. `kept_without_downtime` is the same ratio, excluding the
-    time in which the victims were dead, rejoining or suspended.
+    In the result, `kept` is the throughput with faults divided by the throughput without. `kept_without_downtime` is
+    the same ratio, not counting the time that workers spent dead, restarting or suspended.
     """
     seconds = min(undisturbed.training_seconds(), disturbed.training_seconds())
     steps, baseline_steps = disturbed.steps_within(seconds), undisturbed.steps_within(seconds)

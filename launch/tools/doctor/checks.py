@@ -72,7 +72,7 @@ def check_everything(timeout_s: float) -> dict[str, list[CheckResult]]:
         findings[section] = []
         try:
             findings[section].extend(check())
-        except Exception as error:  # such as a broken driver
+        except Exception as error:  # a check that crashes, for example on a broken driver, must not stop the rest
             reason = str(error).partition("\n")[0]
             findings[section].append(CheckResult("the rest", f"not checked: {type(error).__name__}: {reason}", True))
     return findings
@@ -156,7 +156,7 @@ def devices() -> Iterator[CheckResult]:
 
 
 def _check_rdma() -> CheckResult:
-    """Whether messages between hosts can use RDMA, which requires locked memory."""
+    """Check for an active RDMA device, and for the unlimited locked memory (`ulimit -l`) that RDMA needs."""
     if not has_rdma():
         return CheckResult("RDMA", "no device is up: messages between hosts go over TCP")
     memlock_limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)

@@ -43,7 +43,7 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
     failed = False
     with ExitStack() as stack:
         directories = []
-        for _ in range(3):  # one directory per test, because a worker can register its rank only once in each
+        for _ in range(3):  # the gossip, collective and balanced_sync tests each need fresh shared memory
             try:
                 directories.append(ShmDirectory.create(WORKERS, WORKERS))
             except UserError as error:
@@ -71,7 +71,7 @@ class ExchangeTester:
         self.jobs = [Job(rank, WORKERS, rank, directory, supervised=True) for directory in directories]
 
     def gossip(self) -> str:
-        """Gossip at every step. All weights have the same value, so a torn message shows up as unequal elements."""
+        """Test gossip over shared memory. A worker's weights are all equal, so unequal values reveal corruption."""
         model = nn.Linear(_LAYER_WIDTH, _LAYER_WIDTH).to(self.jobs[0].device())
         with torch.no_grad():
             for parameter in model.parameters():

@@ -1,4 +1,4 @@
-"""The data model of `gosgd status`, which is also its `--json` format. None means unknown."""
+"""The records that `gosgd status` displays and prints with `--json`. A field is None if its value is unknown."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ JobState = Literal["waiting", "starting", "running", "ending", "silent", "finish
 
 
 class WorkerRow(BaseModel):
-    """Status of a worker's latest process."""
+    """One worker's row in the status table. After a restart, it describes the new process."""
 
     rank: int
-    state: str  # the possible values are listed in docs/reference/status.md
-    steps: int  # local step count, or the global step if the workers split a global batch
+    state: str  # such as `active` or `finished`; docs/reference/status.md lists all values
+    steps: int  # steps taken by this worker, or by the whole job in synchronous data-parallel training
     steps_per_second: float | None = None
     mass: float | None = None  # push-sum weight, as a fraction of the total
-    messages_per_second: float | None = None  # outgoing messages only
+    messages_per_second: float | None = None  # messages that this worker sends to its peers
     last_sign_s: float | None = None  # seconds since the worker last took a step, sent a message or changed state
-    part: int | None = None  # local batch size in the last step, if the workers split a global batch
+    part: int | None = None  # this worker's batch size in the last step; set only in synchronous data-parallel training
 
 
 class RankRow(BaseModel):
-    """The current activity and source location of a rank's main thread. A multi-GPU worker has several ranks."""
+    """What one training process is currently doing, and at which line of code, for diagnosing hangs."""
 
     rank: int
-    activity: str  # the possible values are listed in docs/reference/status.md
+    activity: str  # what the main thread is doing; docs/reference/status.md lists the values
     operation: str | None = None  # the operation that the rank is blocked in
-    place: str | None = None  # `file:line` of the innermost user frame, in the rank or its DataLoader worker
-    text: str | None = None  # source code of that line
+    place: str | None = None  # `file:line` of the user code that this process, or its DataLoader worker, is executing
+    text: str | None = None  # source code of the line that `place` refers to
 
 
 class Host(BaseModel):
     """A host and its workers."""
 
-    name: str | None  # None for workers that are known only from their metrics files
+    name: str | None  # host name; None if the workers' status was read from log files, which do not record it
     state: Literal["running", "silent", "ended", "unknown"]
     last_sign_s: float | None = None  # seconds since the host's last heartbeat
     workers: list[WorkerRow] = []
@@ -54,7 +54,7 @@ class JobStatus(BaseModel):
     total_steps: int | None = None  # value of `steps` at which the job ends
     founders: int | None = None  # number of workers that the job started with
     hosts: list[Host] = []
-    states: list[RankState] = Field(default=[], exclude=True)  # raw per-rank diagnostics, exported as `ranks`
+    states: list[RankState] = Field(default=[], exclude=True)  # what each process is doing; `ranks` is the JSON form
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -69,7 +69,7 @@ class JobStatus(BaseModel):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def steps_per_second(self) -> float | None:
-        """Rate at which `steps` grows. A synchronous step counts once per initial worker, even after resizing."""
+        """Steps per second, summed over workers. For synchronous jobs: the step rate times the initial world size."""
         rates = [worker.steps_per_second for host in self.hosts for worker in host.workers]
         known_rates = [rate for rate in rates if rate is not None]
         if known_rates and self.founders and self.divides_batches:
@@ -104,7 +104,7 @@ def clear_stale_batch_sizes(status: JobStatus) -> None:
 
 
 def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Host:
-    """Compute a host's status and rates from two heartbeats. Both use that host's clock, so clock skew is harmless."""
+    """Build a host's status from two of its heartbeats, deriving the step and message rates from their difference."""
     old_by_id = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
     seconds = after.time - before.time if before else 0.0
     workers = [

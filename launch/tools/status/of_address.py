@@ -20,7 +20,7 @@ def status_of_address(address: Address, window_s: float, secret: str | None = No
 
     Args:
         window_s: time between the two readings.
-        secret: the job's secret; by default the current user's.
+        secret: shared key that decrypts the job's entries in the rendezvous store; defaults to the user's key.
 
     Raises:
         UserError: no job exists at the address, or its secret or gosgd version does not match.
@@ -77,7 +77,7 @@ def _has_new_heartbeat(before: HostStatus | None, after: HostStatus | None) -> b
 
 
 def _silent_host(name: str, heartbeat: HostStatus | None) -> Host:
-    """Build an unresponsive host's status from its last heartbeat. The reported age is subject to clock skew."""
+    """Build an unresponsive host's status from its last heartbeat, whose age is inexact if the hosts' clocks differ."""
     if heartbeat is None:
         return Host(name=name, state="silent")
     age_s = max(_HEARTBEAT_TIMEOUT_S, time.time() - heartbeat.time)

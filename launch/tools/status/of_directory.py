@@ -26,7 +26,7 @@ def status_of_directory(directory: RunDirectory, window_s: float) -> JobStatus:
     """Return the status of the most recent job launched in a run directory.
 
     Args:
-        window_s: time over which the rates of a running job are measured.
+        window_s: seconds to observe a running job in order to measure its steps and messages per second.
 
     Raises:
         UserError: this is not a run directory, or a newer gosgd version wrote it.
@@ -91,7 +91,7 @@ def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, windo
     records = recorded_workers(directory)
     for worker in local_host.workers:
         record = records.pop(worker.rank, None)
-        if worker.last_sign_s:  # the worker was idle while we watched, and its last log entry may be older still
+        if worker.last_sign_s:  # the worker may have been idle before sampling began, so check its last log time too
             worker.last_sign_s = max(worker.last_sign_s, record.worker.last_sign_s or 0.0) if record else None
         if not is_gossip:
             worker.messages_per_second = None
@@ -114,7 +114,8 @@ def _completed_steps(view: JobView) -> int:
     """Return the steps summed over all workers, including steps taken before a resume."""
     if view.has_begun():
         return view.position()
-    return sum(view.status(worker_id).step for worker_id in view.members())  # only gossip jobs share a step counter
+    # Only gossip jobs keep a job-wide step counter, so add up the workers' own counters for other methods.
+    return sum(view.status(worker_id).step for worker_id in view.members())
 
 
 def _base_status(directory: RunDirectory, state: JobState) -> JobStatus:

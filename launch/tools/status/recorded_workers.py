@@ -13,9 +13,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, parse_timestamp
 
 _TAIL_BYTES = 1 << 16
 _MAX_MISSED_LOG_INTERVALS = 3
-"""A worker is reported as silent after this many logging intervals without metrics, but not before `_MIN_SILENCE_S`."""
+"""A worker is shown as unresponsive if it logs nothing for this many logging intervals and for `_MIN_SILENCE_S`."""
 _MIN_SILENCE_S = 60.0
-"""On a network file system, another host's writes can take this long to become visible."""
+"""Minimum log age at which a worker counts as unresponsive. Network file systems can delay writes this long."""
 
 
 class RecordedWorker(NamedTuple):
@@ -63,10 +63,10 @@ def _worker_row(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Wo
         worker.state = "silent"
         return worker
     worker.state = "active"
-    # Skip the rates if the worker joined a new process group, because rejoining advances the step counter.
+    # Compute no throughput across a change of process group: a rejoining worker's step counter jumps ahead.
     if interval_s > 0 and exchange.get("groups") == prev_line.get("exchange", {}).get("groups"):
         worker.steps_per_second = max(0, last_line["step"] - prev_line["step"]) / interval_s
-        if "sent" in exchange:  # clamped at 0 below, because the counter resets after a restart
+        if "sent" in exchange:  # a restart resets this message counter, hence the max(0, ...) below
             worker.messages_per_second = max(0, exchange["sent"] - prev_line["exchange"]["sent"]) / interval_s
     return worker
 

@@ -10,7 +10,7 @@ from gosgd.launch.tools.status.job_status import JobStatus, WorkerRow
 
 
 def format_status(status: JobStatus) -> str:
-    """Format a summary line, any explanation, and a table with one row per host and worker."""
+    """Format the job's state and progress, followed by a table with one row per host and worker."""
     lines = [f"{status.job}: {', '.join([status.state, *_format_progress(status)])}"]
     if status.detail:
         lines.append(status.detail)
