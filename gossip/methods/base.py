@@ -1,6 +1,6 @@
 """Base class of the exchange methods: the life cycle of one worker in a job.
 
-Each method is one file or package with its options and its `Exchange`, registered under its `exchange.method`.
+Each method, such as gossip or local SGD, has a module or package with an options class and an `Exchange` subclass.
 """
 
 from __future__ import annotations
@@ -61,12 +61,11 @@ class Methods(Registry[type["Exchange"]]):
         return method
 
     def listed(self, predicate: Callable[[MethodTraits], object]) -> str:
-        """Format the names of the methods whose traits satisfy a predicate as `a, b or c`, for error messages."""
+        """Return the exchange methods whose `MethodTraits` satisfy `predicate` as "a, b or c", for error messages."""
         *leading_names, last_name = (name for name in self.names() if predicate(self._default_traits(name)))
         return f"{', '.join(leading_names)} or {last_name}" if leading_names else last_name
 
     def _default_traits(self, name: str) -> MethodTraits:
-        """Return a method's traits under its default options. Other options may select a different subclass."""
         method = self.get(name)
         return method.variant(method.Options.model_construct()).kind
 
@@ -89,22 +88,22 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     Attributes:
         job: the job and this worker's rank.
-        flat: the weights of this worker.
+        flat: this worker's parameters and buffers, flattened into one vector.
         steps: number of local steps taken. A worker that joins late inherits a peer's count.
-        initial: this worker's initial mass (push-sum weight), in integer mass units.
+        initial: this worker's initial push-sum weight (mass), as a fixed-point integer.
         transport: the memory and connections through which this worker reaches its peers.
         status: this worker's state and counters, which its peers can read.
         view: read access to the job's progress and to the status of all workers.
-        publishing: publishes weight snapshots and computes the consensus model from them.
+        publishing: shares weight snapshots between workers, and averages them into the consensus model.
         tracer: records the changes of the weights for `gosgd replay`.
         coordination: the interface through which a trainer resumes, evaluates and stops this worker.
-        listener: receives the events of the exchange for `gosgd run`.
+        listener: notifies the `gosgd run` launcher when this worker starts and finishes.
     """
 
     Options: ClassVar[type[MethodConfig]]
     kind: ClassVar[MethodTraits] = MethodTraits()
-    """How the workers start, resume, evaluate, stop and are restarted."""
-    # Legacy flags that mirror the traits in `kind`. A subclass sets either; `__init_subclass__` derives the other.
+    """Tells launchers and trainers how to start, resume, evaluate, stop and restart this method's workers."""
+    # For backward compatibility, a subclass may set these flags instead of `kind`. `__init_subclass__` syncs the two.
     collective: ClassVar[bool] = False  # workers use torch.distributed collectives
     rejoins: ClassVar[bool] = False  # a restarted worker can rejoin the running job
     has_server: ClassVar[bool] = False
@@ -115,8 +114,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     resumes_own_weights: ClassVar[bool] = True
     """Whether each worker resumes from its own checkpoint's weights. If False, all workers use the newest weights."""
     holds_consensus = False
-    """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
-    on one worker of every host if hosts can join the job (`--listen`)."""
+    """Whether this worker's model is the job's final averaged (consensus) model. After `close` this is true on exactly
+    one worker, or on one worker of every host if hosts can join the job (`--listen`)."""
 
     # ---- Abstract methods
 
@@ -126,7 +125,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @abstractmethod
     def _leave(self, timeout_s: float) -> bool:
-        """Run the method's final exchange, and return whether this worker now holds the consensus model."""
+        """Communicate for the last time, and return whether this worker now holds the job's final averaged model."""
 
     # ---- Optional overrides
 
@@ -186,7 +185,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return None
 
     def answer(self) -> None:
-        """Handle peers' messages during a pause such as an evaluation. May change the weights; a no-op by default."""
+        """Override this no-op to handle peers' messages while training is paused. It may change the weights."""
 
     def _stay(self, timeout_s: float) -> None:
         """Override this no-op to keep exchanging after this worker's last step, until its peers have finished."""
@@ -196,7 +195,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return RecoveryResult.IMPOSSIBLE
 
     def _open_transport(self) -> Transport:
-        """Open this worker's shared memory, which also claims its rank."""
+        """Create the shared memory through which peers reach this worker, and reserve its rank in the job."""
         return SharedMemory(self.job.directory, self.job.rank, self._vector_spec())
 
     # ---- Helpers for subclasses
@@ -225,7 +224,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus.publish_if_due()
 
     def _record_move(self, do: str, **fields: Any) -> None:
-        """Write the flat vector back to the model after a mixing operation, and record the operation in the trace."""
+        """After changing `flat.vector`, update the model's tensors and log the operation `do` for `gosgd replay`."""
         self.flat.write_back()
         self.tracer.move(do, **fields)
 
@@ -234,7 +233,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.tracer.center(center, self.steps)
 
     def _check_state(self, state: dict[str, Any], key: str) -> None:
-        """Raise a `UserError` if the state belongs to another method."""
+        """Raise a `UserError` if `state` lacks `key`, which means that another exchange method saved it."""
         if key not in state:
             raise UserError(
                 f"cannot load the state of {type(self).__name__}: {key!r} is missing from the keys {sorted(state)}; is"
@@ -243,7 +242,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
         num_blocks = self.options.blocks_of(self.flat.dimension)
-        # Include the block count in the fingerprint, to reject peers that split the weights differently.
+        # Peers compare this hash on joining. Include the block count, since all must split the weights the same way.
         fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
         return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, num_blocks)
 
@@ -284,7 +283,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.coordination = self._coordination()
         self._consensus = ConsensusReader(self, runtime.guard)
 
-        self.initial = self._initial_mass()  # initial push-sum weight, in integer units
+        self.initial = self._initial_mass()  # initial push-sum weight, as a fixed-point integer
         self.status.set_initial_mass(self.initial)
         self.steps = 0
         self._process_steps = 0  # local steps since this process started
@@ -297,7 +296,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._hooks: list[RemovableHandle] = [self._start_hook]
 
     def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the parameter name is public API)
-        """Create the listener that reports this exchange's life cycle events to `gosgd run`."""
+        """Create the object that notifies the `gosgd run` launcher when this worker starts and finishes."""
         return create_listener(exchange, model)
 
     @classmethod
@@ -307,7 +306,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @classmethod
     def supervision(cls, name: str, options: MethodConfig) -> MethodTraits:
-        """Return how a launcher starts and restarts this method's workers. `name` is the method's name in messages."""
+        """Return the launcher's start and restart policy for this method, which error messages refer to as `name`."""
         return cls.kind.named(name)
 
     def _coordination(self) -> MethodTraits:
@@ -315,7 +314,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.kind.of_worker(self)
 
     def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
-        """Return the job, by default from the environment. Reject a sharded model if it is not supported."""
+        """Return `given`, or read the job from the environment. Raise if the method cannot use a sharded model."""
         if shard is not None and not self.kind.shards:
             raise UserError(
                 f"got the method {self.Options.model_fields['method'].default}, which does not support a model sharded"
@@ -340,7 +339,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return initial_masses(initial_world_size)[self.me.rank]
 
     def _start_at_first_forward_pass(self) -> RemovableHandle:
-        """Register a hook that calls `start` before the first step (after the first step for a compiled model)."""
+        """Call `start` from a forward hook in training mode. A compiled model starts after its first step instead."""
         return before_training_pass(self._model, lambda: self.status.started or self.start())
 
     # ---- Setup before `start`
@@ -358,9 +357,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.watch(optimizer)
 
     def watch(self, optimizer: Optimizer) -> None:
-        """Track an optimizer's weight copies and non-model tensors, to exchange them or warn if that is impossible.
+        """Register an optimizer, so that tensors it trains outside the model are averaged too, or cause a warning.
 
-        `overlap` calls this method. Call it directly for a stateful optimizer wrapper such as Lookahead.
+        `overlap` calls this method. Call it directly for a wrapper that keeps weight copies, such as Lookahead.
         """
         if not any(optimizer is registered for registered in self._runtime.added.tensors.optimizers):
             self._runtime.added.tensors.optimizers.append(optimizer)
@@ -372,11 +371,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def further_groups(self) -> AddedTensorSearch:
-        """Tracker of the tensors that training changes outside the flat weight vector."""
+        """Finds trained tensors that were not flattened with the model, such as parameters unfrozen later."""
         return self._runtime.added
 
     def exchange_only_vector(self) -> None:
-        """Exchange only the flat weight vector, and warn if training changes other tensors. Call it before `start`."""
+        """Average only the initially flattened tensors, and warn if training changes others. Call before `start`."""
         self._runtime.added = AddedTensorSearch(self.job, self._runtime.added.tensors)
 
     def step_after(self, optimizer: Optimizer) -> None:
@@ -389,7 +388,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Args:
             folder: directory for the traces of all workers.
             updates: whether to record every local update too.
-            job_step: returns the step of the learning-rate schedule in a local update; by default the local step.
+            job_step: returns the LR schedule's current step, to record with each update; by default the local step.
 
         Raises:
             UserError: the worker has started, or NumPy does not support the dtype of the weights.
@@ -406,7 +405,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._show = show
 
     def store_center_in(self, folder: Path) -> bool:
-        """Set the parameter server's checkpoint directory. Without a server (the default), only return False."""
+        """Set the parameter server's checkpoint directory. Return False if the method has no server (the default)."""
         return False
 
     def continue_at(self, steps: int) -> None:
@@ -417,7 +416,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
         self.continue_at(self.listener.begins_at(steps))
-        # Only initial workers add checkpointed steps to the job's total; a late joiner would count them twice.
+        # Restarted and late-joining workers skip this, or the job's total would count the checkpoint's steps twice.
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
@@ -434,7 +433,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def mass(self) -> int:
-        """This worker's push-sum weight in integer mass units, or 0 if the method does not use push-sum."""
+        """This worker's push-sum weight as a fixed-point integer, or 0 if the method does not use push-sum."""
         return 0
 
     @property
@@ -449,7 +448,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def memory_in_use(self) -> str:
-        """Description of where message buffers are allocated. Final after `start`; empty if the method has none."""
+        """Text that says whether message buffers are in GPU or host memory (decided in `start`); empty without any."""
         return self.transport.describe_slots(self.flat.vector.device)
 
     def total_steps(self, earlier: bool = False) -> int:
@@ -458,8 +457,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         The counts of remote workers are only as recent as their last message.
 
         Args:
-            earlier: whether to include the steps taken before a resume, and to exclude those that were lost because all
-                workers failed.
+            earlier: whether to count from the start of training instead of the last resume. Steps that were rolled back
+                after all workers failed are then excluded.
         """
         return self.view.total_steps(earlier)
 
@@ -467,7 +466,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def job_step(self) -> int:
         """The global step: the total steps of all workers, divided by the number of workers.
 
-        It equals `steps` for synchronous methods and for independent models.
+        It equals `steps` if the workers are synchronous or do not communicate.
         """
         if self.kind.rejoins:
             return self.total_steps(earlier=True) // self.job.workers
@@ -512,7 +511,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.status.started and not (self._left or self._closed)
 
     def receive(self) -> None:
-        """Merge the messages that have arrived. Nothing is sent unless the method's protocol requires it."""
+        """Merge the weights received from peers into the model, without starting a new exchange."""
         self.answer()
 
     def copy_weights(self) -> list[Tensor]:
@@ -528,7 +527,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     # ---- Evaluation of the consensus model
 
     def evaluates(self) -> bool:
-        """Return whether this worker should evaluate the consensus model: it is the lowest rank still training."""
+        """Return whether this worker should evaluate the averaged model, which the lowest rank still training does."""
         return self.view.evaluates(self.me) and not self.listener.peer_evaluates()
 
     @contextlib.contextmanager
@@ -539,13 +538,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 with exchange.consensus_weights():
                     validate(model)
 
-        The consensus is the central variable if the method has one. Otherwise it is the mass-weighted mean of this
-        worker's weights and its peers' latest published weights. The call does not wait for other workers. Weights
-        published before the most recent 20% of the job's steps are skipped with a warning. This worker does not
-        exchange weights inside the `with` block.
+        The consensus weights are the central weights if the method has any, such as a parameter server's. Otherwise
+        they are the mean of this worker's weights and its peers' latest snapshots, weighted by push-sum weight. The
+        call does not wait for other workers. Snapshots older than the most recent 20% of the job's steps are skipped
+        with a warning. This worker does not exchange weights inside the `with` block.
 
         Yields:
-            The ranks of the workers whose published weights were averaged; none for a central variable.
+            The ranks of the workers whose snapshots were averaged; empty if central weights were loaded.
 
         Raises:
             UserError: the block takes a step or closes the exchange, or the consensus is not available to this worker.
@@ -554,16 +553,16 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             yield ranks
 
     def consensus(self) -> Consensus | None:
-        """Return the consensus model and the consensus error, or None if no published weights are readable."""
+        """Return the averaged model and the workers' squared distance from it, or None without weight snapshots."""
         return self.publishing.consensus(self.published, self.central())
 
     def publish(self) -> None:
-        """Publish a weight snapshot, from which the evaluating worker computes the consensus model."""
+        """Copy the weights to shared memory, so that another worker can average all models for evaluation."""
         self._consensus.schedule.disable_unless_explicit()
         self._consensus.publish()
 
     def publish_regularly(self, on: bool = True) -> None:
-        """Enable or disable periodic publishing of the weights, which other workers read in `consensus_weights`.
+        """Enable or disable periodic weight snapshots in shared memory, which peers average in `consensus_weights`.
 
         It is on by default in three cases: under `gosgd run`, for CPU models of up to 32 MiB, and once a worker on this
         host has used `consensus_weights`. The default changes to off when the script calls `publish` itself.
@@ -572,27 +571,27 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def publisher(self) -> Publisher:
-        """Access to each worker's published weights. The first use allocates shared memory."""
+        """Reads and writes the workers' weight snapshots for evaluation. The first use allocates shared memory."""
         return self.publishing.allocate()
 
     def allocate_publication(self) -> None:
-        """Allocate the shared memory for published weights now, instead of at the first publication."""
+        """Allocate the shared memory for weight snapshots now, instead of in the first call to `publish`."""
         self.publishing.allocate()
 
     def published(self, block: int = 0) -> list[PublishedWeights]:
-        """Return the latest snapshot of one weight block from each worker that is alive or has finished."""
+        """Return slice number `block` of the latest weight snapshot of each worker that is alive or has finished."""
         return self.publishing.published(block)
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether every reachable, still training worker has published its weights since this global step."""
+        """Return whether each active, reachable worker has shared a weight snapshot since global step `job_step`."""
         return self._consensus.all_published(job_step)
 
     def gather_at_step(self, value: Any) -> list[Any] | None:
-        """All-gather a JSON value. Return None without a working process group, as this default does."""
+        """Override this to all-gather a JSON value. None means that there is no working process group."""
         return None
 
     def error_before_exchange(self) -> float | None:
-        """Synchronous methods override this to measure the consensus error before averaging. The default is None."""
+        """Return the workers' squared distance from their mean weights before averaging, or None if not measured."""
         return None
 
     def broadcast_weights(self, source: int, weights: Tensor | None) -> contextlib.AbstractContextManager[None]:
@@ -636,7 +635,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.holds_consensus
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Run the final exchange (the first phase of `close`). Published weights stay readable until `release`."""
+        """Run the first half of `close`, the final weight exchange. Shared memory stays readable until `release`."""
         if self._left or self._closed:
             return self.holds_consensus
         self._consensus.raise_if_consensus_loaded("close()")
@@ -658,7 +657,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.holds_consensus
 
     def _gets_weights_while_it_stays(self) -> bool:
-        """Return whether this worker must take part in the shutdown although it is still waiting for weights."""
+        """Return True if this worker lacks valid weights, but can still fetch them while its peers finish training."""
         return False
 
     def release(self, last: bool) -> None:

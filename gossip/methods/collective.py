@@ -28,21 +28,21 @@ class Collective(Exchange):
 
     kind = LockstepTraits(shards=True)
     _group_users: ClassVar[WeakSet[Collective]] = WeakSet()
-    """Exchanges in this process that share a default process group created by gosgd. The last to leave destroys it."""
+    """The instances that use a default process group created by gosgd. The last one to close destroys the group."""
     _joined_group = False
     _keeps_group = False
     _collective_op_count = 0
-    _mean: Consensus | None = None  # in a multi-host job, the consensus computed by the last `publish`
+    _mean: Consensus | None = None  # in a multi-host job, the mean weights all-reduced by the last `publish`
     group: dist.ProcessGroup | None = None
     """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
     side_groups: Mapping[str, dist.ProcessGroup] = {}
-    """Additional process groups from `create_side_groups`, keyed by purpose."""
+    """Extra process groups with the same ranks, by name, such as "overlap" for background transfers."""
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
-        """Create additional process groups with the same ranks as `group`, keyed by purpose.
+        """Override this to create extra named process groups over the workers, such as for background transfers.
 
-        Every process in the job must call this, including the DDP ranks of a worker that have no `Exchange` instance.
+        As with `dist.new_group`, every process in the job must call this, even if it has no `Exchange` instance.
         """
         return {}
 
@@ -88,7 +88,7 @@ class Collective(Exchange):
         return super().start(steps, interrupted)
 
     def publish(self) -> None:
-        """Publish a snapshot of the weights; in a job on several hosts, compute the consensus instead."""
+        """Share the weights for evaluation: through shared memory on one host, or by all-reducing their mean."""
         if self.job.hosts is None:
             super().publish()
             return
@@ -98,7 +98,7 @@ class Collective(Exchange):
             self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
 
     def measure_consensus_error(self) -> float:
-        """Return the current consensus error. This all-reduces the weights, so every worker must call it."""
+        """Return the sum of the workers' squared distances from their mean weights. All workers must call this."""
         if self.job.workers == 1:
             return 0.0
         self.flat.check()
@@ -116,13 +116,13 @@ class Collective(Exchange):
         return float(self._all_reduce(error))
 
     def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
-        """Sum a tensor over all workers in place, and return it. `group` may be one of the `side_groups`."""
+        """Sum a tensor over all workers in place, and return it. `group` defaults to `self.group`."""
         all_reduce = central_all_reduce if self.job.is_large_simulation else dist.all_reduce
         all_reduce(tensor, group=group or self.group)
         return tensor
 
     def consensus(self) -> Consensus | None:
-        """Return the consensus model and error. A multi-host job returns the result of the last `publish`."""
+        """Return the averaged model and the workers' squared distance from it, as of the last `publish`."""
         if self.job.hosts is None:
             return super().consensus()
         consensus = self._mean
@@ -131,11 +131,11 @@ class Collective(Exchange):
         return consensus if consensus is None or central_weights is None else consensus._replace(vector=central_weights)
 
     def published(self, block: int = 0) -> list[PublishedWeights]:
-        """Return a block of the weights that all workers have published at this step."""
+        """Return slice number `block` of each worker's weight snapshot, ignoring snapshots from other steps."""
         return [snapshot for snapshot in super().published(block) if snapshot.step == self.steps]
 
     def evaluates(self) -> bool:
-        """Return whether this worker evaluates the consensus model."""
+        """Return whether this worker is the one that evaluates the averaged model."""
         return super().evaluates() if self.job.hosts is None else self.job.rank == 0
 
     def total_steps(self, earlier: bool = False) -> int:
@@ -215,7 +215,7 @@ class Collective(Exchange):
         self._leave_group()
 
     def _leave_group(self) -> bool:
-        """Leave the process group collectively. Return True on rank 0, which holds the consensus model."""
+        """Leave the process group collectively. Return True on rank 0, which outputs the final model."""
         if self.job.workers > 1:
             dist.barrier(self.group)
         # Destroy the groups now: if gloo's threads free tensors after interpreter shutdown, the process aborts.

@@ -1,4 +1,4 @@
-"""Detects user code in an exchange method whose effect the mixing-matrix analysis cannot predict."""
+"""Detects user-defined subclasses and update rules, whose effect cannot be predicted from the mixing matrices."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 
 
 def custom_class(method: type[Exchange]) -> type | None:
-    """Return the most derived user-defined class that defines any method. Overriding only `Options` does not count."""
+    """Return the first non-gosgd class in the MRO that defines a function or property, or None if there is none."""
     for cls in method.__mro__:
         if cls in Exchange.__mro__ or cls.__module__.startswith("gosgd.gossip.methods."):
             continue
@@ -24,7 +24,7 @@ def _is_method_or_property(name: str, attribute: object) -> bool:
 
 
 def describe_unmodelled_code(method: type[Exchange], options: MethodConfig) -> str:
-    """Name any user-defined update rule or subclass that the mixing-matrix analysis ignores, or return ""."""
+    """Return a phrase like "the rule X" for user code that the mixing matrices do not describe, or "" if none."""
     if isinstance(options, MatrixConfig | GoSGDConfig) and (rule := options.update_rule()) is not None:
         return f"the rule {type(rule).__name__}"
     user_class = custom_class(method)

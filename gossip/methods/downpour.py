@@ -49,7 +49,7 @@ class DownpourConfig(ServerBasedConfig):
         ]
 
     def copies(self, dimension: int) -> float:
-        """Return the memory overhead in model sizes: the last pushed weights and the server's transfer buffer."""
+        """Return the extra memory in model copies: the last pushed weights and a buffer for server requests."""
         return 2.0
 
     @classmethod
@@ -70,7 +70,7 @@ class Downpour(ServerBased):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        # The accumulated update is the difference between the weights and this copy, so steps need no extra work.
+        # The update to push is computed as the weights minus this copy, so no per-step accumulation is needed.
         self._update_baseline = self.flat.vector.clone()
         self._has_unpushed_updates = False
         self._push_count = self._fetch_count = 0
@@ -88,7 +88,7 @@ class Downpour(ServerBased):
         self._has_unpushed_updates = True
         push_due = self.steps % self.options.n_push == 0
         fetch_due = self.steps % self.options.n_fetch == 0
-        # Also check for divergence before a fetch, which would repair the weights but not the accumulated update.
+        # Check for divergence before fetches too: a fetch would hide NaN weights but leave NaNs in the unpushed update.
         if (push_due or fetch_due) and not self._may_send():
             return
         if push_due:

@@ -60,7 +60,7 @@ class EASGDConfig(ServerBasedConfig):
         self.rate(workers)
 
     def rate(self, workers: int) -> float:
-        """Return the moving rate alpha for this number of workers.
+        """Return alpha, the fraction by which an exchange pulls a worker towards the central weights.
 
         Raises:
             UserError: the elastic updates would diverge. Their mixing matrix has the eigenvalue 1 - (n + 1) alpha,
@@ -87,7 +87,7 @@ class EASGDConfig(ServerBasedConfig):
         return [ServerMixing(description, lambda worker: Elastic([worker], CENTER, alpha), rate, before_gradient)]
 
     def copies(self, dimension: int) -> float:
-        """Return the memory overhead in model sizes: transfer buffer, central weights (sync) and pre-step weights."""
+        """Return the extra memory in model copies: a transfer buffer, plus any central and pre-step weights."""
         return (2 if self.mode == "sync" else 1) + (self.order == "before_gradient")
 
     variants: ClassVar[dict[str, Any]] = {"": {"mode": "sync"}, "async": {"mode": "async"}}
@@ -99,7 +99,7 @@ class EASGDConfig(ServerBasedConfig):
 
 @METHODS.register(EASGDConfig)
 class EASGD(Exchange):
-    """Elastic averaging; the constructor returns the subclass for `mode`."""
+    """Elastic averaging SGD. The constructor returns an `EASGDSync` or an `EASGDAsync`, depending on `mode`."""
 
     Options = EASGDConfig
     options: EASGDConfig
@@ -138,7 +138,7 @@ class EASGD(Exchange):
 
     @abstractmethod
     def _elastic(self) -> None:
-        """Apply one elastic update to the local and central weights."""
+        """Pull the local and the central weights towards each other by the fraction alpha."""
 
     def _bytes_of_move(self) -> int:
         """Return the traffic per elastic update: one vector to the server and one back."""
@@ -222,7 +222,7 @@ class EASGDAsync(EASGD, ServerBased):
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh)
-        if self._pre_step_trace_fields:  # after a divergence, the saved pre-step weights may be invalid too
+        if self._pre_step_trace_fields:  # refresh the pre-step copy, which may still hold diverged weights
             self._elastic_input.copy_(self.flat.vector)
 
     def _elastic(self) -> None:

@@ -1,4 +1,4 @@
-"""Builds and releases the services that an `Exchange` needs, whatever its algorithm."""
+"""Sets up and releases the parts that every `Exchange` shares: transport, weight snapshots and divergence checks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _log = logging.getLogger("gosgd")
 
 
 def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
-    """Check that shared memory suffices for this host's workers. A shortage is fatal only under a launcher."""
+    """Check that this host has enough shared memory. If not, raise under a gosgd launcher, and warn otherwise."""
     if kind.steps_together:
         return
     in_gpu_memory = options.message_memory() == "device" and flat.vector.device.type != "cpu"
@@ -46,7 +46,7 @@ class ExchangeRuntime:
     """Bundles a worker's transport, weight snapshot publisher, replay tracer and divergence checks.
 
     Args:
-        replace_weights: replaces diverged weights; None if the method cannot.
+        replace_weights: restores diverged weights from a peer or server; None if the exchange method cannot do so.
         abandon: leaves the job if recovery from divergence fails.
     """
 
@@ -72,8 +72,8 @@ class ExchangeRuntime:
         self.view = JobView(self.transport, job.directory)
         self.publishing = Publishing(self.transport, self.view, flat)
         self.tracer = Tracer(self.transport.me, flat, job.workers)
-        self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)  # handles divergence
-        self.added = AddedTensorSearch(job, AddedTensorFinder(flat, modules))  # finds changing tensors outside `flat`
+        self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)  # recovers from NaN or huge weights
+        self.added = AddedTensorSearch(job, AddedTensorFinder(flat, modules))  # finds e.g. newly unfrozen parameters
         self._weight_checks = WeightChecks(flat, self.transport.me.rank)
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
@@ -86,7 +86,7 @@ class ExchangeRuntime:
 
     def finish_training(self, steps: int, exchanges_added: bool) -> None:
         """Warn about weights that were never exchanged, and tell the peers that this worker has finished."""
-        if steps == 0 and self._job.workers > 1:  # `steps` includes resumed steps, so a completed job does not warn
+        if steps == 0 and self._job.workers > 1:  # resuming a finished job does not warn, since `steps` is restored
             self._weight_checks.warn_about_no_steps()
         self.added.update(compare_values=True)
         if not exchanges_added:
@@ -105,4 +105,4 @@ class ExchangeRuntime:
         if last and not job.supervised:
             job.directory.remove()
         elif job.hosts is not None or (all_joined and not job.supervised):
-            job.directory.release()  # the last worker cannot clean up if it is remote or has failed
+            job.directory.release()  # clean up here, since the job's last worker may be on another host or crash

@@ -72,7 +72,7 @@ class FullySync(Collective):
         self._runtime.added.harmless_reasons = {
             REASON_MODIFIED,
             OPTIMIZER_COPY,
-        }  # no warning: all workers change these identically
+        }  # do not warn that such tensors are not averaged, because all workers change them identically
         if self.job.shard is not None:
             self._is_ddp_wrapped = True
             for module in (self._model, *self._other_modules):

@@ -1,4 +1,4 @@
-"""Variants of the exchange methods with equal rates or message counts, for comparisons."""
+"""Builds configs of different exchange methods with equal communication rates, so that they can be compared fairly."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 
 
 class Variant(NamedTuple):
-    """A method with fixed values for some of its options.
+    """An exchange method with preset options, such as EASGD with `mode="async"`.
 
     Attributes:
         method: name or `package.module:Class` of the exchange; None if the method can only be simulated.
@@ -25,13 +25,13 @@ class Variant(NamedTuple):
         """Return options with `rate` exchanges per worker and step, if the method's rate is adjustable.
 
         Raises:
-            ZeroDivisionError: the rate is 0 and the method has a period.
+            ZeroDivisionError: `rate` is 0 for a method that is configured by its period, 1 / `rate`.
         """
         return self.config.of(**{**self.options, **self.config.at_rate(rate), **options})
 
 
 def variants() -> dict[str, Variant]:
-    """Variants of the registered methods by name, such as `easgd_async`; omits methods with required options."""
+    """Return all method presets by name, such as `easgd_async`. Methods with required options are omitted."""
     by_name: dict[str, Variant] = {}
     for name in METHODS.names():
         config: type[MethodConfig] = METHODS.config(name)
@@ -44,7 +44,7 @@ def variants() -> dict[str, Variant]:
 
 
 def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, MethodConfig]]:
-    """Yield configs to compare with: half and twice the rate, and other variants with a similar message count.
+    """Yield baselines for `config`: half and twice its exchange rate, and other methods that send as many messages.
 
     Yields:
         A YAML-style description and the config.

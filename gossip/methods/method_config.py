@@ -30,11 +30,11 @@ class MethodConfig(Config):
     trace: Literal["off", "events", "updates"] = "off"
     local: list[str] | None = None
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
-    """Option presets that `gosgd consensus` and `gosgd explain` compare, keyed by suffix (`async` in `easgd_async`)."""
+    """Option presets for method comparisons. Each key is appended to the method's name, as in `easgd_async`."""
     earlier_values: ClassVar[Mapping[str, Any]] = {}
     """Backward-compatible values for options that are missing from a run saved by an earlier release."""
     live_difference: ClassVar[str] = ""
-    """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
+    """Text printed by `gosgd consensus --real` that explains how real workers differ from simulated ones."""
     averages_gradients: ClassVar[bool] = False
     """Whether workers average gradients before the optimizer step, which `gosgd replay` cannot reproduce."""
     records_traces: ClassVar[bool] = True
@@ -42,7 +42,7 @@ class MethodConfig(Config):
     publishes: ClassVar[bool] = True
     """Whether workers publish their weights in shared memory for an evaluation."""
     evaluates_other_hosts: ClassVar[bool] = False
-    """Whether the evaluating worker fetches the published weights of workers on other hosts."""
+    """Whether the model that is averaged for evaluation includes weight snapshots fetched from other hosts."""
 
     @model_validator(mode="after")
     def _check_local(self) -> Self:
@@ -63,7 +63,7 @@ class MethodConfig(Config):
         return not declaring_class.__module__.startswith("gosgd.")
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return the schedule of mixing operations. Mixing matrices, costs and simulations are derived from it.
+        """Describe which workers average their weights and when, to derive mixing matrices, costs and simulations.
 
         Raises:
             UserError: the method does not define a schedule.
@@ -74,7 +74,7 @@ class MethodConfig(Config):
         )
 
     def simulation(self, settings: ConsensusSimConfig) -> Simulation:
-        """Return the consensus simulation. Override this if mixing depends on state, such as push-sum weights."""
+        """Return a simulation of how far the workers' weights drift apart. Override this if mixing is stateful."""
         return Simulation(self.exchanges(settings.workers), settings)
 
     @classmethod
@@ -83,7 +83,7 @@ class MethodConfig(Config):
         return {}
 
     def exchange_rate(self, workers: int) -> float:
-        """Return the number of exchanges per worker and step. This is the inverse of `at_rate`."""
+        """Return the average number of weight exchanges per worker and step."""
         return min((sum(rate for rate, _ in rule.moves()) for rule in self.exchanges(workers)), default=0.0)
 
     def exchange_delay(self) -> int:
@@ -91,7 +91,7 @@ class MethodConfig(Config):
         return 0
 
     def with_seed(self, seed: int) -> Self:
-        """Return options whose random topology uses the job's seed. The default has none and returns `self`."""
+        """Override this to return a copy of the options that seeds a random topology. The default returns `self`."""
         return self
 
     @classmethod
@@ -100,7 +100,7 @@ class MethodConfig(Config):
         return {}
 
     def assumption(self) -> str:
-        """Return a user-facing note on the values that predictions assume for `auto` options; empty by default."""
+        """Return a note to print with cost estimates, saying which value they assume for an `auto` option, if any."""
         return ""
 
     def decisions(self) -> dict[str, Any]:
@@ -108,7 +108,7 @@ class MethodConfig(Config):
         return {}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Override this to restore `auto` options from a checkpoint's `decisions`. The default returns `self`."""
+        """Override this to return options with `auto` values resolved as in the checkpoint that saved `decisions`."""
         return self
 
     def highest_rate(self, workers: int) -> float:
@@ -116,7 +116,7 @@ class MethodConfig(Config):
         return 1 / max(1, self.exchange_delay())
 
     def blocks_of(self, dimension: int) -> int:
-        """Return the number of blocks into which a flat vector of `dimension` elements is split for exchange."""
+        """Return into how many separately sent slices (blocks) a model with `dimension` elements is split."""
         return default_block_count(dimension)
 
     def chosen_blocks(self) -> int:

@@ -38,7 +38,7 @@ class NoExchange(Exchange):
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        self.publishing.allocate()  # the final model is the mean of published weights
+        self.publishing.allocate()  # shared memory through which the workers' final weights are averaged
 
     def step(self) -> None:
         self.count_step()

@@ -40,7 +40,7 @@ def _trace_unsupported_error() -> UserError:
 
 
 class Overlapping(Collective):
-    """Manages the background transfers of `DelayedMixing`. Subclasses supply the mixing operation."""
+    """Base class of synchronous methods that can average weights in the background and apply the result steps later."""
 
     _mixing: DelayedMixing | None = None
     """Runs weight exchanges in the background. None before `start`, or if `overlap_steps` is 0."""
@@ -71,7 +71,7 @@ class Overlapping(Collective):
     # ---- Training steps
 
     def _start_transfer(self, report: Callable[[], None], **fields: Any) -> None:
-        """Finish the running background exchange and start the next. `report` accounts for its network traffic."""
+        """Finish the running background exchange and start the next. The `report` callback counts the bytes sent."""
         transfer = PendingTransfer(self.steps + self._overlap_steps, **fields)
         self._advance_transfer(transfer)
         transfer.simulated_ends = self.job.clock.in_background(report)
@@ -94,10 +94,10 @@ class Overlapping(Collective):
             self._transfer_applied(finished_transfer)
 
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
-        """Hook called after a transfer's result has been applied to the weights."""
+        """Hook called after the result of a background exchange has been applied to the weights."""
 
     def average(self) -> None:
-        """Apply the in-flight transfer before averaging; applying it afterwards would make the models differ again."""
+        """Average all models. A background exchange is applied first, or it would later make them differ again."""
         self._apply_transfer()
         super().average()
 
@@ -111,7 +111,7 @@ class Overlapping(Collective):
         return state | {"overlap_owner": self._state_owner_key} if state else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore this worker's `state_dict`. After the start, all workers must call this."""
+        """Restore this worker's `state_dict`. After `start` this is a collective, so all workers must call it."""
         super().load_state_dict({key: value for key, value in state.items() if key not in _STATE_KEYS})
         self._load_transfer(state)
 
@@ -125,7 +125,7 @@ class Overlapping(Collective):
         return [self.job.rank, self.job.workers, self.steps]
 
     def _restore_transfer(self) -> None:
-        """Restore the in-flight transfer on all workers or on none; a partial restore would shift the mean weights."""
+        """Restore a checkpointed background exchange only if all workers can, or the mean weights would shift."""
         saved_state, self._saved_transfer = self._saved_transfer, None
         if self._mixing is None:
             transfer_is_lost = bool(saved_state)

@@ -18,7 +18,7 @@ from gosgd.utils.usable_processors import oversubscription_factor
 
 _SHUTDOWN_POLL_S = 0.002
 _RESTART_TIMEOUT_S = 5.0
-"""If no worker has weights, a joining worker waits this long for the designated worker to restart training."""
+"""If all workers with weights have failed, one new worker restarts training. After this long, any other may do so."""
 
 
 def poll_backoff_s(waited_s: float) -> float:
@@ -39,7 +39,7 @@ class PeerExchange(Exchange):
 
     @abstractmethod
     def _maintain(self) -> None:
-        """Discover and remove peers, and read their messages. A joining worker becomes active when it has weights."""
+        """Update the peer list and process received messages, including the initial weights for a joining worker."""
 
     def _begin_with_own_weights(self) -> None:
         """Hook called when this worker starts from its local weights instead of receiving them from a peer."""
@@ -50,13 +50,13 @@ class PeerExchange(Exchange):
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job.
 
-        The initial workers agree on the starting weights and wait until all of them are ready. A late joiner waits
-        for its first message, which sets its weights and its step count.
+        Workers launched with the job agree on the starting weights and wait for each other. A worker that joins later
+        waits for a peer to send it the weights and the step count.
 
         Args:
             steps: number of local steps already taken, when resuming.
-            interrupted: ends the wait when it returns True. An interrupted late joiner has no weights, so it publishes
-                nothing and `close` returns immediately.
+            interrupted: ends the wait when it returns True. If the weights have not arrived by then, this worker is
+                left out of the averaged model and `close` returns immediately.
         """
         self._resume(steps)
         self._interrupted = interrupted
@@ -71,7 +71,7 @@ class PeerExchange(Exchange):
             broadcast_initial_weights(
                 self.transport, self.queue.joining, self.flat.vector, keep_local_weights, deadline, interrupted, poll_s
             )
-            if not self.transport.slots():  # no message buffers yet: first agree with the peers on GPU or host memory
+            if not self.transport.slots():  # peers must be present to choose GPU or host memory for message buffers
                 wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s, ready=False)
         self.transport.reserve()
         self._weights_ready()
@@ -93,7 +93,7 @@ class PeerExchange(Exchange):
         return received_weights
 
     def _join(self, interrupted: Callable[[], bool]) -> bool:
-        """Wait for a peer's weights, or restart training if no worker has any. Return whether weights were received."""
+        """Wait for a peer's weights and return True. If no peer has any, restart from a snapshot or local weights."""
         start_time = time.monotonic()
         last_warning_time = start_time
         weights_last_seen = start_time
@@ -126,13 +126,13 @@ class PeerExchange(Exchange):
         return False
 
     def _is_designated_restarter(self) -> bool:
-        # Wait until all initial workers are discovered: an undiscovered one on another host may have priority.
+        # Only one worker may restart training, so first wait for all ranks: one on another host may take precedence.
         all_discovered = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
         return all_discovered and first_weights.must_restart_training(self.queue)
 
     def _continue_from_published(self) -> None:
-        """Restart from the newest published weights, or from the local weights if nothing was published."""
-        # Unless a published snapshot is found below, only the steps in this worker's checkpoint survive.
+        """After all workers have failed, continue from the newest shared weight snapshot, or from the local weights."""
+        # Roll the job's step count back to this worker's checkpoint, unless a weight snapshot is found below.
         retained_steps = self._steps_in_checkpoint()
         self.status.set_earlier_steps(retained_steps)
         snapshot = self.publishing.newest_weights()
@@ -141,14 +141,14 @@ class PeerExchange(Exchange):
             self.steps = snapshot.step
             retained_steps = self.view.status(snapshot.member).published_at * self.job.workers
             self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # clamped: the total may omit other hosts
+        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # the total may miss other hosts' steps
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
         self.status.activate_with_local_weights()
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. Skip the final exchange if this worker has no weights, or is unstarted and `stay` is False."""
-        if stay:  # allow for oversubscribed CPUs, except under preemption, whose deadline is fixed
+        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
+        if stay:  # wait longer if workers outnumber CPUs, but not when preempted (`stay=False`), as time is limited
             timeout_s *= oversubscription_factor(len(self.job.local_ranks))
         expects_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
@@ -191,5 +191,5 @@ class PeerExchange(Exchange):
         deadline = time.monotonic() + timeout_s
         while condition() and time.monotonic() < deadline:
             self._maintain()
-            self.queue.remove_dead()  # `_maintain` only checks for failed peers at wall-clock intervals
+            self.queue.remove_dead()  # detect failed peers now, without waiting for the periodic check
             self.job.clock.idle(0.001)

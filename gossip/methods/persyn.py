@@ -1,7 +1,7 @@
 """PerSyn: all workers average their weights periodically (thesis alg. 2).
 
 PerSyn is also known as local SGD. At a synchronisation, the workers' rows of the mixing matrix are (0, 1/M, ..., 1/M).
-The central variable keeps its identity row, because the zero row in the thesis would erase it.
+Row 0, for the unused central weights, is an identity row, because the zero row in the thesis would erase them.
 """
 
 from __future__ import annotations

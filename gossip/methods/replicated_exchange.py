@@ -26,7 +26,7 @@ class ReplicatedExchange(Replication):
 
     Attributes:
         steps, job_step: the local and global step counts, as of the last `start` or `step`.
-        holds_consensus: after `close`, True in all processes of the worker that holds the consensus model.
+        holds_consensus: after `close`, True in all processes of the worker that holds the final averaged model.
     """
 
     exchanges_further_tensors = False
@@ -39,12 +39,12 @@ class ReplicatedExchange(Replication):
         self._started = False
         self._has_stepped = False
         self._closed = False
-        # Start all processes together, before the wrapped exchange's hook can start only the first process.
+        # All DDP ranks must call `start` together, so this hook has to run before that of rank 0's inner `Exchange`.
         self._start_hook = before_training_pass(self._modules[0], self.start)
         self._hooks.append(self._start_hook)
 
     def watch(self, optimizer: Optimizer) -> None:
-        """Warn about tensors of an optimizer that are not exchanged."""
+        """Register an optimizer, to warn if it trains tensors that are not averaged between workers."""
         if self.exchange is not None:
             self.exchange.watch(optimizer)
 
@@ -68,7 +68,7 @@ class ReplicatedExchange(Replication):
         return received_weights
 
     def step(self) -> None:
-        """Average the buffers within this worker, and exchange with other workers.
+        """Average module buffers over this worker's DDP ranks, then exchange weights with other workers.
 
         Raises:
             UserError: the processes have different gradients in their first step, or see `Exchange.count_step`.
@@ -100,7 +100,7 @@ class ReplicatedExchange(Replication):
             )
 
     def answer(self) -> None:
-        """Process messages without a local step. This changes the weights."""
+        """Merge weights received from peers into the model while training is paused."""
         self.on_first(lambda exchange: exchange.answer())
 
     def check_weights(self) -> bool:
@@ -116,7 +116,7 @@ class ReplicatedExchange(Replication):
         return self.on_first(lambda exchange: exchange.total_steps(earlier))
 
     def evaluates(self) -> bool:
-        """Return whether this worker evaluates the consensus model."""
+        """Return whether this worker is the one that evaluates the averaged model."""
         return self.on_first(lambda exchange: exchange.evaluates())
 
     def stats(self) -> dict[str, float | None]:
@@ -124,16 +124,16 @@ class ReplicatedExchange(Replication):
         return self.on_first(lambda exchange: exchange.stats())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the checkpoint state in the first process, and an empty dict in the other processes."""
+        """Return the exchange's checkpoint state on this worker's DDP rank 0, and an empty dict on its other ranks."""
         return {} if self.exchange is None else self.exchange.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the first process's `state_dict`."""
+        """Restore the exchange's state on this worker's DDP rank 0. The other ranks' `state` is ignored."""
         self.on_first(lambda exchange: exchange.load_state_dict(state))
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
-        """Context manager that loads the consensus weights in all processes; see `Exchange.consensus_weights`."""
+        """Temporarily load the workers' averaged weights on all DDP ranks; see `Exchange.consensus_weights`."""
         if not self._started:
             self.start()
         with contextlib.ExitStack() as stack:
@@ -141,7 +141,7 @@ class ReplicatedExchange(Replication):
         self.share()
 
     def close(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job, and return `holds_consensus`; see `Exchange.close`."""
+        """Leave the job, and return whether this worker holds the final averaged model; see `Exchange.close`."""
         if self._closed:
             return False
         self.holds_consensus = self.on_first(lambda exchange: exchange.close(timeout_s, stay))

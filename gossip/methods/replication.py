@@ -41,19 +41,20 @@ _BROADCAST_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
 
 
 def supports_replication(method: type[Exchange]) -> bool:
-    """Return whether a method supports multi-process workers. A collective method must be able to run on a subgroup."""
+    """Return whether an exchange method allows each worker to be a DDP group of several processes."""
     return method.kind.supports_replication()
 
 
 class Replication:
-    """Keeps the weights and optimizers of all processes of a worker in sync with its first process.
+    """Makes a DDP group act as one worker: its first process exchanges weights and broadcasts them to the rest.
 
     All processes must make the same calls in the same order.
 
     Args:
-        group: the worker's process group. With a collective method, the default group must span the whole job.
-        job: only used by the first process; by default it is read from the environment.
-        seed, options: see `Exchange`.
+        group: the worker's DDP process group. With a synchronous method, the default group must span the whole job.
+        job: the job that the first process joins; by default it is read from the environment.
+        seed: the seed of the exchange method's random choices.
+        options: keyword arguments for `method.Options`.
 
     Attributes:
         exchange: the worker's `Exchange` in the first process, and None in the other processes.
@@ -126,11 +127,11 @@ class Replication:
         self._rule_has_update_hook, self._rule_changes_gradient = self._broadcast(
             (False, False) if runner is None else (runner.hooks_updates, runner.overrides("gradient"))
         )
-        if self.exchange is None:  # a custom loop that calls `step` directly may never register its optimizer
+        if self.exchange is None:  # find the optimizer whose LR must be scaled, in case `overlap` is never called
             self._lr_scaling.search(parameter for module in self._modules for parameter in module.parameters())
 
     def _check_ranks(self) -> None:
-        """Check that the ranks of a worker are consecutive, because its rank in the job is computed from them."""
+        """Check that the DDP group has consecutive ranks, since the worker's index is global rank // group size."""
         ranks = dist.get_process_group_ranks(self._group)
         if not are_consecutive(ranks):
             raise UserError(
@@ -162,14 +163,14 @@ class Replication:
         return data_parallel(model, self._modules[1:], group, find_unused)
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Register an optimizer, so that messages can be merged just before its step. See `Exchange.overlap`."""
+        """Register an optimizer, so that peers' weights can be merged just before its step. See `Exchange.overlap`."""
         if optimizer in self._optimizers:
             return
         self._optimizers.append(optimizer)
         if self.exchange is None:
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
-            if self._rule_has_update_hook:  # all processes must reach the broadcast, even after an fp16 overflow
+            if self._rule_has_update_hook:  # join rank 0's gradient broadcast even if `GradScaler` skips the step
                 self._update_hooks.append(UpdateHook(optimizer, self._share_rule_gradient))
         else:
             self.exchange.overlap(optimizer)
@@ -177,7 +178,7 @@ class Replication:
 
     @torch.no_grad()
     def _share_rule_gradient(self) -> None:
-        """Broadcast the gradient of the update rule, which runs only in the first process."""
+        """Broadcast the gradients as modified by the user's `UpdateRule`, which runs only on DDP rank 0."""
         if self._rule_changes_gradient:
             vectors = ParameterVectors(self.flat)
             gradient = vectors.gradient()
@@ -197,9 +198,9 @@ class Replication:
             flat.write_back(buffer_slice)
 
     def share(self, value: Result | None = None) -> Result:
-        """Broadcast `value`, and any weight changes since the last call, from the first process.
+        """Broadcast `value`, and any weights that the exchange has changed, from this worker's DDP rank 0.
 
-        The call blocks until the broadcast arrives, but does not synchronize GPUs. See `broadcast_plain` for the types.
+        This blocks, but does not synchronize GPUs. `value` must be of a type that `broadcast_plain` accepts.
         """
         exchange, flat = self.exchange, self.flat
         message = None
@@ -214,7 +215,7 @@ class Replication:
             dist.broadcast(flat.vector[start:stop], group=self._group, group_src=0)
             if exchange is None:
                 flat.write_back(slice(start, stop))
-        flat.take_changes()  # discard changes recorded by the broadcast itself
+        flat.take_changes()  # clear the record of changed weight ranges, which the broadcast above has added to
         if exchange is None and recoveries > self._recovery_count:
             for optimizer in self._optimizers:
                 reset_state(optimizer)
@@ -222,7 +223,7 @@ class Replication:
         return cast(Result, value)
 
     def share_tensors(self, tensors: Sequence[Tensor] = ()) -> list[Tensor]:
-        """Broadcast dense tensors from the first process, one at a time and without moving them between devices."""
+        """Broadcast dense tensors one at a time from this worker's DDP rank 0. CPU tensors stay on the CPU."""
         is_first = self.shard.index == 0
         layouts = [(tuple(t.shape), t.stride(), str(t.dtype).partition(".")[2], t.is_cpu) for t in tensors]
         results = []
@@ -241,7 +242,7 @@ class Replication:
         return results
 
     def on_first(self, call: Callable[[Exchange], Result]) -> Result:
-        """Run `call(exchange)` in the first process and broadcast the result with `share`.
+        """Run `call(exchange)` on this worker's DDP rank 0, and broadcast its result and any changed weights.
 
         A `UserError`, `DivergedError`, `JobOverError` or `TimeoutError` is re-raised in all processes.
         """
@@ -265,7 +266,7 @@ class Replication:
         return broadcast_plain(value, self._cpu_group)
 
     def detach(self) -> None:
-        """Remove all hooks. The processes are independent of each other from now on."""
+        """Remove the model and optimizer hooks that keep this worker's processes in sync."""
         self._lr_scaling.close()
         for hook in self._hooks:
             hook.remove()

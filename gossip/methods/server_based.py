@@ -85,7 +85,7 @@ class ServerBased(Exchange):
         return traits
 
     def _open_transport(self) -> Transport:
-        """Open this worker's shared memory. In a multi-host job, the restart count comes from the shared store."""
+        """Open this worker's shared memory. With several hosts, read its restart count from the rendezvous store."""
         hosts = self.job.hosts
         rank = self.job.rank
         if hosts is None:
@@ -100,8 +100,8 @@ class ServerBased(Exchange):
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Start the server if this worker is responsible for it, wait for all workers, and fetch the central weights.
 
-        A resuming worker keeps its local weights and offers its checkpoint's central weights to the server, which
-        starts from the newest offer.
+        On resume, each worker keeps its local weights and sends the central weights from its checkpoint to the server,
+        which uses the newest version.
         """
         check_socket_path(self.job.directory.path.parent)
         self.flat.synchronize()
@@ -126,7 +126,7 @@ class ServerBased(Exchange):
         return was_restarted and self._joined
 
     def _enter(self, steps: int, fresh: bool) -> None:
-        """Load the central weights from the client's buffer if this worker has no trained weights (`fresh`)."""
+        """Copy the weights just fetched from the server into the model, if it has no usable weights yet (`fresh`)."""
         if fresh:
             self.flat.vector.copy_(self.client.buffer)
 
@@ -140,7 +140,7 @@ class ServerBased(Exchange):
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
 
     def _may_send(self) -> bool:
-        """Check for divergence before contacting the server. This is cheap, since requests synchronize the GPU."""
+        """Return False if the weights had diverged. The GPU sync is free, since a server request needs one anyway."""
         recoveries_before = self._runtime.guard.recovery.count
         return self.check_weights() and self._runtime.guard.recovery.count == recoveries_before
 
@@ -199,7 +199,7 @@ class ServerBased(Exchange):
         self._loaded_job_step = state.get("job_step", 0)
 
     def publish(self) -> None:
-        """Publish the weights for evaluation. A remote worker also sends them to the server's host asynchronously."""
+        """Share a weight snapshot for evaluation. Remote workers also send it asynchronously to the server's host."""
         super().publish()
         if self._remote and self._joined and not self._runtime.guard.recovery.pending:
             self.client.publish(self.flat.vector, self.steps, self.job_step)
@@ -232,7 +232,7 @@ class ServerBased(Exchange):
         return False
 
     def _wait_for_others(self, timeout_s: float) -> None:
-        """Keep worker 0 until last, since only it can read other hosts' weight snapshots for the final evaluation."""
+        """Make worker 0 leave last, since the final evaluation needs the weight snapshots collected on its host."""
         deadline = math.inf
         while self.client.leave(only_last=True) is False and time.monotonic() < deadline:
             if self._interrupted():

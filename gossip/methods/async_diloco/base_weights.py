@@ -26,19 +26,19 @@ from gosgd.gossip.methods.async_diloco.sign_compression import SignCompression, 
 
 
 class BaseWeights:
-    """One worker's replica of the global weights, on the model's device.
+    """One worker's replica of DiLoCo's global weights, on the model's device.
 
-    Packets are byte tensors in host memory. With a GPU, packets and `copy_block` results are filled asynchronously, and
-    are valid only after the enqueued work completes.
+    Compressed updates (packets) are byte tensors in host memory. With a GPU, packets and `copy_block` results are
+    filled asynchronously, and are valid only after the enqueued work completes.
 
     Args:
-        weights: the worker's flat vector, shape [D], modified in place. The global weights start as a copy of it.
-        parameters: number of parameter elements, a multiple of 8. Module buffers follow them.
-        matrices: the hidden-layer matrices, sorted by offset.
+        weights: the flattened local model, shape [D], modified in place. The global weights start as a copy of it.
+        parameters: number of parameter elements in `weights`, a multiple of 8. Module buffers follow them.
+        matrices: locations of the hidden-layer weight matrices in `weights`, sorted by offset.
 
     Attributes:
         vector: the global weights, shape [D].
-        blocks: the ranges that are sent as separate packets. They do not depend on the outer optimizer's options.
+        blocks: the slices of `vector` that are sent separately. They do not depend on the outer optimizer's options.
     """
 
     def __init__(self, weights: Tensor, parameters: int, matrices: Sequence[Matrix] = ()) -> None:
@@ -63,7 +63,10 @@ class BaseWeights:
     # ---- creating and applying compressed updates (packets)
 
     def make_packet(self, number: int, header: Header, rule: OuterRule) -> Tensor:
-        """Compress a block's pseudo-gradient and reset its local weights. The sender must also `add` the packet."""
+        """Return the compressed outer update of weight block `number`, and reset the block to the global weights.
+
+        The update is not applied here: the sender, like every receiver, must pass it to `add`.
+        """
         block = self.blocks[number]
         packet = self._empty_on_host(block.packet_bytes(header.planes, self.vector.dtype), torch.uint8)
         header.write(packet)
@@ -84,7 +87,7 @@ class BaseWeights:
         return packet
 
     def scales(self, number: int, packet: Tensor) -> Tensor:
-        """Return a packet's quantization scales. Non-finite or huge scales indicate that the weights diverged."""
+        """Return a compressed update's quantization scales, which are huge or non-finite if training diverged."""
         return self.blocks[number].body(packet, Header.of(packet).planes, self.vector.dtype).scales.flatten()
 
     def add(self, number: int, packet: Tensor) -> None:
@@ -105,7 +108,7 @@ class BaseWeights:
         """Average module buffers instead of summing their deltas, which could make a batch-norm variance negative."""
         span = self.blocks[block_index].buffers
         self._weights[span].lerp_(received_values.to(self._weights.dtype), header.share)
-        if header.final:  # use a running mean, so that the final model does not depend on arrival order
+        if header.final:  # average the workers' final buffers equally, whatever their arrival order
             self._final_packet_counts[block_index] += 1
             self.vector[span].lerp_(received_values, 1 / self._final_packet_counts[block_index])
         elif not self._final_packet_counts[block_index]:
@@ -150,7 +153,7 @@ class BaseWeights:
 
 
 def _extract_pseudo_gradient(weights: Tensor, base: Tensor) -> Tensor:
-    """Return `weights - base` in float32 and reset `weights` to `base`. The base is first rounded to their dtype."""
+    """Return local minus global weights (rounded to the local dtype) in float32, then set local to global."""
     delta = torch.sub(weights, base.to(weights.dtype), out=torch.empty_like(weights, dtype=torch.float32))
     weights.copy_(base)
     return delta
@@ -160,6 +163,6 @@ def _add_to_weights_and_base(weights: Tensor, base: Tensor, values: Tensor) -> N
     if weights.dtype == base.dtype:
         weights.add_(values)
         base.add_(values)
-    else:  # keep 16-bit rounding error out of the next pseudo-gradient
+    else:  # adding directly to 16-bit weights would round, and the error would later be sent as training progress
         delta = _extract_pseudo_gradient(weights, base)
         weights.copy_(base.add_(values)).add_(delta)

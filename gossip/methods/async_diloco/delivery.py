@@ -1,9 +1,9 @@
 """Reliable broadcast of outer updates (packets), so that every worker applies each packet exactly once.
 
-A worker sends its packets to all peers, and *reports* how many packets it has applied from each origin. Packets are
-applied strictly in sequence per origin, so duplicates are ignored. A packet is buffered until all peers have reported
-it, so any worker can relay it if the origin fails or is unreachable. A worker that joins, or misses a packet that is no
-longer buffered, fetches a peer's global weights (the base) with their sequence numbers. Blocks are handled separately.
+A worker sends its packets to all peers, and acknowledges how many packets it has applied from each sender. Packets are
+applied strictly in sequence per sender, so duplicates are ignored. A packet is buffered until all peers acknowledge it,
+so any worker can relay it if the sender fails or is unreachable. A worker that joins, or misses a packet that is no
+longer buffered, fetches a peer's global weights and sequence numbers. Each block of the weights is tracked separately.
 
 The protocol never blocks and keeps only process-local state, so a killed worker loses only its undelivered packets.
 """
@@ -38,44 +38,45 @@ _PACKETS_PER_WORKER_PER_REPORT, _MIN_PACKETS_PER_REPORT = 2, 8
 """Acknowledgements normally ride along with outgoing updates to save bandwidth. They are sent separately once two
 updates per worker (at least eight) are unacknowledged, so that peers can free their buffered copies."""
 _BOOTSTRAP_TIMEOUT_S = 30.0
-"""Timeout for the peer that sends the global weights. It doubles on expiry, since that peer's steps may be slow."""
+"""How long to wait for a peer to send the global weights. Doubled after each timeout, in case steps are just slow."""
 _LOWER_RANK_YIELD_RATIO, _HIGHER_RANK_KEEP_RATIO = 1.6, 1.8
-"""After a network partition, one side adopts the other's weights, depending on the ratio of their update counts. Counts
-may be stale, so the thresholds overlap: both sides adopting is recoverable, but neither adopting splits the job."""
+"""After a network partition, two peers compare how many updates each applied that the other lacks. The lower rank
+adopts its peer's weights if the peer has over 1.6 times as many; the higher rank adopts unless it has over 1.8 times as
+many. The overlap allows for stale counts: both adopting is recoverable, but neither would leave two separate models."""
 
 
 class BaseReplica(Protocol):
-    """The protocol's interface to a worker's replica of the global weights."""
+    """The operations that `Delivery` needs to read and update a worker's copy of the global weights."""
 
     def add(self, block: int, packet: Bytes) -> None:
-        """Apply a compressed update to a block."""
+        """Apply a compressed update to one block of the global weights."""
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:
-        """Return a copy of a block, and the event after which it is complete."""
+        """Start copying a weight block to host memory. Return the buffer and, on a GPU, the copy's completion event."""
 
     def load(self, block: int, data: Bytes) -> None:
-        """Overwrite a block with another worker's copy."""
+        """Overwrite one block of the global weights with bytes received from another worker."""
 
 
 class DeliveryLimits(NamedTuple):
     """Buffer sizes and limits of the broadcast protocol, derived from the model size."""
 
-    blocks: int  # number of weight blocks
+    blocks: int  # number of slices of the weights that are sent separately
     slot_bytes: int  # size of one message buffer
     timed_bytes: int  # minimum size of a transfer that is timed to estimate the bandwidth
-    log_bytes: int  # maximum size of the buffered updates per weight block
+    log_bytes: int  # per weight block, the memory limit for updates kept for retransmission
     requests: int  # number of weight blocks that a joining worker requests at a time
 
 
 @dataclass(slots=True)
 class _PeerBlockState:
-    """Delivery state for one block and one peer.
+    """Tracks the updates and acknowledgements exchanged with one peer for one block of the weights.
 
     Attributes:
-        sent: the last sequence number sent for each origin. It is reset when the peer's block version changes.
-        served_version: the peer's block version whose request for the global weights was last answered.
-        total_applied: the value of `PacketLog.total_applied` when the last report was sent.
-        due: whether a `BlockReport` must be sent, because this worker has a new packet or new requests.
+        sent: per original sender, the last sequence number sent to the peer. Reset when the peer replaces its weights.
+        served_version: identifies the peer's last answered request for the weights, so that it is not answered twice.
+        total_applied: number of updates that this worker had applied when it last sent acknowledgements.
+        due: whether to send acknowledgements at the next opportunity, instead of batching them.
     """
 
     received_report: BlockReport | None = None
@@ -86,19 +87,18 @@ class _PeerBlockState:
     due: bool = False
 
     def has(self, origin: PacketOrigin) -> int:
-        """Return how many packets from one sender this peer has acknowledged or been sent."""
+        """Return how many of the updates created by `origin` this peer already has or is about to receive."""
         return max(self.sent.get(origin, 0), 0 if self.received_report is None else self.received_report.added(origin))
 
 
 @dataclass(slots=True)
 class _PeerDeliveryState:
-    """Delivery state for one peer.
+    """Tracks the data still to be sent to one peer, and whether that peer is responsive.
 
     Attributes:
-        changed: the blocks for which there may be something to send.
-        last_fragment: after `close`, the number of fragments that the peer must read to have all this worker's packets.
-        stalled_at_activity: the peer's `_activity_count` count while it is suspected of hanging; None once it shows
-            activity.
+        changed: indices of the weight blocks that may have updates or acknowledgements to send.
+        last_fragment: at shutdown, the number of message fragments that the peer must read to have all local updates.
+        stalled_at_activity: the peer's traffic counter when it was suspected of hanging; None once the counter moves.
     """
 
     block_states: list[_PeerBlockState]
@@ -123,17 +123,16 @@ class _PeerDeliveryState:
 
 
 class Delivery:
-    """One worker's state machine for the reliable broadcast protocol.
+    """Broadcasts this worker's compressed updates (packets), and applies each peer's updates exactly once.
 
     Attributes:
-        logs: one packet log per block.
-        had_global_weights: whether this worker has ever had all blocks of the global weights, which it needs to create
-            packets.
-        closed: whether this worker has stopped creating packets.
+        logs: for each block of the weights, the applied sequence numbers and the updates kept for retransmission.
+        had_global_weights: whether this worker has ever held a full copy of the global weights.
+        closed: whether this worker has stopped creating updates.
         bootstrap_peer: the peer from which the global weights were requested.
-        packets_sent: packets sent for block 0, counted once per receiver.
-        packets_received: peers' packets applied to block 0.
-        bases_received: number of completed transfers of the global weights to this worker.
+        packets_sent: updates sent, once per receiver. Only the first weight block is counted, to measure whole models.
+        packets_received: peers' updates applied, also counting only the first weight block.
+        bases_received: number of times that this worker has downloaded the global weights.
     """
 
     def __init__(
@@ -146,9 +145,9 @@ class Delivery:
         self.logs = [PacketLog(limits.log_bytes) for _ in range(limits.blocks)]
         self._peer_states: dict[WorkerId, _PeerDeliveryState] = {}
         self._blocks_to_trim: set[int] = set()
-        self._peers_ahead: set[WorkerId] = set()  # peers that have evicted updates that this worker is missing
+        self._peers_ahead: set[WorkerId] = set()  # peers that no longer buffer updates that this worker has missed
         self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
-        self._bootstrap_progress = 0, 0.0  # the weight source's last activity count, and when it changed
+        self._bootstrap_progress = 0, 0.0  # for the weight download's timeout: (traffic counter, time of last change)
         self.complete = False  # True while all blocks of the global weights are present
         self.had_global_weights = False
         self.closed = False
@@ -160,7 +159,7 @@ class Delivery:
     # ---- called by `AsyncDiLoCo`
 
     def begin(self, checksum: int) -> None:
-        """Start from this worker's copy of the global weights. Copies with equal checksums count as identical."""
+        """Use the local global weights instead of fetching a peer's. `checksum` lets peers detect a mismatch."""
         for log in self.logs:
             log.begin(checksum)
         self._mark_all_blocks_present()
@@ -176,12 +175,12 @@ class Delivery:
         self.logs[block].record_direct_update(self._local_origin(block))
 
     def close(self) -> None:
-        """Tell the peers that this worker will create no more packets."""
+        """Tell the peers that this worker will create no more weight updates."""
         self.closed = True
         self._mark_all_dirty()
 
     def exchange(self, now: float) -> None:
-        """Apply the received packets, and send each peer the packets or weights that it is missing."""
+        """Apply the received weight updates, and send each peer the updates or full weights that it is missing."""
         self.channels.poll()
         self._update_peer_states()
         if self._peers_ahead:
@@ -201,11 +200,11 @@ class Delivery:
                     self.channels.flush(peer)
 
     def overhead_bytes(self) -> int:
-        """Return the protocol overhead of one update of all blocks, which is significant for small models."""
+        """Return the header and acknowledgement bytes per full-model update, which matter for small models."""
         return sum(records.overhead_bytes(len(log.streams)) for log in self.logs)
 
     def has_delivered(self, peer: Channel) -> bool:
-        """After `close`, return whether a peer has read this worker's final packets."""
+        """After `close`, return whether a peer has read all of this worker's weight updates."""
         peer_state = self._peer_states.get(peer.member)
         if peer_state is None:
             return False
@@ -214,12 +213,12 @@ class Delivery:
             and not peer_state.changed
             and all(block_state.received_report for block_state in peer_state.block_states)
         )
-        if all_sent and peer_state.last_fragment is None:  # anything sent later is only an acknowledgement
+        if all_sent and peer_state.last_fragment is None:  # shutdown need not wait for later acknowledgements
             peer_state.last_fragment = peer.fragments_sent
         return peer_state.last_fragment is not None and peer.has_read(peer_state.last_fragment)
 
     def agrees_with(self, peer: Channel) -> bool:
-        """Return whether a peer has finished, and both sides know that they have applied the same packets."""
+        """Return whether a peer has stopped sending, and it and this worker have acknowledged the same updates."""
         peer_state = self._peer_states.get(peer.member)
         if (
             peer_state is None
@@ -259,13 +258,13 @@ class Delivery:
             log.stream(origin)  # start tracking unknown senders, so that their updates get requested
         if self._needs_evicted_packet(report):
             self._peers_ahead.add(peer_id)
-        # A peer that has replaced its weights no longer sends its older updates, so ask other peers to relay them.
+        # A peer that has reloaded the global weights stops resending its earlier updates. Ask other peers for them.
         self._mark_dirty(report.block, report=is_new_version)
 
     def _handle_base_block(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
         if log.has_block or record.edition != log.edition:
-            return  # stale reply from a previous bootstrap peer
+            return  # ignore a late reply to an earlier request for the weights
         self._base.load(record.block, record.data)
         for packet in log.adopt(record.streams):
             self._base.add(record.block, packet)
@@ -322,7 +321,7 @@ class Delivery:
     # ---- sending
 
     def _serve_requests(self, peer: Channel, block_state: _PeerBlockState, block: int) -> None:
-        """Send a peer the updates or global weights that it has requested, then any due acknowledgements."""
+        """Send a peer the updates or full weights that it requested for one weight block, then acknowledgements."""
         log, peer_report = self.logs[block], block_state.received_report
         if peer_report is not None and peer_report.need == BlockRequest.PACKETS and log.has_block:
             relayed_origins = [origin for origin, count in peer_report.counts.items() if count.relay]
@@ -369,7 +368,7 @@ class Delivery:
             for origin, stream in log.streams.items():
                 counts[origin] = PacketCounts(stream.added, stream.dropped, not self._is_direct_origin(origin, block))
         elif sum(not earlier.has_block for earlier in self.logs[:block]) >= self._limits.requests:
-            request = BlockRequest.NOTHING  # fetch a few blocks at a time: peers must buffer their updates meanwhile
+            request = BlockRequest.NOTHING  # request this block later, so peers need not buffer its updates yet
         else:
             request = BlockRequest.BASE if receiver == self.bootstrap_peer else BlockRequest.KEEP
         return BlockReport(block, log.edition, request, self.complete, self.closed, counts)
@@ -382,7 +381,7 @@ class Delivery:
         peer_report = peer_state.block_states[block].received_report
         return peer_state.reachable and (peer_report is None or peer_report.edition <= origin.edition)
 
-    # ---- trimming the packet logs
+    # ---- freeing buffered updates that all peers have acknowledged
 
     def _trim_log(self, block: int) -> None:
         log = self.logs[block]
@@ -393,13 +392,13 @@ class Delivery:
             block_state = self._peer_states[peer.member].block_states[block]
             peer_report = block_state.received_report
             if peer_report is not None and peer_report.need == BlockRequest.PACKETS:
-                # A peer that needs an evicted update must refetch the weights, so buffer nothing for it.
+                # A peer that missed an already freed update must download the full weights, so keep no updates for it.
                 if not self._peer_needs_evicted_packet(block_state, block):
                     reports.append(peer_report)
                 continue
             may_still_report = peer.valid and not self.channels.transport.long_unreachable(peer.member)
             if may_still_report and (peer_report is None or peer_report.need != BlockRequest.NOTHING):
-                log.trim(lambda _: 0)  # keep all packets until this peer reports which ones it needs
+                log.trim(lambda _: 0)  # this peer has acknowledged nothing yet, so it may need any buffered update
                 return
         log.trim(lambda origin: min((report.added(origin) for report in reports), default=math.inf))
 
@@ -415,7 +414,7 @@ class Delivery:
         return any(stream.dropped > block_state.has(origin) for origin, stream in self.logs[block].streams.items())
 
     def _count_unshared_packets(self, report: BlockReport) -> tuple[int, int]:
-        """Return the number of packets applied only by this worker, and only by the reporting peer."""
+        """Return (updates applied here but not by the peer, updates applied by the peer but not here)."""
         log = self.logs[report.block]
         count_diffs = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
         return sum(diff for diff in count_diffs if diff > 0), -sum(diff for diff in count_diffs if diff < 0)
@@ -437,9 +436,10 @@ class Delivery:
                 return
 
     def _should_adopt_from(self, peer_id: WorkerId, peer_state: _PeerDeliveryState) -> bool:
-        """Return whether to adopt the global weights of a peer that is ahead.
+        """Return whether to copy the global weights of a peer that no longer buffers updates that this worker missed.
 
-        After a long partition, both sides are ahead. The side with clearly more updates wins, or else the lower rank.
+        After a network partition, each side may have missed the other's updates. The side that applied clearly more
+        updates then keeps its weights; otherwise the lower rank does.
         """
         blocks = [block for block, log in enumerate(self.logs) if log.has_block]
         if not any(self._peer_needs_evicted_packet(peer_state.block_states[block], block) for block in blocks):
@@ -455,7 +455,7 @@ class Delivery:
         )
 
     def _update_bootstrap_peer(self, now: float) -> None:
-        """Choose the peer to fetch the global weights from, replacing it on failure. Fall back to the local copy."""
+        """Choose a peer to download the global weights from. On timeout, try another or keep the old weights."""
         candidates = {
             peer.member: peer for peer in self.channels.peers if self._peer_states[peer.member].can_bootstrap()
         }
@@ -481,7 +481,7 @@ class Delivery:
             self._keep_local_base()
 
     def _keep_local_base(self) -> None:
-        """Stop waiting for a peer's global weights, and continue with the local copy of the missing blocks."""
+        """Give up downloading the global weights, and keep the outdated local values for the parts not received."""
         _log.warning(
             "worker %d: no peer has sent the global weights; keeping the local copy until one does",
             self._worker_id.rank,
@@ -493,7 +493,7 @@ class Delivery:
     def _request_base(self, bootstrap_peer: WorkerId, now: float) -> None:
         self.bootstrap_peer = bootstrap_peer
         self._bootstrap_progress = 0, now
-        for peer in self.channels.peers:  # treat other peers as stalled until they send or read something
+        for peer in self.channels.peers:  # another peer becomes a fallback source only after it shows new traffic
             self._peer_states[peer.member].stalled_at_activity = (
                 None if peer.member == bootstrap_peer else _activity_count(peer)
             )
@@ -504,7 +504,7 @@ class Delivery:
 
 
 def _activity_count(peer: Channel) -> int:
-    """Return the number of fragments that a peer has sent or read."""
+    """Return a counter that grows whenever the peer sends or reads data, for detecting a hung peer."""
     return peer.fragments_received + peer.fragments_sent - len(peer.unread)
 
 

@@ -38,12 +38,12 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.utils.errors import UserError
 
 _FINGERPRINT_SALT = 0xD110C1
-"""Mixed into the model fingerprint to reject workers that use another method or packet format."""
+"""XORed into the model hash that workers compare on joining, so that another method or wire format is rejected."""
 
 
 @METHODS.register(AsyncDiLoCoConfig)
 class AsyncDiLoCo(PeerExchange):
-    """Asynchronous DiLoCo: workers broadcast compressed updates with error feedback, and block only to catch up."""
+    """Asynchronous DiLoCo: workers broadcast compressed updates, and wait only if they must refetch the weights."""
 
     Options = AsyncDiLoCoConfig
     options: AsyncDiLoCoConfig
@@ -61,12 +61,14 @@ class AsyncDiLoCo(PeerExchange):
         self._period_controller = PeriodController(self.options.period, self.options.bits, self.delivery, packet_sizes)
         self._schedule = BlockSchedule(packet_sizes, self.me.rank, self.job.workers)
         self._rotation_rng = random.Random(repr((self.seed, *self.me)))
-        self._workers = [1] * len(weights.blocks)  # per block: the peak worker count since it was last sent
+        self._workers = [1] * len(
+            weights.blocks
+        )  # averaging divisor per weight block: most workers since its last send
         self._had_global_weights = False
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
-            self.publish_regularly(False)  # every worker already holds the global weights
+            self.publish_regularly(False)  # evaluation needs no weight snapshots: each worker has the global weights
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -84,7 +86,7 @@ class AsyncDiLoCo(PeerExchange):
 
     @property
     def period(self) -> float:
-        """The current number of local steps between two outer updates of the same block."""
+        """The number of local steps between two outer updates of the same weights (H in DiLoCo). It may vary."""
         return self._period_controller.steps
 
     def watch(self, optimizer: Optimizer) -> None:
@@ -100,7 +102,7 @@ class AsyncDiLoCo(PeerExchange):
     # ---- startup
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job; see `PeerExchange.start`. On resume, all initial workers adopt the same weights."""
+        """Join the job; see `PeerExchange.start`. On resume, all workers load the newest checkpoint's weights."""
         received_weights = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
         return received_weights
@@ -112,7 +114,7 @@ class AsyncDiLoCo(PeerExchange):
     # ---- training steps
 
     def step(self) -> None:
-        """Send outer updates for the blocks that are due, and apply the updates received from peers."""
+        """Send outer updates for the weight blocks scheduled for this step, and apply the peers' updates."""
         self.count_step()
         self._base.backend.wait_for_last_step()  # if the CPU ran ahead, updates would queue behind many GPU steps
         self._period_controller.after_step(time.monotonic(), self.options.shortest_period)
@@ -168,11 +170,11 @@ class AsyncDiLoCo(PeerExchange):
         if not self._had_global_weights:
             self.steps = max((peer.status.step for peer in self.queue.peers), default=self.steps)
         self._had_global_weights = True
-        self._base.reset_weights()  # discard steps taken while only some of the blocks had been replaced
+        self._base.reset_weights()  # discard local steps taken on a mix of old and newly downloaded weights
         self.status.activate_with_local_weights()
 
     def _must_restart_from_local_base(self) -> bool:
-        """Return whether all workers are waiting for global weights, and this is the lowest rank with an old copy."""
+        """Return whether no worker has current weights, so this one, the lowest trained rank, must use its old copy."""
         trained_peers = [peer for peer in self.queue.expected() if peer.status.process_steps]
         return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in trained_peers)
 
@@ -200,12 +202,12 @@ class AsyncDiLoCo(PeerExchange):
     # ---- divergence
 
     def check_weights(self) -> bool:
-        """Make sure that the weights have not diverged, and are not being replaced; see `Exchange.check_weights`."""
+        """Return False if the weights have diverged or are being refetched; see `Exchange.check_weights`."""
         return super().check_weights() and self.status.state != State.JOINING
 
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by resetting to the global weights, which never receive diverged updates."""
-        if not self.queue.peers:  # a lone worker's global weights are a plain copy, so they may have diverged too
+        if not self.queue.peers:  # without peers, local weights are copied into the global ones unchecked
             return RecoveryResult.IMPOSSIBLE
         self._base.finish()
         self._base.reset_weights()
@@ -215,13 +217,13 @@ class AsyncDiLoCo(PeerExchange):
     # ---- consensus, metrics and checkpoints
 
     def central(self) -> Tensor | None:
-        """Return a copy of the global weights in a multi-host job. On one host, return None to average snapshots."""
+        """Return a copy of the global weights for evaluation, or None on one host, which averages the local models."""
         if self.job.hosts is None or not self.delivery.complete:
             return None
         return self.base.to("cpu", self.flat.vector.dtype, copy=True)
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether all training workers on this host have published their weights since this global step."""
+        """Return whether each active worker on this host has shared a weight snapshot since global step `job_step`."""
         if self.job.hosts is None:
             return super().all_published(job_step)
         return self.view.all_published(job_step, on_host_of=self.me)
@@ -252,7 +254,7 @@ class AsyncDiLoCo(PeerExchange):
     # ---- shutdown
 
     def _gets_weights_while_it_stays(self) -> bool:
-        """Return whether this worker is refetching the global weights. If so, it must still join the shutdown."""
+        """Return whether this worker is refetching the global weights, which it keeps doing while its peers finish."""
         return self.status.state == State.JOINING and self._had_global_weights
 
     def _stay(self, timeout_s: float) -> None:
@@ -271,7 +273,7 @@ class AsyncDiLoCo(PeerExchange):
         self.delivery.close()
 
     def _leave(self, timeout_s: float) -> bool:
-        """Send the last updates and load the global weights. Return whether this worker reports the final model."""
+        """Send the last updates and load the global weights. Return True if elected to output the final model."""
         self._send_last_packets(final=False)
         shutdown = ShutdownProtocol(self.delivery, self.job, self._maintain, timeout_s)
         shard = self.job.shard

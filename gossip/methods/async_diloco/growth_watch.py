@@ -9,11 +9,12 @@ from collections import deque
 _PACKETS_IN_WINDOW = 4
 _NUM_WINDOWS = 6
 _GROWTH_THRESHOLD = 1.5
-"""Growth factor per window that indicates instability. A linear LR warm-up stays below it after three windows."""
+"""Training counts as unstable if the mean update magnitude keeps growing by this factor every four updates. A linear
+LR warm-up grows more slowly than that after its first twelve updates."""
 
 
 class UpdateGrowthMonitor:
-    """Tracks the magnitude of one block's outer updates, which include the error-feedback residual and momentum."""
+    """Detects exponential growth in the magnitude of outer updates, including their momentum and error feedback."""
 
     def __init__(self) -> None:
         self._window: list[float] = []

@@ -1,4 +1,4 @@
-"""Offloads a block's outer optimizer state to host memory between updates."""
+"""Offloads DiLoCo's outer optimizer state to host memory between updates, to save GPU memory."""
 
 from __future__ import annotations
 

@@ -19,10 +19,10 @@ _MIN_POLL_S, _MAX_POLL_S = 0.001, 0.1
 
 
 class ShutdownProtocol:
-    """Runs one worker's shutdown after it has created its last packets.
+    """Delivers a worker's last weight updates, and takes part in electing the worker that outputs the final model.
 
     Args:
-        exchange: runs one round of the delivery protocol.
+        exchange: sends and receives pending messages without blocking. It is called repeatedly while waiting.
         timeout_s: how long to wait for an unresponsive peer.
     """
 
@@ -40,10 +40,10 @@ class ShutdownProtocol:
         self._final_model_per_host = job.elastic and self._finished_all_steps
 
     def run(self, decided: bool | None = None) -> bool:
-        """Run the shutdown, and return whether this worker holds the final model.
+        """Run the shutdown, and return whether this worker was elected to output the final model.
 
         Args:
-            decided: the election result, if another shard of this worker has already determined it.
+            decided: with a sharded model, the result from shard 0, which the other shards adopt without an election.
         """
         self._status.become_leaving()
         if not self._wait_until(self._has_delivered_to_all):
@@ -62,7 +62,7 @@ class ShutdownProtocol:
             holds_final_model = bool(self._holds_final_model(allow_undecided=False))
         if holds_final_model:
             self._status.set_final_model(FinalModel.HELD)
-            self._wait_until(lambda: not self._candidate_peers())  # the peers' last packets may still arrive
+            self._wait_until(lambda: not self._candidate_peers())  # keep applying peers' last updates until they exit
         else:
             self._status.become_gone()
         return holds_final_model
@@ -87,20 +87,20 @@ class ShutdownProtocol:
         return [peer for peer in self._channels.expected() if peer.valid]
 
     def _has_delivered_to_all(self) -> bool:
-        """Return whether all peers have read this worker's packets, and all finished peers have the same weights."""
+        """Return whether all peers have read this worker's updates, and all finished peers have the same weights."""
         return all(map(self._has_delivered_to, self._peers()))
 
     def _has_delivered_to(self, peer: Channel) -> bool:
         if not self._finished_all_steps or peer.status.finish != StopReason.ALL_STEPS_DONE:
             return self._delivery.has_delivered(peer)
-        # A peer that holds the final model is already in sync with this worker, and may have stopped reading.
+        # The peer elected to output the final model already has this worker's updates, and may have stopped reading.
         return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
     def _may_hold_final_model(self, worker_id: WorkerId) -> bool:
         return not self._final_model_per_host or self._transport.same_host(self._transport.me, worker_id)
 
     def _candidate_peers(self) -> list[Channel]:
-        """Return the peers that might hold the final model instead of this worker."""
+        """Return the remaining peers that are eligible to output the final model."""
         return [
             peer
             for peer in self._peers()
@@ -108,14 +108,13 @@ class ShutdownProtocol:
         ]
 
     def _holds_final_model(self, allow_undecided: bool) -> bool | None:
-        """Return whether this worker is elected to hold the final model: the lowest rank once no peer is training.
+        """Return whether this worker outputs the final model, which the lowest rank does once no peer is training.
 
         Args:
-            allow_undecided: whether to return None while the result depends on a peer that is joining or has not
-                decided.
+            allow_undecided: whether to return None while a peer is still joining or a lower rank is still leaving.
         """
         transport = self._transport
-        # Read the peers' states before their election results, so that a winner that exits in between is not missed.
+        # Read who is alive before reading who has claimed the final model, or a peer could claim it and exit unseen.
         states = {peer.member: peer.state() for peer in self._candidate_peers()}
         for worker_id in filter(self._may_hold_final_model, transport.members()):
             status = transport.status_of(worker_id)

@@ -25,15 +25,15 @@ _SLOTS_PER_MODEL_COPY = 128
 _PAGE_BYTES = 4096
 _SMALL_SLOT_BYTES, _MAX_SLOT_BYTES = 256 << 10, 32 << 20
 _PACKET_LOG_FRACTION = 0.25
-"""Typical memory for unacknowledged packets, as a fraction of the model size."""
+"""Typical memory for updates that are kept for retransmission, as a fraction of the model size."""
 _MIN_ORTHOGONAL_PERIOD = 6
-"""Minimum automatic period, in steps, with orthogonalization. Shorter periods cost more without lowering the loss."""
+"""Minimum steps between orthogonalized outer updates with `period="auto"`. Fewer cost time without lowering loss."""
 _EFFECTIVE_LR_COEFFICIENT = 0.6
 """The effective outer LR, lr / (1 - momentum), is this times sqrt(workers), since averaging shrinks noisy updates."""
 _MOMENTUM_HORIZON, _MAX_MOMENTUM = 16, 0.65
 """Outer momentum is chosen to average over about 16 local steps, but capped because high momentum delays updates."""
 _MAX_AUTO_OUTER_LR = 0.9
-"""Cap on the automatic outer learning rate. Higher rates overshoot where local steps already reach the minimum."""
+"""Cap on `outer_lr="auto"`. If local steps already reach the loss minimum, a larger outer step would overshoot it."""
 _MAX_COMPENSATING_MOMENTUM = 0.5
 """With many workers, momentum is raised up to this value to make up for the cap on the outer learning rate."""
 
@@ -79,7 +79,7 @@ class AsyncDiLoCoConfig(MethodConfig):
 
     @property
     def first_period(self) -> int:
-        """The initial communication period, which is also used for cost estimates and simulations."""
+        """Local steps between outer updates before any auto-tuning. Cost estimates and simulations also use it."""
         return INITIAL_PERIOD if self.period == "auto" else self.period
 
     @property
@@ -91,7 +91,7 @@ class AsyncDiLoCoConfig(MethodConfig):
 
     @property
     def shortest_period(self) -> int:
-        """The period that `period="auto"` selects on a fast network."""
+        """The number of local steps between outer updates that `period="auto"` selects on a fast network."""
         return _MIN_ORTHOGONAL_PERIOD if self.orthogonalizes else INITIAL_PERIOD
 
     def rule(self, period: float, workers: int) -> OuterRule:
@@ -132,7 +132,7 @@ class AsyncDiLoCoConfig(MethodConfig):
         )
 
     def blocks_of(self, dimension: int) -> int:
-        """Always use the maximum block count, which here only sets how many messages to a peer can be in flight."""
+        """Return the maximum, since the transport allows one in-flight message per peer for each block counted here."""
         return MAX_BLOCKS
 
     def message_slots(self, dimension: int) -> int:
@@ -144,21 +144,21 @@ class AsyncDiLoCoConfig(MethodConfig):
         return self.message_slots(dimension)
 
     def copies(self, dimension: int) -> float:
-        """Return the memory overhead in model sizes: global weights, optimizer state, packet log and send buffers."""
+        """Return extra memory in multiples of the model size: global weights, optimizer state and message buffers."""
         optimizer_copies = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
         return 1 + optimizer_copies + _PACKET_LOG_FRACTION + self.message_slots(dimension) / MAX_BLOCKS
 
     def copies_on_device(self, dimension: int) -> float:
-        """Only the global weights must be on the device."""
+        """Return the extra device memory in multiples of the model size: one copy, for the global weights."""
         return 1.0
 
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
-        """Return the bytes of one update of all blocks. The last `buffers` elements are module buffers."""
+        """Return the compressed size of a full-model update of `dimension` elements, `buffers` of them unquantized."""
         bits = 1 if self.bits == "auto" else self.bits
         return round_bytes(split_into_blocks(dimension - buffers, buffers), bits, dtype)
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return an idealized schedule for analysis: staggered updates without momentum or compression."""
+        """Describe the method for mixing-matrix analysis: workers send in turn, without momentum or compression."""
         period, rows = self.first_period, worker_rows(workers)
         outer_lr = 1.0 if self.outer_lr == "auto" else self.outer_lr
         return [

@@ -53,11 +53,11 @@ def find_hidden_matrices(flat: FlatParameters) -> list[Matrix]:
 
 
 class OuterStep:
-    """The outer optimizer for one block, with its momentum and error-feedback residual in host memory.
+    """DiLoCo's outer optimizer for one slice of the weights. Momentum and error feedback are kept in host memory.
 
     Args:
-        block: the block's slice of the parameters.
-        matrices: the hidden-layer matrices of the whole model, sorted by offset.
+        block: the slice of the flattened parameters that this optimizer updates.
+        matrices: locations of all hidden-layer weight matrices in the flattened parameters, sorted by offset.
     """
 
     def __init__(self, block: slice, matrices: Sequence[Matrix], device: torch.device) -> None:
@@ -70,7 +70,7 @@ class OuterStep:
         self._non_matrix_slices = [
             slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop
         ]
-        # One vector suffices with orthogonalization: matrices use only momentum, other tensors only error feedback.
+        # With orthogonalization, one buffer holds both the matrices' momentum and the other tensors' error feedback.
         self._host_states = [HostVector(self._length, device)]
 
     @contextlib.contextmanager
@@ -80,7 +80,8 @@ class OuterStep:
         The `with` body must compress the update and leave the compression error in `values`, for error feedback.
 
         Args:
-            retained_fraction: the expected fraction of an update that survives compression.
+            retained_fraction: expected factor by which quantization shrinks an update. Orthogonalized updates are
+                divided by it to compensate.
         """
         if rule.momentum and not rule.orthogonalize and len(self._host_states) == 1:
             self._host_states.append(HostVector(self._length, self._device))

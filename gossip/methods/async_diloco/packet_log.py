@@ -1,4 +1,4 @@
-"""Tracks which packets were applied to a block of the global weights, and buffers recent packets for relaying."""
+"""Tracks which compressed updates (packets) a worker has applied, and keeps recent ones to resend to its peers."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ class PacketLog:
         limit: maximum total size of the buffered packets, in bytes.
 
     Attributes:
-        has_block: whether the worker has this block of the global weights. If not, `streams` describes its old copy.
-        total_applied: total number of packets applied.
+        has_block: False while the block is being fetched from a peer. The log then still describes the old weights.
+        total_applied: number of updates applied, summed over all senders.
     """
 
     def __init__(self, limit: int) -> None:
         self._max_bytes = limit
         self.streams: dict[PacketOrigin, PacketStream] = {}
-        self.edition = 0  # version of this worker's copy of the block
+        self.edition = 0  # incremented whenever this worker reinitializes or refetches the weight block
         self.has_block = False
         self.total_applied = 0
         self.kept_bytes = 0
@@ -57,9 +57,9 @@ class PacketLog:
         return self.streams[origin]
 
     def begin(self, checksum: int) -> None:
-        """Start a new log that records the initial weights' checksum as a dummy, already evicted packet.
+        """Reset the log, and record the initial weights as an update from a dummy sender whose ID is their checksum.
 
-        A worker with different initial weights lacks that packet and cannot get it, which forces a resynchronization.
+        A worker with different initial weights appears to have missed that update, so it refetches the full weights.
         """
         self.streams = {
             PacketOrigin(_NO_RANK, *divmod(checksum % _UINT32_RANGE**2, _UINT32_RANGE)): PacketStream(added=1)
@@ -80,14 +80,14 @@ class PacketLog:
         return True
 
     def record_direct_update(self, origin: PacketOrigin) -> None:
-        """Count an update made while this worker had no peers. It is not buffered, so it can never be relayed."""
+        """Advance the sequence number for an unsent update made without peers, so later peers must fetch weights."""
         stream = self.stream(origin)
         while stream.buffered_packets:
             self._evict_oldest(stream)
         stream.added += 1
 
     def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
-        """Switch to the packet log that came with a peer's weights. Return the packets that those weights lack."""
+        """Replace this log with a peer's after loading its weights. Return buffered updates to reapply to them."""
         old_streams = self.streams
         self.streams = {
             origin: PacketStream(applied_count, deque(buffered_packets))

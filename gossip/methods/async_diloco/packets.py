@@ -27,8 +27,8 @@ class Header(NamedTuple):
 
     share: float  # averaging weight: 1 / the number of training workers when the update was created
     planes: int  # quantization bits per parameter
-    final: bool  # the sender has finished training, so its module buffers count towards the final model
-    rotation: int = 0  # selects the random rotation before 1-bit quantization; a second bit uses the next index
+    final: bool  # True for the sender's last update, whose module buffers are averaged into the final model
+    rotation: int = 0  # seed of the random rotation applied before sign quantization; bit 2 uses this seed + 1
 
     @classmethod
     def of(cls, packet: Tensor) -> Header:
@@ -39,7 +39,7 @@ class Header(NamedTuple):
 
 
 class PacketPayload(NamedTuple):
-    """Views of a packet's payload: buffers [n], scales [planes, groups] and signs [planes, parameters / 8]."""
+    """Views into a compressed update: module buffers [n], scales [bits, groups], packed signs [bits, numel / 8]."""
 
     buffers: Tensor
     scales: Tensor
@@ -62,7 +62,7 @@ class Matrix(NamedTuple):
 
 
 class Block(NamedTuple):
-    """The slices of the flat vector that one packet covers: a range of parameters and a range of module buffers."""
+    """A part of the flattened model that is sent as one message: a parameter slice and a module buffer slice."""
 
     parameters: slice
     buffers: slice
@@ -79,7 +79,7 @@ class Block(NamedTuple):
         return _HEADER_STRUCT.size + self.buffer_count * dtype.itemsize + bits * compressed_bytes(self.parameter_count)
 
     def body(self, packet: Tensor, bits: int, dtype: torch.dtype) -> PacketPayload:
-        """Return views of a packet's payload. The packet may be on any device."""
+        """Split a compressed update's bytes, on any device, into views of its module buffers, scales and signs."""
         scale_bytes = bits * count_groups(self.parameter_count) * SCALE_DTYPE.itemsize
         sizes = [_HEADER_STRUCT.size, self.buffer_count * dtype.itemsize, scale_bytes, bits * self.parameter_count // 8]
         _, buffers, scales, signs = torch.split(packet, sizes)
@@ -92,7 +92,7 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
     Args:
         parameters: number of parameter elements at the start of the vector; a multiple of 8.
         buffers: number of module buffer elements after the parameters.
-        matrices: the hidden-layer matrices. Each must start at a multiple of 8.
+        matrices: locations of the weight matrices to keep whole. Each must start at a multiple of 8.
     """
     num_blocks = _count_blocks(parameters)
     bounds = [0]
@@ -101,7 +101,7 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
         for matrix in matrices:
             if matrix.start < bound < matrix.stop:
                 bound = matrix.start if bound - matrix.start < matrix.stop - bound else -(-matrix.stop // 8) * 8
-        # Avoid tiny blocks, because the bandwidth measurement and the packet buffers are sized from the smallest one.
+        # Skip a boundary that would leave a tiny block: buffer limits and bandwidth timing use the smallest block size.
         if min(bound - bounds[-1], parameters - bound) > parameters / num_blocks / 4:
             bounds.append(bound)
     bounds.append(parameters)
@@ -118,7 +118,7 @@ def _count_blocks(parameter_numel: int) -> int:
 
 
 def split_large_matrices(matrices: Sequence[Matrix], parameters: int) -> Iterator[Matrix]:
-    """Split matrices larger than two blocks by rows, because a single packet that large would arrive too late."""
+    """Split by rows any matrix over twice the average message size, since its update would be stale on arrival."""
     max_numel = 2 * parameters // _count_blocks(parameters)
     for start, rows, columns in matrices:
         num_parts = -(-rows * columns // max_numel)
@@ -128,10 +128,10 @@ def split_large_matrices(matrices: Sequence[Matrix], parameters: int) -> Iterato
 
 
 def base_dtype(weights: torch.dtype) -> torch.dtype:
-    """Return the global weights' dtype. 16-bit sums would depend too much on the order in which packets arrive."""
+    """Return the global weights' dtype, at least float32: 16-bit sums depend too much on the order of updates."""
     return torch.promote_types(weights, torch.float32)
 
 
 def round_bytes(blocks: list[Block], bits: int, weights: torch.dtype) -> int:
-    """Return the total packet size for one update of all blocks."""
+    """Return the size in bytes of one compressed update of the whole model."""
     return sum(block.packet_bytes(bits, base_dtype(weights)) for block in blocks)

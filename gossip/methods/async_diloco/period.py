@@ -1,4 +1,4 @@
-"""Schedules block updates, and adapts the communication period and bit width to the network bandwidth."""
+"""Decides when each part of the weights is sent, and adapts the send interval and bit width to the bandwidth."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery
 _log = logging.getLogger("gosgd")
 
 INITIAL_PERIOD = 10
-"""Period in steps that `auto` uses, with one-bit quantization, until the bandwidth has been measured."""
+"""Local steps between outer updates with `period="auto"`, until the network bandwidth has been measured."""
 _MAX_TWO_BIT_PERIOD = 8
-"""Longest period, in steps, that uses 2-bit updates. Beyond it, 1-bit updates sent twice as often train better."""
+"""Use 2-bit updates only if they can be sent every this many steps. Otherwise, 1 bit twice as often trains better."""
 _TARGET_UTILIZATION = 0.9
 """Target network utilization with `period="auto"`."""
 _JOIN_UTILIZATION = 0.45
 """Target network utilization while a remote worker joins, which leaves bandwidth for sending it the global weights."""
 _MAX_DELAY_FRACTION = 0.25
-"""Maximum transfer time of a block, as a fraction of the period. Longer delays can make training oscillate."""
+"""Limit on a message's transfer time, as a fraction of the sync period. Staler updates can make training oscillate."""
 _STEP_HISTORY_SIZE = 15
 _MAX_PAUSE_PERIODS = 2
-"""Maximum number of periods for which a worker stops sending while its initial backlog drains."""
+"""Longest pause in sending to drain the messages queued at startup, in transfer times of a full-model update."""
 
 
 class BlockSchedule:
-    """Round-robin schedule that sends each block once per period, spaced in proportion to the block sizes.
+    """Sends the blocks (slices) of the weights round-robin, spreading the traffic evenly over each sync period.
 
-    Workers start at different blocks, so the updates to any one block are spread over the period.
+    Each rank starts at a different block, so that the workers do not all update the same weights at once.
     """
 
     def __init__(self, block_sizes: Sequence[int], rank: int, workers: int) -> None:
@@ -46,10 +46,10 @@ class BlockSchedule:
         self._periods_until_next = start - position
 
     def after_step(self, period: float) -> list[int]:
-        """Return the blocks that are due after one more step. The period may change from step to step."""
+        """Return the indices of the weight blocks to send at this step, so that each is sent every `period` steps."""
         self._periods_until_next -= 1 / period
         due_blocks = []
-        while self._periods_until_next < 1e-9:  # rounding must not delay a block by a step
+        while self._periods_until_next < 1e-9:  # tolerance for floating-point error in the countdown
             due_blocks.append(self._next_block)
             self._periods_until_next += self._size_fractions[self._next_block]
             self._next_block = (self._next_block + 1) % len(self._size_fractions)
@@ -59,11 +59,12 @@ class BlockSchedule:
 class PeriodController:
     """Adapts one worker's communication period and bit width to the measured step time and bandwidth.
 
-    Each worker publishes its packets' transfer time, and all workers use the maximum.
+    Each worker shares how long its updates take to transfer, and all workers adapt to the slowest transfer.
 
     Args:
-        wanted, wanted_bits: the `period` and `bits` options.
-        packet_bytes: the size of each block's one-bit packet.
+        wanted: the user's number of local steps between outer updates, or "auto".
+        requested_bits: the user's number of quantization bits per parameter, or "auto".
+        packet_bytes: the size of each weight block's update at one bit per parameter.
     """
 
     def __init__(
@@ -84,19 +85,19 @@ class PeriodController:
         self._link_overloaded = False
         self._unmeasured_steps = 0
         self._pause_steps = 0.0
-        self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted  # the current communication period
+        self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted  # local steps between outer updates
         self.bits = 1 if requested_bits == "auto" else requested_bits
 
     @property
     def is_sending_paused(self) -> bool:
-        """Whether sending is paused to drain the packets that were queued before the bandwidth was known.
+        """Whether sending is paused to drain the updates that piled up before the bandwidth was measured.
 
-        Without a pause, only the spare 10% of the bandwidth would drain the backlog, which takes ten times as long.
+        Regular updates use 90% of the bandwidth, so draining the queue without a pause would take ten times as long.
         """
         return self._pause_steps >= 1
 
     def after_step(self, now: float, shortest_period: int) -> None:
-        """Time a step, and update the period and bit width. `shortest_period` is the minimum useful period."""
+        """Time a step, and retune the sync period and bit width. An automatic period is at least `shortest_period`."""
         previous_time, self._last_step_time = self._last_step_time, now
         if previous_time is None:
             return
@@ -116,7 +117,7 @@ class PeriodController:
         utilization = min(self._target_utilization, _JOIN_UTILIZATION) if peer_is_joining else self._target_utilization
         one_bit_period = transfer_s / utilization / step_s
         if self._requested_period == "auto":
-            # Send at most once per step of the slowest worker, since its unread packets can only be buffered briefly.
+            # The slowest worker reads messages only between its steps. Sending more often would overflow the buffers.
             slowest_step_s = max((peer.status.step_s for peer in peers), default=0.0)
             min_period = max(shortest_period, slowest_step_s / step_s)
             self._choose_bits(one_bit_period, max(min_period, _MAX_TWO_BIT_PERIOD))
@@ -142,7 +143,7 @@ class PeriodController:
         )
 
     def _update_pause(self, transfer_steps: float) -> None:
-        """Start or count down the sending pause. `transfer_steps` is the transfer time of one period's packets."""
+        """Update how long to pause sending to drain the queue, if a full-model update takes `transfer_steps` steps."""
         backlog_steps = self._unmeasured_steps * (transfer_steps / self.steps - 1)
         self._pause_steps = max(self._pause_steps - 1, min(backlog_steps, _MAX_PAUSE_PERIODS * transfer_steps))
         self._unmeasured_steps = 0

@@ -19,7 +19,7 @@ class PacketOrigin(NamedTuple):
 
     rank: int
     generation: int  # the worker's restart count
-    edition: int  # version of the worker's copy of the weight block
+    edition: int  # incremented when the worker replaces its global weights, which restarts the numbering
 
     @property
     def member(self) -> WorkerId:
@@ -30,25 +30,25 @@ class BlockRequest(IntEnum):
     """What a worker requests from a peer for one weight block."""
 
     PACKETS = 0
-    """The sender has the block and requests any packets that it is missing."""
+    """The worker has these weights, and requests only the compressed updates that it is missing."""
     NOTHING = 1
-    """The sender will request the block later."""
+    """The worker lacks these weights but will fetch them later, so the peer need not keep updates for it."""
     KEEP = 2
-    """The sender is fetching the block from another peer, so the receiver should keep buffering packets."""
+    """The worker is fetching these weights elsewhere, so the peer should keep the updates that it may need next."""
     BASE = 3
-    """The sender requests the receiver's copy of the block."""
+    """The worker requests the peer's uncompressed copy of these global weights."""
 
 
 class PacketCounts(NamedTuple):
     """How far a worker has processed the updates from one sender."""
 
     added: int = 0  # sequence number of the last applied update
-    dropped: int = 0  # sequence number of the last update evicted from the relay buffer
+    dropped: int = 0  # updates up to this sequence number have been freed, so they can no longer be resent
     relay: bool = False  # asks peers to forward these updates, because their sender no longer delivers them directly
 
 
 class Packet(NamedTuple):
-    """A compressed update with its origin and sequence number."""
+    """A compressed weight update, with the ID of the worker that created it and its sequence number."""
 
     block: int
     origin: PacketOrigin
@@ -60,7 +60,7 @@ class BlockReport(NamedTuple):
     """A worker's acknowledgements and requests for one weight block. Each report supersedes the previous one."""
 
     block: int
-    edition: int  # block version, incremented whenever the worker requests the block or restarts from its local copy
+    edition: int  # incremented whenever the worker refetches or reinitializes this weight block
     need: BlockRequest
     complete: bool  # the worker has all weight blocks, so it can send them to joining peers
     closed: bool  # the worker will create no more updates
@@ -75,8 +75,8 @@ class BaseBlock(NamedTuple):
     """A block of the global weights, together with the sender's log of applied updates."""
 
     block: int
-    edition: int  # the block version from the request, used to detect stale replies
-    streams: dict[PacketOrigin, tuple[int, list[Bytes]]]  # per sender: applied update count and buffered updates
+    edition: int  # echoed from the request, so that the receiver can ignore replies to earlier requests
+    streams: dict[PacketOrigin, tuple[int, list[Bytes]]]  # per sender: (number applied, updates kept for resending)
     data: Bytes
 
 

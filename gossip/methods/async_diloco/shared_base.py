@@ -1,4 +1,4 @@
-"""Connects the global weights on the device to the delivery protocol, which handles only bytes in host memory."""
+"""Connects `BaseWeights` (tensors on the device) to `Delivery`, which broadcasts updates as bytes in host memory."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from gosgd.gossip.weights.tensor_pieces import checksum
 
 _log = logging.getLogger("gosgd")
 _SMALL_MODEL_LOG_BYTES, _SMALL_MODEL_LOG_PACKETS = 64 << 20, 1024
-"""Buffered updates normally use at most the model's size. Small models get up to 64 MiB or 1024 updates per block."""
+"""Updates kept for retransmission may use as much memory as the model. For small models, that limit is raised to
+64 MiB or 1024 updates, whichever is smaller."""
 
 
 class SharedBase:
     """Keeps a worker's global weights in sync with its peers. Only `begin` and `finish` synchronize the GPU.
 
     Args:
-        approve: divergence check that returns whether a packet with scales of this magnitude may be sent.
+        approve: gets the RMS of an update's quantization scales, and returns False to drop a diverged update.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class SharedBase:
                 min(_SMALL_MODEL_LOG_BYTES // num_blocks, _SMALL_MODEL_LOG_PACKETS * packet_bytes),
             ),
             requests=1
-            + transport.blocks * slot_bytes * num_blocks // base.nbytes,  # enough to keep a peer's channel full
+            + transport.blocks * slot_bytes * num_blocks // base.nbytes,  # enough to fill all in-flight buffers
         )
 
     def _write_back_block(self, block: int) -> None:
@@ -76,7 +77,7 @@ class SharedBase:
         self.delivery.begin(int(checksum(self.weights.vector)))
 
     def send(self, block: int, header: Header, rule: OuterRule) -> None:
-        """Create a block's outer update. On a GPU, it is applied and sent once its copy to the host completes."""
+        """Compress a weight block's outer update. On a GPU, it is applied and sent after its copy to host memory."""
         packet = self.weights.make_packet(block, header, rule)
         self._write_back_block(block)
         self._completions.add(self.backend.record(), partial(self._send_unless_diverged, block, packet))
@@ -107,7 +108,7 @@ class SharedBase:
         self.delivery.exchange(now)
 
     def finish(self) -> None:
-        """Wait for the device to finish all pending local packets, and apply them."""
+        """Wait for the device to finish compressing this worker's pending updates, and apply them."""
         self._completions.finish()
 
     def reset_weights(self) -> None:
@@ -116,7 +117,7 @@ class SharedBase:
             self.weights.reset_weights(block)
         self._flat.write_back()
 
-    # ---- called by the delivery protocol
+    # ---- callbacks through which `Delivery` reads and updates the global weights
 
     def add(self, block: int, packet: Bytes) -> None:
         self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))

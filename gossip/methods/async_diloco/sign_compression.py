@@ -23,20 +23,20 @@ from torch import Tensor
 
 GROUP_SIZE = 512
 _GROUP_SIZES = GROUP_SIZE, 64, 8
-"""Quantization group sizes. The smaller sizes cover the remainder at the end of a vector."""
+"""Number of values that share a quantization scale. The smaller sizes cover the remainder at the end of a vector."""
 SCALE_DTYPE = torch.bfloat16
 NUM_ROTATIONS = 4096
 """Number of distinct random rotations that can be applied before quantization."""
 _CPU_CHUNK_NUMEL = 1 << 19
-"""Smaller chunks add PyTorch dispatch overhead, and larger chunks do not fit in the CPU cache."""
+"""Elements quantized at a time on a CPU. Fewer add dispatch overhead, and more do not fit in the cache."""
 _GPU_CHUNK_NUMEL = 1 << 23
-"""On a GPU, smaller chunks need more kernel launches, and larger chunks need more memory."""
+"""Elements quantized at a time on a GPU. Fewer need more kernel launches, and more need more memory."""
 _SIGN_BIT = -(1 << 31)
 _FLOAT32_ONE_BITS = 0x3F800000
 
 
 class QuantizationChunk(NamedTuple):
-    """A chunk of equal-sized quantization groups, at element offset `start` and group offset `first_group`."""
+    """A slice of a vector that is quantized in one call: `groups` runs of 8 * `width` values, each with one scale."""
 
     start: int
     first_group: int
@@ -79,7 +79,7 @@ def compressed_bytes(length: int) -> int:
 
 
 def retained_fraction(bits: int) -> float:
-    """Return the expected fraction of a Gaussian vector that survives `bits` rounds of residual sign quantization."""
+    """Return the fraction of a Gaussian vector's squared norm that remains after quantization to `bits` sign bits."""
     return 1 - (1 - 2 / math.pi) ** bits
 
 
@@ -89,11 +89,11 @@ def _hadamard(size: int) -> Tensor:
 
 
 class SignCompression:
-    """Quantizes and dequantizes float32 chunks on one device. Any integer `rotation` selects a random rotation.
+    """1-bit quantizer for float32 tensors. Each group of values is first randomly rotated if that lowers its error.
 
     Attributes:
-        skips_unrotated_groups: whether `expand` transforms only the rotated groups. Off on GPUs, where `nonzero`
-            synchronizes.
+        skips_unrotated_groups: whether dequantization computes the inverse rotation only for the groups that need it.
+            False on GPUs, where selecting them with `nonzero` would synchronize.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -106,7 +106,7 @@ class SignCompression:
         self._sign_flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)
 
     def compress(self, values: Tensor, rotation: int, scales: Tensor, signs: Tensor) -> None:
-        """Write each group's signs and optimal scale, and leave the quantization residual in `values`."""
+        """Quantize `values` into the outputs `signs` and `scales`, and overwrite it with the quantization error."""
         rotated = self._hadamard_transform(values * self._sign_flips_for(values, rotation))
         plain_scales = values.abs().mean((1, 2), keepdim=True)
         rotated_scales = rotated.abs().mean((1, 2), keepdim=True).mul_(values[0].numel() ** -0.5)
@@ -136,7 +136,7 @@ class SignCompression:
         return self._sign_flips.narrow(0, rotation % NUM_ROTATIONS, values[0].numel()).view(8, -1)
 
     def _hadamard_transform(self, values: Tensor) -> Tensor:
-        """Multiply each group by the Hadamard matrix of its length, the Kronecker product of two small ones."""
+        """Apply a Hadamard transform to each `values[i]`, as two small matmuls (a Kronecker factorization)."""
         num_groups, numel = len(values), 8 * values.shape[2]
         rows = 16 if numel == GROUP_SIZE else 8  # a near-square Kronecker factorization needs the fewest FLOPs
         grid = values.view(num_groups, rows, numel // rows)

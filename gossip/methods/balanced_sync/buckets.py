@@ -1,8 +1,8 @@
 """Bucketed gradient all-reduce that overlaps with the backward pass.
 
 DistributedDataParallel is unsuitable: it needs a backward pass on every rank, and a failed all-reduce destroys the
-local gradient. Here the local gradient stays in `parameter.grad` until the result is committed, so after a worker
-failure the survivors compute only the missing samples.
+local gradient. Here the local gradient stays in `parameter.grad` until all workers confirm the all-reduce, so after a
+worker failure the survivors recompute only the failed worker's samples.
 """
 
 from __future__ import annotations

@@ -16,17 +16,17 @@ from typing import NamedTuple
 
 
 class CommitState(NamedTuple):
-    """A worker's position in the commit protocol, which is all-gathered when a new process group forms."""
+    """Records which gradient all-reduces a worker has applied. Workers compare this when a new process group forms."""
 
     in_job: bool  # True once synced with a process group; False for freshly initialized or checkpointed state
     steps: int
-    sums: int  # all-reduces committed since the last optimizer step, which may have several backward passes
-    committed: str  # ID of the last committed all-reduce; workers with the same ID have the same state
-    pending: str | None = None  # ID of an all-reduce that has completed locally but is not committed yet
+    sums: int  # all-reduces applied since the last optimizer step, one per synchronized backward pass
+    committed: str  # ID of the last applied all-reduce; workers with the same ID have the same training state
+    pending: str | None = None  # ID of an all-reduce that finished here, but may have failed on other workers
 
     @property
     def progress(self) -> tuple[bool, int, int]:
-        """Sort key for finding the most advanced worker. A running job takes priority over any checkpoint."""
+        """Sort key for choosing whose state to copy. Workers already training outrank any that loaded a checkpoint."""
         return self.in_job, self.steps, self.sums
 
 
@@ -35,20 +35,20 @@ class CatchUpAction(Enum):
 
     CONTINUE = auto()
     COMMIT = auto()
-    """Commit the pending all-reduce result."""
+    """Apply the all-reduce result that this worker was holding back, because a peer has already applied it."""
     RECEIVE = auto()
     """Load the full training state from the most advanced worker."""
 
 
 class CommitTracker:
-    """Tracks one worker's pending and committed gradient all-reduces.
+    """Tracks which gradient all-reduces have only finished locally (pending), and which were applied (committed).
 
     Args:
         name: ID of the worker's initial state, unique among all workers.
     """
 
     def __init__(self, name: str, steps: int) -> None:
-        self.standing = CommitState(False, steps, 0, name)  # this worker's current commit state
+        self.standing = CommitState(False, steps, 0, name)
         self._group_id = ""
         self._all_reduce_count = 0
 
@@ -68,19 +68,19 @@ class CommitTracker:
         self.standing = state._replace(sums=state.sums + 1, committed=state.pending, pending=None)
 
     def discard(self) -> None:
-        """Drop the pending all-reduce, once it is known that no worker will commit it."""
+        """Forget the locally finished all-reduce, once it is known that no worker will apply its result."""
         self.standing = self.standing._replace(pending=None)
 
     def count_step(self, steps: int) -> None:
         self.standing = self.standing._replace(steps=steps, sums=0)
 
     def received(self, source: CommitState) -> None:
-        """Adopt the commit state of the worker whose training state was just loaded."""
+        """After loading a peer's training state, copy its step count and the ID of its last applied all-reduce."""
         self.standing = source._replace(pending=None)
 
 
 def reconcile(states: Sequence[CommitState]) -> tuple[int, list[CatchUpAction]]:
-    """Return the index of a new group's most advanced worker, and each worker's catch-up action."""
+    """Return the index of the worker that has trained furthest, and how each worker must catch up with it."""
     source_index = max(range(len(states)), key=lambda index: states[index].progress)
     most_advanced = states[source_index]
 

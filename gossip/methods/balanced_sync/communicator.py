@@ -48,7 +48,8 @@ class Communicator:
         nccl: Any = dist.ProcessGroupNCCL
         options = nccl_options(nccl.Options(), pg_options)
         options._timeout = timedelta(seconds=2 * timeout_s)
-        # Bound NCCL's waits, and disable lazy connection, which could block later. Both are read once per process.
+        # Set an NCCL timeout, and connect eagerly so that no later collective blocks to connect. These variables are
+        # read only once per process.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout_s)))
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
         with _temporary_env(_NCCL_ENV):  # `ProcessGroupNCCL` reads these variables in its constructor

@@ -1,4 +1,4 @@
-"""A full mesh of TCP connections for the small all-gather that commits each gradient all-reduce.
+"""A full mesh of TCP connections, over which workers confirm to each other that a gradient all-reduce succeeded.
 
 gloo passes each message through two extra threads, which adds milliseconds of latency when all CPUs are busy.
 """

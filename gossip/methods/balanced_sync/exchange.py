@@ -39,7 +39,7 @@ from gosgd.utils.errors import UserError
 _CHECKSUM_INTERVAL = 100
 """Steps between checksum comparisons of the workers' weights, since different GPUs may round updates differently."""
 _FINGERPRINT_SALT = 0x62616C616E636564
-"""Mixed into the model fingerprint, so that workers running another exchange method cannot join the job."""
+"""XORed into the model hash that workers compare on joining, so that workers using another method are rejected."""
 
 
 class BalancedSyncConfig(MethodConfig):
@@ -65,7 +65,7 @@ class BalancedSyncConfig(MethodConfig):
     publishes: ClassVar[bool] = False
 
     def exchanges(self, workers: int) -> Schedule:
-        """Model every step as an average of all workers, weighted by their shares of the batch."""
+        """For mixing-matrix analysis, describe each step as an average of all workers, weighted by local batch size."""
         ratio = None if isinstance(self.split, str) or len(self.split) != workers else tuple(self.split)
         return [SyncMixing("every step", Average(worker_rows(workers), CENTER, ratio), always=True)]
 
@@ -132,19 +132,19 @@ class BalancedSync(Exchange):
             self._membership, self._state, self._batch_splitter, self._on_gradient, self._on_state_loaded
         )
         self._timer = WorkTimer(device)
-        # Do not warn about tensors outside the flat vector: identical gradients keep them in sync on all workers.
+        # Silence the warnings about tensors that are never averaged: identical gradients already keep them in sync.
         self._runtime.added.harmless_reasons = {REASON_MODIFIED, OPTIMIZER_COPY, REASON_OUTSIDE_MODEL, REASON_UNFROZEN}
         self._sync_on_backward = True  # False inside `no_sync`
         self._all_reduce_queued = False
         self._has_local_gradient = False
         self._max_micro_batch: int | None = None
-        self._step_is_timed = False  # the first step includes data loading and compilation
+        self._step_is_timed = False  # do not time the first step, which includes loader startup and compilation
         self._weights_differ = False
         self._idle_ranks: set[int] = set()
         self.status.set_local_batch_size(0)
 
     def _open_transport(self) -> Transport:
-        """Open a transport that carries only worker status and quorum state, and no weight messages."""
+        """Open the channel for heartbeats and membership. It needs no weight buffers: gradients use gloo or NCCL."""
         job, spec = self.job, self._vector_spec()
         spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT_SALT, blocks=1, slot_bytes=8)
         if job.hosts is None:
@@ -178,7 +178,7 @@ class BalancedSync(Exchange):
     # ---- startup
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job and load the most advanced worker's state. Return whether that changed the step count.
+        """Join the job, and copy the state of the worker with the most steps. Return whether `steps` changed.
 
         If `interrupted` ends the wait, this worker has no weights, and `close` returns immediately.
         """
@@ -455,7 +455,7 @@ class BalancedSync(Exchange):
         self.flat.write_back()
 
     def stats(self) -> dict[str, float | None]:
-        """Return the local batch size, throughput, traffic, wait time, world size and number of groups formed."""
+        """Return the local batch size, throughput, traffic, wait time, world size and process groups formed so far."""
         return {
             "part": self.status.part,
             "speed": self._batch_splitter.samples_per_second(self.me.rank),
@@ -465,7 +465,7 @@ class BalancedSync(Exchange):
             "groups": self._reducer.groups,
         }
 
-    # ---- progress and consensus (every worker holds the consensus model)
+    # ---- progress and evaluation (no averaging is needed, because all workers have identical weights)
 
     @property
     def exchanges_further_tensors(self) -> bool:
@@ -519,13 +519,13 @@ class BalancedSync(Exchange):
         return self.leave(timeout_s, stay)
 
     def evaluates(self) -> bool:
-        """Return whether this worker is the lowest rank in its group, or on its host in an elastic job."""
+        """Return whether this worker runs evaluation: the lowest live rank does, on each host in an elastic job."""
         return self.me == next(filter(self.transport.evaluated_here, self._membership.members), None)
 
     # ---- shutdown
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job, without coordination if this worker has no weights, or is unstarted and `stay` is False."""
+        """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
         if self.status.state == State.JOINING or not (self.status.started or stay):
             self.abandon()
             return False

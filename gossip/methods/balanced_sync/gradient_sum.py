@@ -2,10 +2,10 @@
 
 Each attempt has the following phases. A `GroupBrokenError` in any phase starts a new attempt in a new process group.
 
-    form a group    if there is none: agree on a quorum, connect, and sync all workers' state
+    form a group    if there is none: agree on the set of live workers, connect, and sync their state
     compute         run the caller's forward and backward passes, all-reducing buckets as they become ready
     send            all-reduce the remaining buckets, and wait for all results
-    commit          all-gather every worker's `Report`; see commits.py
+    commit          confirm with an all-gather that every worker has the result, then set `.grad`; see commits.py
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ class GradientSum:
 
     Attributes:
         samples: number of samples that the local gradient contains; see `Report`.
-        covered_ranges: the ranges that some worker had already computed when the process group was formed.
-        outcome: metadata of the last committed all-reduce.
-        has_fresh_outcome: whether `outcome` comes from the current group, so that all its workers act on it together.
+        covered_ranges: after a failure, the sample indices whose gradients survive and need no recomputation.
+        outcome: all workers' sample counts, timings and used parameters in the last successful all-reduce.
+        has_fresh_outcome: False if the process group was re-formed since then, so not all workers act on `outcome`.
         waited_s: total time spent waiting for all-reduces.
         sent_bytes: gradient and buffer bytes sent in completed all-reduces.
     """
@@ -100,7 +100,7 @@ class GradientSum:
         self.sent_bytes = 0
 
     def start(self, name: str, steps: int, interrupted: Callable[[], bool]) -> None:
-        """Join a process group. `name` and `steps` identify the local state, which is used unless a peer is ahead."""
+        """Join a process group, and load a peer's state if it is ahead. `name` is a unique ID for the local state."""
         self.commits = CommitTracker(name, steps)
         self._interrupted = interrupted
         self._state.snapshot_buffers()
@@ -111,11 +111,11 @@ class GradientSum:
                 self._membership.abort_group(str(error))
 
     def run(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> None:
-        """All-reduce every parameter's gradient, retrying until the result is committed.
+        """All-reduce every parameter's gradient, retrying until it has succeeded on all surviving workers.
 
         Args:
             compute: accumulates gradients for this worker's remaining samples. It is called again after a failure.
-            report: returns the metadata of the local gradient.
+            report: returns this worker's compute time, batch size and weight checksum, which are all-gathered.
         """
         while True:
             try:
@@ -142,7 +142,7 @@ class GradientSum:
 
     @property
     def _should_admit_joiner(self) -> bool:
-        """Whether to re-form the group for a joining worker, which is possible only at a step's first all-reduce."""
+        """Whether to rebuild the process group now for a new worker. Never true midway through accumulation."""
         return self._joiner_waiting and self.commits.standing.sums == 0
 
     def overlap_next_pass(self) -> None:
@@ -152,7 +152,7 @@ class GradientSum:
         )
 
     def drop_gradient(self) -> None:
-        """Discard the local gradients, accumulators and buffer updates that have not been committed."""
+        """Clear the local gradients and metric totals, and undo module buffer changes since the last all-reduce."""
         for parameter in self.buckets.parameters:
             parameter.grad = None
         for total in self.totals:
@@ -249,7 +249,7 @@ class GradientSum:
     # ---- forming a new process group
 
     def _form_group(self) -> CatchUpAction:
-        """Form a process group and sync all workers' state. Return the catch-up action that this worker took."""
+        """Form a process group and bring all workers to the same training state. Return how this worker caught up."""
         commits = self.commits
         self._joiner_waiting = self.has_fresh_outcome = False
         group = self._membership.form_group(self._interrupted, commits.standing.steps)
@@ -271,7 +271,7 @@ class GradientSum:
             state = transfer_state(group, source_rank, state, receives=action is CatchUpAction.RECEIVE)
             if state is not None:
                 self._receive(state, commit_states[source_rank])
-                self.outcome = outcome  # kept so that this worker can later pass it on to another lagging peer
+                self.outcome = outcome  # a lagging peer may later need this all-reduce metadata from this worker
         group.barrier()
 
         self._membership.confirm()
@@ -295,7 +295,7 @@ class GradientSum:
                 f"this worker has run {self.commits.standing.sums} backward passes in the current step, but the other"
                 f" workers have run {source_commit.sums}; it must be restarted to rejoin them"
             )
-        # A compiled model runs its first backward pass before `start`. Keep that gradient if the weights are equal.
+        # A compiled model computes its first gradient before joining. It stays valid if the received weights match.
         if self.held or source_commit.steps != self.commits.standing.steps or not self._state.has_same_weights(state):
             self.drop_gradient()
         self._state.load_state_dict(state)

@@ -160,7 +160,7 @@ class QuorumGroup:
         self.waiting_since = time.monotonic()
         while True:
             thread.join(0.001)
-            done = future.done()  # read before syncing, so that the thread's final entries are still published
+            done = future.done()  # read first, so that the thread's last store keys are sent before returning
             local_records = {key: self._store.get(key) for key in self._store.list_keys() if key not in self._peer_keys}
             for key, value in self._peers.swap_records(local_records).items():
                 if key not in self._peer_keys:
@@ -249,7 +249,7 @@ class QuorumGroup:
                 return self._links.gather(own)
             except OSError as error:
                 self._failure_reason = str(error)
-            self._check_liveness()  # the liveness check may raise a more specific error
+            self._check_liveness()  # prefer an error that names the failed worker to the socket error
         raise GroupBrokenError(self._failure_reason)
 
     def barrier(self) -> None:
@@ -281,7 +281,7 @@ class QuorumGroup:
             _release_idle_backends()
 
     def wait(self, work: Any) -> None:
-        """Block the host until an operation completes. Its result is not known to be valid before that."""
+        """Block the CPU until a collective completes, even on NCCL, since a peer failure would corrupt its result."""
         self.waiting_since = time.monotonic()
         poll_work = _poll_nccl_work if work in self._pending_nccl_work else _poll_gloo_work
         while not self._failure_reason:
@@ -293,7 +293,7 @@ class QuorumGroup:
                     return
             except RuntimeError as error:
                 self._failure_reason = self._failure_reason or format_backend_error(error)
-            self._check_liveness()  # after a backend error, the liveness check may raise a more specific one
+            self._check_liveness()  # also after a backend error, to report which worker has failed
         raise GroupBrokenError(self._failure_reason)
 
     def _check_liveness(self) -> None:

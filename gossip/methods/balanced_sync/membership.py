@@ -45,10 +45,10 @@ _STOP_GRACE_S = 1.0
 """During a graceful shutdown, a worker waits this long for a process group in which to finish its step."""
 _NO_WEIGHTS_TIMEOUT_S = 20.0
 _MAX_FAILED_CONNECTIONS = 3
-"""Connection attempts for a new worker. Established workers get twice as many, so a faulty newcomer exits first."""
+"""Failed connections before a new worker exits. Workers already training get twice as many, so they outlast it."""
 _HEARTBEAT_INTERVAL_S = 0.2
 _MAX_CHECK_GAP_S = 0.5
-"""At most this much time between two checks counts against a peer's heartbeat, since this process may have paused."""
+"""Cap on the time that one check adds to a peer's silence, so that a pause of this process does not time peers out."""
 
 
 class StoppedError(RuntimeError):
@@ -56,7 +56,7 @@ class StoppedError(RuntimeError):
 
 
 class _TransportHeartbeats:
-    """Implements `failure_detector.HeartbeatSource` with the transport's liveness locks and heartbeat counters."""
+    """Gives the failure detector access to each worker's heartbeat counter, and to whether its process has exited."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -75,7 +75,7 @@ class _TransportHeartbeats:
 
 
 class _TransportQuorumPeers:
-    """Implements `quorum.QuorumPeers` with the transport and the failure detector."""
+    """Lets `QuorumProtocol` exchange membership proposals with the other workers, and check which are alive."""
 
     def __init__(self, transport: Transport, detector: FailureDetector[WorkerId]) -> None:
         self._transport = transport
@@ -86,7 +86,7 @@ class _TransportQuorumPeers:
         transport, worker_id = self._transport, seat.member
         liveness = self._detector.liveness(worker_id, seat.address)
         if liveness is not Liveness.ENDED and transport.is_local(worker_id) and not transport.reachable(worker_id):
-            return Liveness.UNREACHABLE  # a simulated partition
+            return Liveness.UNREACHABLE  # on the same host, this happens only in a simulated network partition
         return liveness
 
     def post(self, note: QuorumState) -> None:
@@ -116,7 +116,7 @@ class Membership:
 
     Attributes:
         group: the current process group, if any.
-        joining: the policy for workers that join without weights.
+        joining: decides whether a starting worker may use its local weights or must wait for a peer's.
     """
 
     def __init__(self, job: Job, transport: Transport, device: torch.device, silence_s: float, timeout_s: float):
@@ -142,7 +142,7 @@ class Membership:
         self.group: QuorumGroup | None = None
 
     def appear(self, has_state: bool) -> None:
-        """Announce this worker to its peers. `has_state` says whether training may continue from its local state."""
+        """Announce this worker to its peers. `has_state` is False if it needs a peer's weights before it can train."""
         self._protocol = QuorumProtocol(
             self._peers, QuorumEntry(self._transport.me, 0, self._detector.address), has_state
         )
@@ -150,21 +150,21 @@ class Membership:
 
     @property
     def quorum(self) -> Quorum:
-        """The quorum from which the current process group was formed."""
+        """The agreed list of workers in the current process group."""
         quorum = self._protocol.note.wish
         assert quorum is not None and self.group is not None
         return quorum
 
     @property
     def members(self) -> list[WorkerId]:
-        """The workers of the most recent fully synced process group that this worker knows of."""
+        """The workers of the latest known process group in which everyone had received the training state."""
         confirmed_quorum = self._protocol.note.confirmed
         return confirmed_quorum.members if confirmed_quorum else [self._transport.me]
 
-    # ---- forming a group
+    # ---- forming a process group
 
     def form_group(self, interrupted: Callable[[], bool], steps: int = 0) -> QuorumGroup:
-        """Wait for a quorum, and connect a process group of its workers.
+        """Wait until the live workers agree on the membership, then connect them in a new process group.
 
         Args:
             steps: this worker's current step count.
@@ -247,7 +247,7 @@ class Membership:
             time.sleep(_FAST_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
 
     def _startup_wait_reason(self, waited_s: float) -> str:
-        """Return a reason to wait while initial workers are starting, so that the first does not train alone."""
+        """Describe which workers or hosts are still starting, or return "". Waiting keeps one from training alone."""
         peer_states = self._peers.notes()
         if waited_s > RENDEZVOUS_TIMEOUT_S or any(
             state.confirmed for state in [self._protocol.note, *peer_states.values()]
@@ -263,12 +263,12 @@ class Membership:
         return "an answer from the other hosts" if self.joining.awaits_remote_peers() else ""
 
     def _shutdown_wait_reason(self, steps: int) -> str:
-        """Return a reason to wait if a peer is writing the final model, so that a straggler does not train alone."""
+        """Describe a peer that is writing the final model, or return "". A straggler must then wait, not train on."""
         for worker_id, state in self._peers.notes().items():
             if not self._reports_final_model(state):
                 continue
             if self._has_joined_quorum and steps + 1 >= self._view.status(worker_id).step:
-                continue  # this worker is only missing the last step, which it can repeat
+                continue  # this worker is at most one step behind the finished peer, so let it complete that step
             if self._view.status(worker_id).job_phase == JobPhase.OVER:
                 raise JobOverError(f"the other workers have ended the job without worker {self._transport.me.rank}")
             return f"worker {worker_id.rank} to end the job"
@@ -276,7 +276,7 @@ class Membership:
 
     def _reports_final_model(self, state: QuorumState) -> bool:
         """Return whether a peer has finished the job, or has been elected to write the final model."""
-        has_ended = self._peers.liveness(state.seat) is Liveness.ENDED  # before the status, to avoid a race
+        has_ended = self._peers.liveness(state.seat) is Liveness.ENDED  # read first: it may finish, then exit
         if self._view.status(state.seat.member).job_phase == JobPhase.OVER:
             return True
         return state.departure is not None and bool(state.departure.holds_model) and not has_ended
@@ -334,9 +334,9 @@ class Membership:
     # ---- shutdown
 
     def leave(self, steps: int, finished: bool, timeout_s: float) -> bool:
-        """Leave the job. Return True if no other worker keeps training and this worker must report the final model.
+        """Leave the job. Return True if no other worker keeps training and this worker must output the final model.
 
-        Connections stay open until that is decided, because peers may still be in their last collective.
+        Connections stay open until this method returns, because peers may still be in their last collective.
 
         Args:
             finished: whether this worker has taken all its steps.
@@ -350,7 +350,7 @@ class Membership:
         return is_last
 
     def _is_last_worker(self, quorum: Quorum | None, steps: int, finished: bool, timed_out: bool) -> bool | None:
-        """Return whether this is the last worker, or None if that still depends on a peer's decision."""
+        """Return whether this worker must output the final model, or None until its peers have left or trained on."""
         me = self._transport.me
         undecided = False
         for worker_id, state in self._peers.notes().items():

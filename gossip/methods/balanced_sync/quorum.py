@@ -27,15 +27,15 @@ class QuorumEntry(NamedTuple):
     """One worker of a quorum, the agreed set of workers for a process group."""
 
     member: WorkerId
-    attempt: int  # number of quorums that the worker has entered before, which makes every quorum unique
+    attempt: int  # number of process groups that the worker has left, which tells apart groups of the same workers
     address: tuple[str, int] | None = None  # where other hosts probe the worker's liveness; None on a single host
 
 
 class Quorum(NamedTuple):
-    """The workers of a process group, in group rank order. Later quorums have higher numbers."""
+    """The agreed workers of a process group, in rank order. `number` increases each time the group is re-formed."""
 
     number: int
-    seats: tuple[QuorumEntry, ...]  # one entry per worker
+    seats: tuple[QuorumEntry, ...]
 
     @property
     def members(self) -> list[WorkerId]:
@@ -50,17 +50,17 @@ class Departure(NamedTuple):
 
 
 class QuorumState(BaseModel):
-    """A worker's published protocol state. Each version replaces the last, so loss or duplication is harmless."""
+    """The membership state that a worker shares with its peers. It is always sent whole, so lost updates do no harm."""
 
     model_config = ConfigDict(frozen=True)
 
-    seat: QuorumEntry  # identifies the publishing worker
+    seat: QuorumEntry  # ID and address of the worker that this state describes
     has_state: bool = False  # whether training could continue from this worker's weights
-    wish: Quorum | None = None  # the quorum that the worker proposes or has entered
-    entered: bool = False  # whether all workers of the proposed quorum have agreed to it
-    awaits: tuple[WorkerId, ...] = ()  # workers that must finish their step before this worker can propose a quorum
-    confirmed: Quorum | None = None  # the latest known quorum whose workers all had the training state
-    unconfirmed: tuple[Quorum, ...] = ()  # later quorums that were entered, but are not known to have synced
+    wish: Quorum | None = None  # the worker's proposal for the members of its process group, kept once agreed
+    entered: bool = False  # whether all workers listed in `wish` have made the same proposal
+    awaits: tuple[WorkerId, ...] = ()  # peers that must finish their step before a new process group can form
+    confirmed: Quorum | None = None  # the latest process group in which all workers had received the training state
+    unconfirmed: tuple[Quorum, ...] = ()  # process groups agreed after `confirmed`, whose state sync may have failed
     records: tuple[tuple[str, str], ...] = ()  # rendezvous store entries for connecting the process group
     departure: Departure | None = None
 
@@ -70,23 +70,23 @@ class QuorumState(BaseModel):
 
 
 class QuorumPeers(Protocol):
-    """The quorum protocol's interface to the other workers."""
+    """Interface for sharing membership proposals with the other workers, and for checking which are alive."""
 
     def post(self, note: QuorumState) -> None:
-        """Publish this worker's protocol state, replacing the previous version."""
+        """Make this worker's `QuorumState` visible to its peers, replacing the previous version."""
 
     def notes(self) -> Mapping[WorkerId, QuorumState]:
-        """Return the latest known protocol state of every peer, including peers that have exited."""
+        """Return the latest `QuorumState` received from every peer, including peers that have exited."""
 
     def liveness(self, seat: QuorumEntry) -> Liveness:
-        """Return the failure detector's view of a peer."""
+        """Return whether a peer is responsive, hung, unreachable or has exited."""
 
 
 class QuorumProtocol:
-    """One worker's state machine for the quorum protocol.
+    """One worker's state machine for agreeing on a quorum: the set of workers in the next process group.
 
     Attributes:
-        wait_reason: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
+        wait_reason: text for the log that says whom the last `poll` was waiting for, or an empty string.
     """
 
     def __init__(self, others: QuorumPeers, seat: QuorumEntry, has_state: bool) -> None:
@@ -94,8 +94,8 @@ class QuorumProtocol:
         self._worker_id = seat.member
         self._excluded_workers: set[WorkerId] = set()
         self.wait_reason = ""
-        self.note = QuorumState(seat=seat, has_state=has_state)  # the state that this worker last published
-        # Learn the existing quorums first: after a restart, other hosts may still be training.
+        self.note = QuorumState(seat=seat, has_state=has_state)  # the membership state that peers can read
+        # Find out which process groups already exist: after a restart, other hosts may still be training.
         confirmed, unconfirmed = self._known_quorums(others.notes())
         self.change(confirmed=confirmed, unconfirmed=unconfirmed)
         others.post(self.note)
@@ -106,10 +106,10 @@ class QuorumProtocol:
             self.note = self.note.model_copy(update=fields)
             self._peers.post(self.note)
 
-    # ---- seeking a quorum
+    # ---- agreeing on the workers of the next process group
 
     def poll(self, wait_for_busy: bool = True) -> Quorum | None:
-        """Enter and return the proposed quorum if all its workers agree. Otherwise update the proposal.
+        """Return the next process group's members if all of them agree. Otherwise propose again and return None.
 
         Args:
             wait_for_busy: whether to wait for responsive workers that are still busy with a step or an evaluation.
@@ -124,7 +124,7 @@ class QuorumProtocol:
         return None
 
     def pass_over_dissenter(self) -> None:
-        """Exclude one worker that keeps proposing a different quorum, typically because it cannot reach all peers."""
+        """Break a stalemate by excluding one worker that proposes other members, usually since it cannot reach all."""
         states = self._peers.notes()
         disagreeing_peers = [] if self.note.wish is None else self._disagreeing_peers(self.note.wish, states)
         if not disagreeing_peers:
@@ -148,7 +148,7 @@ class QuorumProtocol:
             worker for worker in responsive_workers if worker in states and self._is_available(states[worker])
         ]
         busy_workers = [worker for worker in responsive_workers if worker in voters and worker not in candidates]
-        # Treat busy workers like paused ones, which do not count towards a majority and see the new quorum later.
+        # Workers still in a step cannot form a competing process group, so leave them out of the majority count.
         liveness |= dict.fromkeys(busy_workers, Liveness.FROZEN)
 
         self.wait_reason = ""
@@ -170,7 +170,7 @@ class QuorumProtocol:
         self.change(wish=proposal, awaits=awaited_workers, confirmed=confirmed, unconfirmed=unconfirmed)
 
     def _is_available(self, state: QuorumState) -> bool:
-        """Return whether a peer is seeking a quorum, or has already entered the quorum that this worker proposes."""
+        """Return whether a peer can join this worker's proposed process group: it has none, or has agreed to it."""
         return state.is_seeking_quorum or (state.wish is not None and state.wish == self.note.wish)
 
     def _liveness(self, seat: QuorumEntry, state: QuorumState | None) -> Liveness:
@@ -183,7 +183,7 @@ class QuorumProtocol:
         return Liveness.UNREACHABLE if is_excluded else liveness
 
     def _known_quorums(self, states: Mapping[WorkerId, QuorumState]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
-        """Return the latest confirmed quorum and the quorums entered after it, excluding the current proposal."""
+        """Return the latest process group known to have synced its state, and later ones that may be training too."""
         all_states = [self.note, *states.values()]
         confirmed = max((state.confirmed for state in all_states if state.confirmed), default=None)
         unconfirmed = {
@@ -191,14 +191,14 @@ class QuorumProtocol:
         }
         return confirmed, tuple(sorted(unconfirmed - {self.note.wish}))
 
-    # ---- after entering a quorum
+    # ---- after the workers of the process group have been agreed
 
     def confirm(self) -> None:
-        """Record that all workers in the current quorum have the training state."""
+        """Record that all workers in the new process group have received the training state."""
         self.change(confirmed=self.note.wish, unconfirmed=(), has_state=True, records=())
 
     def abort_reason(self) -> str:
-        """Return why the current quorum can no longer complete collectives, or an empty string if it is healthy."""
+        """Return why the process group can no longer complete collectives, or an empty string if it is healthy."""
         quorum = self.note.wish
         assert quorum is not None and self.note.entered
         states = self._peers.notes()
@@ -216,7 +216,7 @@ class QuorumProtocol:
         return ""
 
     def has_pending_joiner(self) -> bool:
-        """Return whether a worker outside the quorum can reach all its workers and is waiting to join."""
+        """Return whether a new worker is waiting to join the process group, and can reach all of its members."""
         quorum = self.note.wish
         assert quorum is not None
         return any(
@@ -227,7 +227,7 @@ class QuorumProtocol:
         )
 
     def give_up(self) -> None:
-        """Leave the current quorum and start seeking a new one."""
+        """Tell the peers that this worker has left its process group and wants to form a new one."""
         entry = self.note.seat
         self.change(seat=entry._replace(attempt=entry.attempt + 1), wish=None, entered=False, awaits=(), records=())
 
@@ -242,12 +242,12 @@ _LIVENESS_DESCRIPTIONS = {
 def has_majority(
     members: Sequence[Voter], candidates: Collection[Voter], liveness: Mapping[Voter, Liveness], needs_member: bool
 ) -> bool:
-    """Return whether the candidates include a majority of a quorum's workers that could still form a rival group.
+    """Return whether `candidates` include a majority of an earlier process group's `members`, to prevent split brain.
 
-    A tie goes to the half with the lowest rank.
+    Exited and hung workers are not counted. A tie goes to the half with the lowest rank.
 
     Args:
-        needs_member: if only paused workers remain, whether to wait for them because they alone have the latest state.
+        needs_member: whether to return False if all surviving members hang, because only they have the latest weights.
     """
     live_workers = [worker for worker in members if liveness[worker] is not Liveness.ENDED]
     voters = [worker for worker in live_workers if liveness[worker] is not Liveness.FROZEN]

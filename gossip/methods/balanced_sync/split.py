@@ -19,17 +19,17 @@ SplitOption = Literal["auto", "equal"] | Sequence[float]
 
 _HISTORY_SIZE = 32
 _SPEED_CHANGE_THRESHOLD = 0.25
-"""Two consecutive timings that deviate by more than this fraction count as a speed change and reset the history."""
+"""If two timings in a row differ from a worker's median by more than this fraction, its older timings are dropped."""
 _MIN_SPEEDUP = 0.03
 _MIN_SAVING_S = 0.003
-"""Minimum time saved by rebalancing. Smaller gains are scheduling jitter, which dominates for tiny models."""
+"""Rebalance only if it saves this many seconds per step. For tiny models, smaller gains are just timing noise."""
 _NOISE_FACTOR = 4
 _SPLIT_RESOLUTION = 32
-"""Local batch sizes change in increments of 1/32 to 1/64 of an even split, since each new shape costs a recompile."""
+"""Local batch sizes are multiples of 1/64 to 1/32 of their mean, because every new input shape costs a recompile."""
 _PROBE_TIME_FRACTION = 0.02
 """Fraction of training time that may be spent re-measuring a worker that is too slow to get samples."""
 _COOLDOWN_STEPS = 500
-"""Cooldown in steps after a rebalancing was reverted. It ends early if the workers' speeds change."""
+"""Steps to wait before rebalancing again after an attempt slowed training, unless the workers' speeds change."""
 
 
 class Speed(BaseModel):
@@ -37,7 +37,7 @@ class Speed(BaseModel):
 
     costs: list[float] = []  # seconds per sample since the last large change in speed, oldest first
     outlier: float | None = None  # the latest measurement, if it was far from the median
-    last: float | None = None  # the latest measurement
+    last: float | None = None  # the latest time per sample, in seconds
     jumps: list[float] = []  # relative differences between consecutive measurements, used to estimate noise
     idle_s: float = 0.0  # time since the rank last received samples
 
@@ -77,14 +77,14 @@ def _relative_difference(a: float, b: float) -> float:
 
 
 class SplitChange(BaseModel):
-    """The latest rebalancing, which is reverted if its first two steps are slower than before.
+    """The latest change of the local batch sizes, which is reverted if the next two steps are slower than before.
 
-    That can happen when a larger local batch needs an extra micro-batch with a high fixed cost.
+    A slowdown can happen when a larger local batch needs an extra micro-batch with a high fixed cost.
     """
 
-    before: dict[int, float]  # each rank's time per sample, as assumed by the previous split
-    measured: dict[int, float]  # each rank's time per sample that triggered the rebalancing
-    limit_s: float  # the previous step time plus a noise margin
+    before: dict[int, float]  # seconds per sample by rank, from which the previous batch sizes were computed
+    measured: dict[int, float]  # seconds per sample by rank, measured when the batch sizes were changed
+    limit_s: float  # steps longer than this count as slower: the previous step time plus a noise margin
     slower: int = 0  # number of consecutive slower steps since the rebalancing
 
 
@@ -92,7 +92,7 @@ class SplitState(BaseModel):
     """The load balancer's full state, which is sent to joining workers."""
 
     speeds: dict[int, Speed] = {}
-    in_effect: dict[int, float] = {}  # each rank's time per sample assumed by the current split; empty if even
+    in_effect: dict[int, float] = {}  # seconds per sample by rank, which set the batch sizes; empty for equal sizes
     change: SplitChange | None = None
     kept_steps: int = 0  # remaining cooldown steps before a reverted rebalancing may be retried
 
@@ -116,7 +116,7 @@ class Split:
         return batch_sizes
 
     def costs(self, ranks: Sequence[int]) -> tuple[float, ...]:
-        """Return each rank's relative time per sample, as assumed by the current split."""
+        """Return each rank's relative time per sample, from which its current local batch size is computed."""
         return _fill_missing_costs(ranks, self.state.in_effect) if self._option == "auto" else self._fixed_costs(ranks)
 
     def _fixed_costs(self, ranks: Sequence[int]) -> tuple[float, ...]:
@@ -194,7 +194,7 @@ class Split:
         state.in_effect = new_costs
 
     def _review_last_rebalance(self, measured: Mapping[int, float], step_s: float) -> bool:
-        """Revert the last rebalancing if it slowed training. Return True while further rebalancing is on hold."""
+        """Undo the last batch size change if it slowed training. Return True during its trial or the cooldown."""
         state, change = self.state, self.state.change
         if change is None:
             return False
@@ -241,7 +241,10 @@ def _split_by_costs(samples: int, ranks: Sequence[int], costs: Mapping[int, floa
 
 @lru_cache(maxsize=16)
 def divide(samples: int, costs: tuple[float, ...], smallest: int = 1, unit: int = 1) -> tuple[int, ...]:
-    """Split samples to minimize the step time, greedily giving each `unit` to the worker that would finish it first."""
+    """Return the local batch sizes that minimize the step time, given each worker's time per sample (`costs`).
+
+    Samples are assigned greedily, `unit` at a time, to the worker that would finish them first.
+    """
     min_size = max(unit, smallest)
     # Start from the ideal fractional split, rounded down, so that the greedy loop only assigns the remainder.
     ideal_step_time = samples / math.fsum(1 / cost for cost in costs)

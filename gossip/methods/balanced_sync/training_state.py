@@ -26,7 +26,7 @@ class TrainingState:
     """One worker's replica of the model, optimizer and user-registered state.
 
     Args:
-        optimizers: a list that the caller may extend later.
+        optimizers: the optimizers to keep in sync. The list is not copied, so the caller may append to it later.
 
     Attributes:
         objects: additional stateful objects that are sent to joining workers.
@@ -37,7 +37,7 @@ class TrainingState:
         self._modules = nn.ModuleList(modules)
         self._optimizers = optimizers
         self.objects: list[Stateful] = []
-        # Approximate the backward order. Regularizers follow the model, since their gradients are complete last.
+        # Order parameters as their gradients become ready: the model's in reverse, then those of regularizer modules.
         self._parameters = [p for module in modules for p in reversed([*module.parameters()])]
         self._buffers = flat.vector[flat.parameter_size :]
         self._synced_buffers = self._buffers.clone()
@@ -64,7 +64,7 @@ class TrainingState:
         self._flat.write_back(slice(self._flat.parameter_size, self._flat.dimension))
 
     def buffer_delta(self) -> Tensor:
-        """Return the buffer delta since `snapshot_buffers`. Averaging deltas keeps constant buffers exact."""
+        """Return the buffers' change since `snapshot_buffers`. Averaging values instead would round constant ones."""
         self._flat.check()
         return self._buffers.to(torch.promote_types(self._buffers.dtype, torch.float32)) - self._synced_buffers
 
@@ -87,7 +87,7 @@ class TrainingState:
         }
 
     def _tensors_outside_vector(self, constant_ids: set[int]) -> dict[str, Tensor]:
-        """Return the tensors outside the flat vector: counters, initially frozen and optimizer-only parameters."""
+        """Return the tensors that were not flattened: integer buffers, frozen parameters and optimizer-only tensors."""
         tensors = {name: t for name, t in self._modules.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
         model_param_ids = {*map(id, self._parameters)}
         optimizer_params = [

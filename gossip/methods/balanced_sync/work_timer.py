@@ -43,7 +43,7 @@ class WorkTimer:
             self._events.append(self._record_event())
 
     def seconds(self) -> float:
-        """Return the total time. This synchronizes with the last pass, so call it after the all-reduce finishes."""
+        """Return the total time. This waits for the timed GPU work, so call it after the all-reduce finishes."""
         if not self._events:
             return self._cpu_elapsed_s
         self._events[-1].synchronize()

@@ -19,11 +19,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _ERROR_REDUCTION_DECAY = 0.95
-"""Decay of the moving average of the consensus error reduction per message."""
+"""EMA decay for the average benefit of a message: how much it reduces the receiver's distance from the mean weights."""
 _SEND_INTERVAL_JITTER = 0.5
 """Relative jitter of the interval between messages. With fixed intervals, some groups of workers would never mix."""
 _FORCE_SEND_CREDIT = 3.0
-"""With more than this many messages overdue, a worker sends even if the expected error reduction is small."""
+"""A worker that falls this many messages behind its target rate sends even if the expected benefit is small."""
 
 
 class PeerState(NamedTuple):
@@ -34,7 +34,7 @@ class PeerState(NamedTuple):
 
 
 class AdaptiveRule:
-    """Decides when a worker sends, and estimates which receiver would reduce the consensus error most.
+    """Decides when a worker sends its weights, and estimates which receiver they would move closest to the mean.
 
     Attributes:
         rho: average messages per local step; may be changed at any time.
@@ -59,7 +59,7 @@ class AdaptiveRule:
         self.drift = (1.0 - weight) ** 2 * self.drift + weight**2 * sender_drift
 
     def gains(self, mass_units: int, others: Sequence[PeerState]) -> list[float]:
-        """Return each candidate receiver's expected error reduction from a message with this much mass."""
+        """Estimate how much a message of push-sum weight `mass_units` cuts each peer's squared distance to the mean."""
         gains = []
         for mass, drift in others:
             merge_weight = mass_units / (mass + mass_units)
@@ -67,10 +67,10 @@ class AdaptiveRule:
         return gains
 
     def should_send(self, gain: float) -> bool:
-        """Return whether the expected error reduction (`gain`) is above average, or sending is overdue."""
+        """Return whether a message's expected benefit is above average, or this worker is far behind its send rate."""
         return gain > self._mean_gain or self._send_credit > _FORCE_SEND_CREDIT
 
     def sent(self, gain: float) -> None:
-        """Charge a sent message to the rate budget, and update the average error reduction."""
+        """Deduct a sent message from the rate limiter, and add its expected benefit to the moving average."""
         self._send_credit -= self._generator.uniform(1.0 - _SEND_INTERVAL_JITTER, 1.0 + _SEND_INTERVAL_JITTER)
         self._mean_gain = _ERROR_REDUCTION_DECAY * self._mean_gain + (1.0 - _ERROR_REDUCTION_DECAY) * max(gain, 0.0)

@@ -1,8 +1,8 @@
-"""Exchanges tensors that are created or unfrozen after the flat vector was allocated.
+"""Averages tensors that are created or unfrozen after the model's weights were flattened into one vector.
 
-The first worker to detect such tensors announces them as a *group*, in a numbered file in the shared-memory directory.
-Each group is a separate gossip job in which that worker starts with all the mass. All other workers join without
-blocking, even before their scripts have the tensors, because any worker may end up holding the consensus model.
+The first worker to detect such tensors lists them as a *group*, in a numbered file in shared memory. Each group is a
+separate gossip job in which that worker starts with all the push-sum weight. All other workers join without blocking,
+even before their scripts have the tensors, because any worker may end up holding the final averaged model.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gosgd.utils.atomic_files import write_shm_text
 _log = logging.getLogger("gosgd")
 _MAX_NAMES_SHOWN = 6
 _FIRST_DIRECTORY_INDEX = 1000
-"""Tensor groups reuse the per-shard directory layout, with indices too high to collide with real shards."""
+"""Late-added tensors get numbered shared-memory directories, as model shards do. Start high to avoid collisions."""
 
 
 class GroupExchange(Protocol):
@@ -42,11 +42,13 @@ class GroupExchange(Protocol):
 
 E = TypeVar("E", bound=GroupExchange)
 GroupExchangeFactory = Callable[[nn.Module, Job, bool], E]
-"""Factory for a tensor group's exchange. The bool is True on the worker that announced the group."""
+"""Builds the exchange for tensors added during training. The bool is True on the worker that detected them first."""
 
 
 class TensorGroup(Generic[E]):
-    """Late-added tensors that are exchanged together, through placeholder parameters that share their storage.
+    """Tensors created or unfrozen during training, which are averaged together in a separate gossip exchange.
+
+    The exchange uses placeholder parameters, so it can run before this worker has created the real tensors.
 
     Args:
         layout: name, shape and dtype of each tensor.
@@ -77,7 +79,7 @@ class TensorGroup(Generic[E]):
         return [name for name in self.placeholders if name not in self._bound_tensors]
 
     def bind(self, local_tensors: dict[str, AddedTensor]) -> None:
-        """Bind newly created tensors to their placeholders. They adopt the group's values if any have arrived."""
+        """Point newly created tensors at the exchanged storage. Values already received from peers take precedence."""
         for name in self.unbound_names():
             tensor = local_tensors[name].find() if name in local_tensors else None
             placeholder = self.placeholders[name]
@@ -88,7 +90,7 @@ class TensorGroup(Generic[E]):
         self.restore_views()
 
     def restore_views(self) -> None:
-        """Copy and rebind tensors whose storage was replaced, for example by an optimizer's `load_state_dict`."""
+        """Move tensors back into the exchanged storage if theirs was replaced, for example by `load_state_dict`."""
         for name, added in self._bound_tensors.items():
             tensor = added.find()
             placeholder = self.placeholders[name]
@@ -127,7 +129,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         return [group.exchange for group in self.groups]
 
     def values_by_name(self) -> dict[str, Tensor]:
-        """Return the tensors of all groups, for a checkpoint."""
+        """Return all exchanged tensors that were created or unfrozen during training, for a checkpoint."""
         return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
 
     def after_step(self, process_steps: int) -> None:
@@ -141,7 +143,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             self.update(compare_values=False)
 
     def _handle_added_tensors(self, local_tensors: dict[str, AddedTensor]) -> None:
-        """Join the groups that peers have announced, and announce any changing tensors that are not in a group yet."""
+        """Start averaging the new tensors that peers have reported, then report any others that this worker trains."""
         for group in self.groups:
             group.bind(local_tensors)
         while True:
@@ -157,7 +159,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         return self._job.directory.path / f"group-{len(self.groups)}.json"
 
     def _announce_group(self, ungrouped: list[AddedTensor]) -> bool:
-        """Propose a new group, and return False if no tensor qualifies. If workers race, the first proposal wins."""
+        """List new tensors in a file for all workers (first writer wins). Return False if none can be averaged."""
         layout = []
         for added in ungrouped:
             tensor = added.find()
@@ -177,7 +179,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         announcement = json.loads(self._next_announcement_path().read_text())
         directory = self._job.directory.shard_directory(_FIRST_DIRECTORY_INDEX + len(self.groups))
         group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
-        # `supervised=True` leaves directory cleanup to the main exchange.
+        # `supervised=True` stops this exchange from deleting its shared memory; the model's exchange does that.
         job = replace(self._job, directory=directory, supervised=True)
         is_creator = WorkerId(*announcement["announcer"]) == self._worker_id
         group.open(self._open_group, job, is_creator)

@@ -23,20 +23,20 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 AUTO = "auto"
 INITIAL_RHO = 1.0
-"""Messages per step until the first steps have been timed."""
+"""Gossip messages per training step with `rho="auto"`, until the first steps have been timed."""
 _STEP_OVERHEAD_COEFFICIENT = 0.1
 """Gossip at rho messages per step needs 1 + k / rho times as many steps as DDP; this is k. Small language models gave
 0.04 with four workers and 0.14 with eight. An error of 4x in either direction slows a job by only a few percent."""
 _WINDOW_HISTORY_SIZE = 5
 _WINDOWS_TO_SETTLE = 2
 _WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _WINDOW_HISTORY_SIZE
-"""Measure longer on a GPU: the first steps synchronize it for timing, so they understate the message latency."""
+"""Timing windows before the rate is logged on a GPU, where the first steps are synchronized and hide copy latency."""
 _MAX_LINK_WAIT_WINDOWS = 25
-"""Maximum number of measurement windows to wait for a message from another host before reporting the rate."""
+"""Log the tuned rate after this many timing windows, even if the bandwidth between hosts is still unmeasured."""
 
 
 class RateBottleneck(Enum):
-    """The bottleneck that limits the push rate."""
+    """The reason why a worker does not send more messages per step, as worded in the log."""
 
     PEERS = "the number of peers"
     COST = "the cost of a message"
@@ -45,7 +45,7 @@ class RateBottleneck(Enum):
 
 
 class Rate(NamedTuple):
-    """A worker's chosen push rate and the measurements behind it."""
+    """The auto-tuned gossip message rate, and the timings from which it was computed."""
 
     rho: float  # messages per step
     inter_host_rho: float | None  # messages per step to other hosts; None in a single-host job
@@ -77,7 +77,7 @@ def _format_duration(seconds: float) -> str:
 
 
 def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> float:
-    """Return the push rate that minimizes the time to a given loss. Both arguments are in seconds, per worker.
+    """Return the messages per step that minimize the time to a given loss. Both arguments are seconds, per worker.
 
     All workers send the same number of messages per second regardless of their speed, so the relevant step time is
     the harmonic mean.
@@ -86,17 +86,17 @@ def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> flo
 
 
 class AutomaticRate:
-    """Periodically retunes one worker's push rate rho during training.
+    """Periodically retunes rho, the number of gossip messages that a worker sends per step.
 
     Args:
         pacer: rate-limits this worker's messages to other hosts.
-        highest: the maximum rate that the topology allows.
+        highest: upper bound on rho.
         device: GPU timer, if the model is on a GPU.
 
     Attributes:
-        meter: measures this worker's steps and messages.
-        rho: the rate at which the worker tries to send. The pacer may hold back messages to other hosts.
-        rate: the expected effective rate and its bottleneck; None before the first measurement.
+        meter: measures this worker's time per step and per message.
+        rho: the target messages per step, before any rate limiting by `pacer`.
+        rate: the rate expected after all limits, and its bottleneck; None before the first measurement.
     """
 
     def __init__(
@@ -122,7 +122,7 @@ class AutomaticRate:
         return not link_unknown or self._window_count >= _MAX_LINK_WAIT_WINDOWS
 
     def end_step(self, now: float) -> bool:
-        """Record a finished step and its exchange. Return whether the rate was recomputed."""
+        """Record the end time of a training step. Return whether the message rate was retuned."""
         counters = self._queue.counters
         if not self.meter.end_step(now, counters.sent + counters.received):
             return False
@@ -138,7 +138,7 @@ class AutomaticRate:
         return _PushCounts(self._queue.status.process_steps, counters.sent, counters.skipped)
 
     def _device_rate_limit(self) -> float:
-        """Return the achieved rate if in-flight GPU copies caused many skipped pushes, and infinity otherwise."""
+        """Return the achieved messages per step if pending GPU copies made many sends be skipped, or else infinity."""
         oldest, newest = self._counter_history[0], self._counter_history[-1]
         num_sent = newest.sent - oldest.sent
         num_skipped = newest.skipped - oldest.skipped
@@ -167,7 +167,7 @@ class AutomaticRate:
         remote_peers = [peer for peer in peers if self.pacer.is_remote(peer)]
         if remote_peers:
             remote_demand = rho * len(remote_peers) / len(peers)
-            # Each remote peer gets one message per send interval, but at most one per step.
+            # Messages per step that the network allows: one per `interval_s` to each remote peer, at most one per step.
             link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote_peers)
             inter_host_rho = min(remote_demand, link_capacity)
             if link_capacity < remote_demand:

@@ -26,21 +26,21 @@ from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _WINDOW_STEPS = 4
-"""Local steps between updates of the compensation factors."""
+"""Local steps between recomputations of the learning rate multiplier."""
 _WINDOW_DECAY = 0.5
-"""Exponential decay applied to the update statistics after each window."""
+"""Decay of the running sums that estimate the effective learning rate, applied every `_WINDOW_STEPS` steps."""
 _RELATIVE_LR_TOLERANCE = 0.02
 """The learning rate is not scaled while the effective learning rate is within this fraction of DDP's."""
 _LR_FACTOR_RANGE = 0.5, 2.5
 _LOW_RELATIVE_LR = 0.8
-"""When the effective learning rate falls below this fraction of DDP's, messages carry less push-sum weight."""
+"""Below this fraction of DDP's effective learning rate, send less push-sum weight: in transit, it misses updates."""
 _REMOTE_STATUS_TIMEOUT_S = 5.0
 """Grace period before a remote worker counts as stalled, because a busy link can delay its status updates."""
 
 
 @dataclass(slots=True)
 class _CounterSnapshot:
-    """A worker's last observed counters, and the global step and time at which they last changed."""
+    """A worker's last observed training progress and when it last changed, for detecting stalled workers."""
 
     steps: int
     weight: float  # sum, over the worker's steps, of its push-sum weight relative to the mean
@@ -49,14 +49,14 @@ class _CounterSnapshot:
 
 
 class Compensation:
-    """Estimates the effective learning rate relative to DDP and the factors that correct it, without blocking.
+    """Scales the learning rate so that the workers' mean model learns as fast as with DDP, despite message delays.
 
     Args:
-        on: enables compensation. If False, both factors stay 1.
+        on: enables the scaling. If False, `lr_factor` and `mass_factor` stay 1.
 
     Attributes:
         lr_factor: learning rate multiplier for the next update.
-        mass_factor: multiplier for the push-sum weight of the next push.
+        mass_factor: multiplier for the push-sum weight of the next message.
     """
 
     def __init__(self, queue: MessageQueue, on: bool) -> None:
@@ -75,14 +75,14 @@ class Compensation:
         self._recent_update_weight = 0.0
 
     def count_update(self) -> None:
-        """Record a local update with the current push-sum weight. Call this before sending or merging messages."""
+        """Record the push-sum weight held during this optimizer step. Call this before messages change that weight."""
         if not self._enabled:
             return
         queue = self._queue
         if self._mean_mass:
-            # Cap at the worker count: the mean may be stale when a leaving peer hands over its push-sum weight.
+            # No worker can hold more than (worker count x mean), but the mean may be stale just after a peer leaves.
             self._local_update_weight += min(queue.mass / self._mean_mass, len(self._snapshots))
-        else:  # workers disagree on the membership, for example just after a worker failure
+        else:  # the mean push-sum weight is unknown, as just after a worker failure, so assume an average share
             self._local_update_weight += 1.0
         queue.status.set_update_weight(self._local_update_weight)
         if self._update_count % _WINDOW_STEPS == 0:
@@ -92,7 +92,7 @@ class Compensation:
         self._update_count += 1
 
     def _read_updates(self) -> list[Peer]:
-        """Accumulate all workers' updates since the last call, and return the peers that are still training."""
+        """Add all workers' new steps to the effective learning rate estimate. Return the peers still training."""
         queue = self._queue
         now = time.monotonic()
         active_state = int(State.ACTIVE)
@@ -124,7 +124,7 @@ class Compensation:
         return transport.same_host(transport.me, peer.member) or now - snapshot.changed_at > _REMOTE_STATUS_TIMEOUT_S
 
     def _compute_mean_mass(self, peers: list[Peer]) -> float | None:
-        """Return the mean push-sum weight per worker, including messages, or None if membership views differ."""
+        """Return the total held and in-flight push-sum weight per worker, or None if peers disagree on who is alive."""
         queue = self._queue
         worker_ids = [queue.transport.me] + [peer.member for peer in peers]
         if worker_ids != self._training_workers:

@@ -1,4 +1,4 @@
-"""Consensus simulations of GoSGD's push-sum protocol, with fixed topologies or adaptive peer selection."""
+"""Simulates how closely push-sum gossip keeps the workers' weights together, with fixed or adaptive peer selection."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from gosgd.gossip.methods.gosgd.push_policy import max_pushes_per_step
 
 
 class Message(NamedTuple):
-    """A message that is not merged yet."""
+    """A copy of a sender's weights that the receiver has not yet averaged into its model."""
 
     vector: NDArray[Any]
-    shares: int  # push-sum weight, in integer units
+    shares: int  # push-sum weight, as a fixed-point integer
     sender: int
 
 
@@ -47,13 +47,13 @@ class GossipSimulation(Simulation):
     """Simulates push-sum gossip between workers (thesis alg. 3 and 4).
 
     Args:
-        rho: pushes per local step, on average.
+        rho: average number of messages per local step.
         choose: function that chooses the receiver.
-        proportional: whether workers push in proportion to their mass (`ProportionalPushes`) instead of at random.
+        proportional: whether workers send at a rate proportional to their push-sum weight, instead of at random.
 
     Attributes:
-        shares: push-sum weights in integer mass units, shape [repeats, workers].
-        inbox: messages that are not merged yet, by repeat and receiver, oldest first.
+        shares: push-sum weights as fixed-point integers, shape [independent runs, workers].
+        inbox: unread messages, indexed by run and then by receiver, oldest first.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class GossipSimulation(Simulation):
         return super().nbytes + self._push_counts.nbytes + self.shares.nbytes + self._credited_steps.nbytes
 
     def before_update(self, turn: ActiveWorkers) -> None:
-        """Update the workers' push budgets, then merge their received messages."""
+        """Update how many messages each worker may send, then average received weights into the workers' models."""
         self._accrue_credit(turn.rows)
         for repeat, inbox in enumerate(self.inbox):
             for worker in turn.filter_active(repeat, inbox):
@@ -86,7 +86,7 @@ class GossipSimulation(Simulation):
                     self.merge(repeat, worker, message)
 
     def after_update(self, turn: ActiveWorkers) -> None:
-        """Send the pushes that are due from the workers that just took a step."""
+        """Let the workers that just took a step send their weights to peers, at the configured rate."""
         if self._push_credit is None:
             for repeat, worker in turn.sample_workers(min(self._rho, 1.0)):
                 self._push_to_peers(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
@@ -98,7 +98,7 @@ class GossipSimulation(Simulation):
                 self._push_to_peers(repeat, worker, count)
 
     def _accrue_credit(self, rows: Any) -> None:
-        """Grow the push budgets in proportion to elapsed steps and push-sum weight, before that weight changes."""
+        """Add to each worker's message allowance in proportion to its push-sum weight. Call before that changes."""
         if self._push_credit is not None:
             steps = self.events // self.settings.repeats + self.settings.workers  # include the step in progress
             mass_fractions = self.shares[rows] / np.broadcast_to(self._total_held_mass, self.shares.shape)[rows]
@@ -116,7 +116,7 @@ class GossipSimulation(Simulation):
                 ranks = [rank for rank in ranks if rank != peer]
 
     def effective_workers(self) -> float:
-        """Return the effective sample size 1 / sum lambda_m^2 of the push-sum weights, averaged over the repeats."""
+        """Return 1 / sum(w^2) of the normalized push-sum weights w, averaged over the simulation runs."""
         mass_fractions = self.shares / self.shares.sum(1, keepdims=True)
         return float((1.0 / (mass_fractions**2).sum(1)).mean())
 
@@ -145,7 +145,7 @@ class GossipSimulation(Simulation):
 
 
 class AdaptiveGossipSimulation(GossipSimulation):
-    """Simulates adaptive peer selection. Each worker scores all its peers, which costs O(M) per step."""
+    """Simulates gossip in which each message goes to the peer that benefits most. This costs O(workers) per step."""
 
     def __init__(self, rho: float, settings: ConsensusSimConfig) -> None:
         super().__init__(rho, settings)

@@ -10,7 +10,7 @@ from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 WINDOW_STEPS = 4
 """Minimum length, in steps, of the window over which the message cost is averaged."""
 _MAX_WINDOW_STEPS = 64
-"""A window without messages ends after this many steps, so that the step time is still published."""
+"""Report the step time after at most this many steps, even if there has been no message to time."""
 _STEP_HISTORY_SIZE = 15
 _WINDOW_HISTORY_SIZE = 5
 
@@ -37,7 +37,7 @@ class CostMeter:
 
     @property
     def step_s(self) -> float:
-        """Duration of a local step, excluding communication. Available after the first measurement window."""
+        """Median duration of a step, excluding communication. Available once `end_step` has returned True."""
         return median(self._step_times)
 
     @property
@@ -50,7 +50,7 @@ class CostMeter:
         self._exchange_in_step_s += seconds
 
     def end_step(self, now: float, transfer_count: int) -> bool:
-        """Record a finished step and its exchange. Return True at the end of a measurement window.
+        """Record the end of a training step. Return True every few steps, when new timing estimates are ready.
 
         Args:
             now: a `time.perf_counter` timestamp.

@@ -1,4 +1,4 @@
-"""The `GoSGD` class, which adds optimizer hooks, multi-host transport and late-added tensors to the gossip core."""
+"""The public `GoSGD` class: gossip with optimizer hooks, multi-host support and tensors added during training."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
 
 _LR_FACTOR_TOLERANCE = 0.1
 _STEPS_TO_WARN = 100
-"""Warn after this many steps in which the learning rate needed scaling but no optimizer was registered."""
+"""Warn after this many steps in which message delays called for LR scaling, but no optimizer was registered."""
 
 
 @METHODS.register(GoSGDConfig)
@@ -41,7 +41,7 @@ class GoSGD(RuleGossip):
         super().__init__(*arguments, **options)
         self._lr_scaling = LearningRateScaling(lambda: self.lr_factor)
         self._unscaled_steps = 0
-        # A custom loop that calls `step` directly may never register its optimizer, so detect it automatically.
+        # Find the optimizer whose LR must be scaled, since a custom training loop may never pass it to `overlap`.
         modules = [self._model, *self._other_modules]
         self._lr_scaling.search(parameter for module in modules for parameter in module.parameters())
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
@@ -93,20 +93,20 @@ class GoSGD(RuleGossip):
         """
         if optimizer not in self._runtime.guard.recovery.optimizers:
             super().overlap(optimizer)
-            self._hooks.append(self._copier.overlap(optimizer))  # must run first, so that copies finish before merges
+            self._hooks.append(self._copier.overlap(optimizer))  # first hook: finish outgoing copies before merging
             self._hooks.append(register_eager_pre_hook(optimizer, self._merge_before_update))
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.raise_if_consensus_loaded("a step")
-        # Do not merge early with several optimizers: one may step between the forward and backward pass of another's
-        # weights. Do not merge early when tracing either, because a replay computes gradients after the merges.
+        # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
+        # Tracing also rules it out, because `gosgd replay` assumes that gradients are computed from the merged weights.
         can_merge_early = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
         if can_merge_early and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()
-            if find_closure(args, kwargs) is None:  # with a closure, no work is queued yet and the GPU would idle
+            if find_closure(args, kwargs) is None:  # a closure has not run yet, so waiting would leave the GPU idle
                 self._copier.backend.wait_for_last_step()
             start_time = time.perf_counter()
             self._push_policy.merge_before_update()
@@ -147,7 +147,7 @@ class GoSGD(RuleGossip):
         return [group for group in self._tensor_groups.exchanges if group.has_had_weights]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Start tracing for `gosgd replay`. Tensors added later cannot be traced, so they are not exchanged."""
+        """Record exchanges for `gosgd replay`. This disables averaging of tensors created or unfrozen later."""
         super().record(folder, updates, job_step)
         self.exchange_only_vector()
 

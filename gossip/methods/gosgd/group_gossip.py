@@ -1,4 +1,4 @@
-"""A separate gossip exchange for tensors outside the main flat vector; see added_tensor_groups.py."""
+"""A separate gossip exchange for tensors created or unfrozen during training; see added_tensor_groups.py."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 
 _WAIT_FOR_ANNOUNCER_S = 5.0
-"""If no peer has a tensor group's weights for this long, a worker continues with its local values."""
+"""If no peer can supply values for newly added tensors for this long, a worker continues with its local values."""
 
 
 class GroupGossip(VectorGossip):
-    """Gossip for a tensor group. Workers join at any step without blocking, and send only after receiving weights.
+    """Gossip for tensors added during training. Workers join without blocking, and send only after receiving values.
 
     Args:
-        leader: the main exchange, whose push rate this exchange follows.
-        announced: whether this worker created the group, and therefore starts with all of its push-sum weight.
+        leader: the exchange for the rest of the model, whose message rate this exchange copies.
+        announced: whether this worker detected the tensors first, and therefore starts with all the push-sum weight.
     """
 
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
@@ -46,14 +46,14 @@ class GroupGossip(VectorGossip):
 
     @property
     def has_had_weights(self) -> bool:
-        """Whether this worker has ever had the group's weights, even if it is now recovering from a divergence."""
+        """Whether this worker has ever had valid values for these tensors, even if they have since diverged."""
         return self._has_weights or self._runtime.guard.recovery.pending
 
     def _initial_mass(self) -> int:
         return TOTAL_MASS if self._created_group else 0
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the group's exchange without waiting for other workers."""
+        """Start exchanging the added tensors, without waiting for other workers."""
         self.flat.synchronize()
         self.transport.reserve()
         self._weights_ready()
@@ -91,11 +91,11 @@ class GroupGossip(VectorGossip):
 
     @property
     def job_step(self) -> int:
-        """The main exchange's global step, which includes the steps taken before this group was created."""
+        """The job's global step, counted from the start of training rather than from when these tensors were added."""
         return self._main_exchange.job_step
 
     def leave_after_main_exchange(self, last: bool, timeout_s: float) -> None:
-        """Leave after the main exchange, so that its last worker also ends up with this group's consensus weights."""
+        """Shut down so that the worker with the final model (`last`) also gets the average of the added tensors."""
         if last:
             self.queue.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)

@@ -1,4 +1,4 @@
-"""GoSGD shutdown: each worker hands its push-sum weight to a peer, so the last worker holds the consensus model."""
+"""GoSGD shutdown: each worker sends its model and all its push-sum weight to a peer, so the last has the average."""
 
 from __future__ import annotations
 

@@ -23,17 +23,17 @@ _CONCURRENT_TRANSFERS = 1.5
 _MAX_IN_FLIGHT = 2
 """Maximum number of in-flight messages from one worker to other hosts."""
 _READ_DELAY_STEPS = 3
-"""Steps that a peer may take to read a message. If transfers are faster, unread messages do not imply a busy link."""
+"""A peer may take this many steps to read a delivered message. On faster links, unread messages are not limited."""
 _STALL_FACTOR = 3
 """After this multiple of the transfer time, an unread message counts as stalled rather than in flight."""
 
 
 class LinkPacer:
-    """Decides whether a peer on another host may get a message now.
+    """Rate-limits messages to other hosts according to the measured network bandwidth.
 
     Args:
-        message_bytes: size of a message with all blocks.
-        processes: processes per worker. They share the link, but have separate message queues.
+        message_bytes: bytes needed to send the whole model once.
+        processes: processes per worker, which send separately over the same network link.
     """
 
     def __init__(self, queue: MessageQueue, message_bytes: int, processes: int, generator: random.Random) -> None:
@@ -54,7 +54,7 @@ class LinkPacer:
         return None if throughput is None else self._message_bytes / throughput
 
     def update(self) -> None:
-        """Publish the send interval per worker pair that this host's link can sustain."""
+        """Tell the peers how often each pair of workers may send without overloading this host's network link."""
         transfer_s = self.transfer_s()
         if transfer_s is None:
             return
@@ -97,7 +97,7 @@ class LinkPacer:
         interval_s = self.interval_s(peer)
         if not interval_s:
             return self._queue.has_read(peer)
-        if peer.member not in self._nominal_send_times:  # start each pair at a random phase to avoid bursts
+        if peer.member not in self._nominal_send_times:  # randomize the first send time, to avoid bursts
             self._nominal_send_times[peer.member] = now - self._generator.random() * interval_s
         return now - self._nominal_send_times[peer.member] >= interval_s and self._queue.has_read(peer)
 
@@ -106,7 +106,7 @@ class LinkPacer:
         if self.is_remote(peer):
             self._actual_send_times[peer.member] = now
         if peer.member in self._nominal_send_times:
-            # Messages are sent only between steps. Compensate for that delay by up to half an interval.
+            # Sends wait for a step to end. To keep the rate, count from the scheduled time, up to half an interval ago.
             interval_s = self.interval_s(peer)
             self._nominal_send_times[peer.member] = max(
                 self._nominal_send_times[peer.member] + interval_s, now - interval_s / 2

@@ -23,9 +23,9 @@ from gosgd.utils.errors import UserError
 WIRE_DTYPES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MAX_RHO = 64.0
 _LARGE_MODEL_NUMEL = 32_000_000
-"""Model size, in elements, from which `rho: auto` caps buffer memory at one model copy and skips messages instead."""
+"""For models this large, `rho: auto` limits send buffers to one model copy, and skips sends while all are in use."""
 _LARGE_RECEIVE_BUFFERS = 3
-"""A large model gets eight message buffers in total. This many are reserved for receiving from other hosts."""
+"""Number of a large model's eight message buffers that are reserved for receiving from other hosts."""
 
 
 class GoSGDConfig(MethodConfig):
@@ -79,7 +79,9 @@ class GoSGDConfig(MethodConfig):
     compensate: bool = True
     adopt: bool = True
     rule: Any = None
-    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # not kept when switching methods: `matrix` rules differ
+    not_inherited: ClassVar[tuple[str, ...]] = (
+        "rule",
+    )  # dropped on a switch from `matrix`, whose rules use other hooks
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -101,15 +103,15 @@ class GoSGDConfig(MethodConfig):
 
     @property
     def first_rho(self) -> float:
-        """The initial push rate, which is also used for cost estimates and simulations."""
+        """Messages per step before any auto-tuning. Cost estimates and simulations also use this value."""
         return INITIAL_RHO if self.rho == "auto" else self.rho
 
     def saves_memory(self, dimension: int) -> bool:
-        """Return whether a model of this size skips messages instead of allocating more buffers."""
+        """Return whether the model is so large that sends are skipped when buffers run out, instead of adding more."""
         return self.rho == "auto" and dimension >= _LARGE_MODEL_NUMEL
 
     def check(self, workers: int) -> None:
-        """Validate `peers` and the update rule, and reject options that make a trace impossible to replay."""
+        """Validate `peers` and `rule`, and reject `trace` with options that `gosgd replay` cannot reproduce."""
         if self.update_rule() is not None:
             if self.trace != "off":
                 raise UserError(NO_TRACE_MESSAGE)
@@ -144,9 +146,9 @@ class GoSGDConfig(MethodConfig):
         return self.memory
 
     def message_slots(self, dimension: int) -> int:
-        """Return the number of send buffers: `slots`, or more if a worker sends more blocks than that per step.
+        """Return the number of send buffers, each for one block of the weights: at least `slots` and one step's sends.
 
-        With rho >= 1, every block is sent at every step, possibly before the last copy was read, so each needs two.
+        At one or more messages per step, every block is double-buffered, because its last copy may still be unread.
         """
         num_blocks = self.blocks_of(dimension)
         if self.saves_memory(dimension):
@@ -156,7 +158,7 @@ class GoSGDConfig(MethodConfig):
         return max(self.slots, math.ceil(self.first_rho * num_blocks))
 
     def slots_between_hosts(self, dimension: int) -> int:
-        """Return the number of send buffers in a multi-host job, leaving room for the `receive_buffers`."""
+        """Return the number of send buffers in a multi-host job. Large models give some up for receive buffers."""
         slots = self.message_slots(dimension)
         return max(self.slots, slots - _LARGE_RECEIVE_BUFFERS) if self.saves_memory(dimension) else slots
 
@@ -179,7 +181,7 @@ class GoSGDConfig(MethodConfig):
         return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=num_blocks, buffers=buffers).message_bytes()
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return an idealized schedule for analysis, which assumes that all workers have equal push-sum weights."""
+        """Describe gossip for mixing-matrix analysis, assuming that all workers have equal push-sum weights."""
         rate = min(self.first_rho, workers - 1)
         merge_divisor = max(1, math.ceil(rate)) + 2
         description = f"a message from worker 1 to worker 2 at equal masses, a = 1/{merge_divisor}"

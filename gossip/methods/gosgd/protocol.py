@@ -1,15 +1,15 @@
 """GoSGD's lock-free, non-blocking message protocol.
 
-The sender copies its weights into a free slot (message buffer) and announces the message with one atomic store to its
-control block. The receiver merges directly from that slot and acknowledges with one store, which frees the slot. Each
-control word has a single writer and a single store transfers mass (push-sum weight), so a crash between any two
+The sender copies its weights into a free message buffer (slot) and announces the message with one atomic store to
+shared memory. The receiver merges directly from that buffer and acknowledges with one store, which frees the buffer.
+Each shared word has a single writer and a single store transfers push-sum weight (mass), so a crash between any two
 instructions neither loses nor duplicates mass.
 
-Large models are exchanged in blocks. A message carries one block of the weights, and each block has its own mass. A
-mailbox holds at most one unread message per sender, receiver and block.
+Large models are exchanged in blocks. A message carries one block of the weights, and each block has its own mass. There
+is at most one unread message per sender, receiver and block.
 
 On a GPU, the announcement is deferred until the copy completes, and the acknowledgement until the merge completes (see
-completion_queue.py). `mass` changes as soon as the operation is enqueued, so it can be ahead of the control block.
+completion_queue.py). `mass` changes as soon as the operation is enqueued, before peers can see the change.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _MAX_STEP = 1 << 48
-_ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than reading a peer's state
+_ACTIVE = int(State.ACTIVE)  # a plain int avoids a slow Enum lookup in the loop over peers, which is a hot path
 
 
 class _SlotRef(NamedTuple):
@@ -57,18 +57,17 @@ class MessageQueue(Peers[Peer]):
     """One worker's endpoint of the message queues to and from all its peers.
 
     Args:
-        mass: this worker's push-sum weight in mass units, summed over all blocks.
-        write: copies this worker's weights into a slot. It receives None if an already filled slot is reused.
-        merge: merges a slot into this worker's weights.
-        patience: a peer that leaves a message unread for more than this many steps is no longer chosen.
-        slot_limit: maximum number of slots, not counting slots held by unresponsive peers; 0 means no limit.
-        transit_steps: steps for which a message normally occupies its slot, such as during an asynchronous GPU copy.
-            Messages within this age do not cause more slots to be allocated.
-        approve: called when the copy is complete, to decide whether the weights may be sent. A rejected message is
-            never announced, and the sender keeps its mass.
+        mass: this worker's push-sum weight as a fixed-point integer, summed over all blocks (slices) of the model.
+        write: copies this worker's weights into a message buffer. It receives None if a filled buffer is reused.
+        merge: averages a received message buffer into this worker's weights.
+        patience: stop sending to a peer that leaves a message unread for more than this many steps.
+        slot_limit: maximum number of message buffers, not counting those held by unresponsive peers; 0 means no limit.
+        transit_steps: steps for which a message normally occupies its buffer, such as during an asynchronous GPU copy.
+            More buffers are allocated only if a message is older than this.
+        approve: called after `write` completes. If it returns False, as for diverged weights, the send is cancelled.
 
     Attributes:
-        masses: this worker's mass units for each block.
+        masses: this worker's push-sum weight for each block of the model.
     """
 
     def __init__(
@@ -101,7 +100,7 @@ class MessageQueue(Peers[Peer]):
             for block in range(num_blocks)
         ]
         self._workers_to_clean_up = transport.ended_predecessors()
-        # Running totals for each (peer, weight block) pair.
+        # Message counts and push-sum weight sent and received so far, with one entry per peer and weight block.
         self._sequence_numbers = [0] * self._mailboxes.total
         self._sent_mass = [0] * self._mailboxes.total
         self._received_mass = [0] * self._mailboxes.total
@@ -130,14 +129,14 @@ class MessageQueue(Peers[Peer]):
         ]
 
     def has_read(self, peer: Peer, block: int = 0) -> bool:
-        """Return whether a peer has read this worker's last message for the given block."""
+        """Return whether a peer has read the last message in which this worker sent it this block of the weights."""
         self._free_acknowledged_slots(peer)
         return block not in peer.pending
 
     def has_unread(self, peer: Peer, block: int = 0) -> bool:
         """Return whether a peer appears to have an unread message from any worker, to avoid redundant sends.
 
-        A newly joining peer needs only one message per block, so a message that it has already read also counts.
+        Also return True if a joining peer has already read such a message, since it needs initial weights only once.
         """
         senders = [self.transport.me, *(other.member for other in self.peers if other is not peer)]
         for sender in senders:
@@ -166,12 +165,12 @@ class MessageQueue(Peers[Peer]):
         """Send one block of the model weights, together with `shares` integer units of push-sum weight (mass).
 
         Args:
-            copies: messages sent since the weights last changed, whose slots can be reused. Updated in place.
+            copies: messages sent since the weights last changed, whose buffers can be reused. Updated in place.
             exact: disables quantization. Messages to a joining peer are never quantized.
 
         Returns:
-            False if the message was skipped and its mass kept: there is no mass to send, the peer has not read the
-            previous message, no slot that the peer can read is free, or `approve` rejected the weights.
+            False if nothing was sent: `shares` is 0, the peer has not read the previous message, no buffer that the
+            peer can read is free, or the weights failed the divergence check (`approve`).
         """
         if shares <= 0:
             return False
@@ -225,7 +224,7 @@ class MessageQueue(Peers[Peer]):
         return None if slot_descriptor is None else _SlotRef(slot, slot_descriptor, holds_weights=False)
 
     def _may_add_slot(self, unread_messages: list[PendingSend], step: int) -> bool:
-        if self.status.state == State.LEAVING:  # the age checks below count steps, and a leaving worker takes none
+        if self.status.state == State.LEAVING:  # always allow a new buffer: without steps, messages never age
             return True
         if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread_messages):
             return False
@@ -235,7 +234,7 @@ class MessageQueue(Peers[Peer]):
         return self.transport.slots() - len(stalled_slots) < self.slot_limit
 
     def _slot_address(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
-        """Return the encoded slot address for the message header, or None if the peer cannot read the slot yet."""
+        """Return a send buffer's address for the message header, or None if the peer cannot access the buffer yet."""
         address = self.transport.slot_word(slot, exact, peer.member)
         return None if address is None else with_block(address, block)
 
@@ -271,7 +270,7 @@ class MessageQueue(Peers[Peer]):
     # ---- receiving
 
     def poll(self) -> int:
-        """Merge all new messages and free acknowledged slots, without blocking. Return the number of merges."""
+        """Average received weights into the model, and free read send buffers. Return the number of messages merged."""
         self._completions.run_completed()
         num_merged = 0
         for peer in self.peers:
@@ -299,7 +298,7 @@ class MessageQueue(Peers[Peer]):
         return sum([self._receive(peer, block) for block in range(self.transport.blocks)])
 
     def _receive(self, peer: Peer, block: int) -> int:
-        """Merge a peer's message for this block if there is a new one. Return the number of merges (0 or 1)."""
+        """Average a peer's new message, if any, into one block of the weights. Return the number merged (0 or 1)."""
         me = self.transport.me
         _, inbox_index = self._inbox_indices[block]
         raw_announcement = peer.words[inbox_index]
@@ -317,7 +316,7 @@ class MessageQueue(Peers[Peer]):
             slot = self.transport.slot(peer.member, header.slot_descriptor)
         except SlotLostError as error:
             if not self.transport.dead(peer.member):
-                # Mark the message as unseen, so that it is retried after the sender has exited.
+                # The buffer is unreadable. Retry once the sender has exited, to recover the message's push-sum weight.
                 peer.slot_lost = True
                 peer.seen[block] = 0
                 self._exclude_peer(peer, error)
@@ -337,7 +336,7 @@ class MessageQueue(Peers[Peer]):
         return 1
 
     def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
-        """Merge and acknowledge a valid message. If its buffer was lost, add only its push-sum weight."""
+        """Merge and acknowledge a message. If its data died with the sender (no `slot`), take only push-sum weight."""
         block = message_id.block
         is_bootstrap = slot is not None and self.status.is_missing_block(block)
         event = None
@@ -379,7 +378,7 @@ class MessageQueue(Peers[Peer]):
         self._completions.finish()
 
     def mint(self) -> None:
-        """Top up blocks whose push-sum weight is nearly zero. This is safe because only weight ratios matter."""
+        """Add push-sum weight where it is nearly zero. The total may change, because merges use only ratios."""
         for block, mass in enumerate(self.masses):
             if mass < LOW_MASS_THRESHOLD:
                 mass_units = mass_top_up(peer.status.held_mass for peer in self.peers)
@@ -391,8 +390,8 @@ class MessageQueue(Peers[Peer]):
     def remove_dead(self) -> list[WorkerId]:
         """Remove peers that have left or are known to have failed, and return their IDs.
 
-        Their last messages are merged first. Messages that they never read are merged back into the sender, because
-        the mass belongs to the weights in the message. Removing a peer waits for the GPU, but never for another worker.
+        Their last messages are merged first. Messages that they never read are merged back into this worker's model, so
+        that no push-sum weight is lost. Removing a peer waits for the GPU, but never for another worker.
         """
         exited_peers = [peer for peer in self.peers if self._gone(peer)]
         if exited_peers:
@@ -409,7 +408,7 @@ class MessageQueue(Peers[Peer]):
         if peer.slot_lost:
             peer.valid = True
         self._receive_all(peer)
-        # Check this first: a final acknowledgement arriving between the two calls would otherwise be missed.
+        # Ask whether all acknowledgements have arrived before reading them, or a late one could be missed.
         acks_known = self.transport.acknowledgements_known(peer.member)
         self._free_acknowledged_slots(peer)
         for message in peer.pending.values():
@@ -435,7 +434,7 @@ class MessageQueue(Peers[Peer]):
         self._writer.mark_reclaimed(receiver, block, sequence)
 
     def _mark_lost(self, message: PendingSend) -> None:
-        """Count a message as lost. The receiver may have merged it, so reclaiming could duplicate push-sum weight."""
+        """Write off an unacknowledged message. Taking its push-sum weight back would duplicate it if it was read."""
         _, receiver, sequence, block = message.id
         self._writer.mark_lost(receiver, block, sequence, message.shares)
         if block == 0:

@@ -20,7 +20,7 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 def max_pushes_per_step(rho: float, choose: Chooser, others: int) -> int:
-    """Return the maximum pushes per step. Most topologies allow one, since a second would reach a non-neighbour."""
+    """Return how many peers a worker may send to per step. Usually one: in a ring, a second is not a neighbour."""
     return others if rho > 1 or choose is exponential else 1
 
 
@@ -59,7 +59,7 @@ class ByteBudget:
 
 
 class PushPolicy(ABC):
-    """Decides after each local step whether to push, and to which peer.
+    """Decides after each local step whether to push (send this worker's weights), and to which peer.
 
     Args:
         rho: average pushes per local step; may be changed at any time. Above 1, a step pushes to several peers.
@@ -80,18 +80,18 @@ class PushPolicy(ABC):
 
     @abstractmethod
     def after_step(self, step: int) -> None:
-        """Decide whether to push after this step, and push."""
+        """Send this worker's weights to zero or more peers, as the policy decides for this step."""
 
     def set_pacer(self, pacer: LinkPacer | None) -> None:
         self._pacer = pacer
 
     def receivers(self, step: int) -> list[Peer]:
-        """Return the peers that can currently receive a push."""
+        """Return the peers that are responsive and not currently rate-limited."""
         peers = self._queue.available(step)
         return peers if self._pacer is None else self._pacer.allowed(peers, time.monotonic())
 
     def merge_before_update(self) -> None:
-        """Merge the messages that have arrived since the last step."""
+        """Average the weights received since the last step into the model, just before the optimizer step."""
         self._queue.poll()
 
     def merged(self, weight: float, sender: WorkerId) -> None:  # noqa: B027 (most policies do not depend on it)
@@ -100,10 +100,11 @@ class PushPolicy(ABC):
     def push(self, peer: Peer, step: int, parts: int = 2, copies: ReusableSends | None = None) -> bool:
         """Send the model with 1 / `parts` of this worker's push-sum weight, if the bandwidth limit allows.
 
-        The first block is sent now, and `push_next` sends the rest. See `MessageQueue.push` for `copies`.
+        A large model is sent in blocks: the first now, and the rest by `push_next`. `copies` lists send buffers that
+        already hold the current weights and can be reused.
 
         Returns:
-            False if the first block, and therefore the whole push, was skipped.
+            False if the send was skipped, in which case no later blocks are sent either.
         """
         queue = self._queue
         if self._byte_budget.messages() < 1:
@@ -126,7 +127,7 @@ class PushPolicy(ABC):
             self._unsent_blocks.append((peer, block, mass_divisor))
 
     def push_next(self, step: int) -> None:
-        """Send the next weight block of every unfinished push. Large models are sent one block per step."""
+        """Continue every partly sent model with its next block of weights. Large models are sent one block per step."""
         if not self._unsent_blocks:
             return
         queue = self._queue
@@ -159,7 +160,7 @@ class RandomPushes(PushPolicy):
     def _push_to_peers(self, step: int, count: int) -> int:
         """Push to `count` peers, sharing the push-sum weight evenly with them. Return the number of messages sent."""
         peers = {peer.member.rank: peer for peer in self.receivers(step)}
-        if count > 1:  # drop pushes that would be skipped now, so that the push-sum weight still splits evenly
+        if count > 1:  # count only sends that can succeed, because the push-sum weight is divided by that count
             counters = self._queue.counters
             num_requested = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
@@ -182,9 +183,9 @@ class RandomPushes(PushPolicy):
 class ProportionalPushes(RandomPushes):
     """Pushes at a rate proportional to the worker's mass (push-sum weight), so that stragglers do not hoard it.
 
-    Every local step in the job earns rho push credits, which are divided among the workers by mass. With equally fast
-    workers, q <- q + rho M lambda after each local step, and a push happens at q >= 1. Skipped pushes are retried.
-    Only the first block's mass counts, because later blocks lag by a few steps and would delay the next push.
+    This is a token bucket: each step of any worker adds rho tokens, which are divided among the workers by mass, and
+    each message costs one token. Skipped messages are retried. If the model is sent in blocks, only the first block's
+    mass counts, because later blocks lag by a few steps and would delay the next push.
     """
 
     def __init__(
@@ -203,14 +204,14 @@ class ProportionalPushes(RandomPushes):
         if self._push_credit >= 1:
             max_count = max_pushes_per_step(self.rho, self._choose_peer, len(self._queue.peers))
             num_sent = self._push_to_peers(step, min(int(self._push_credit), max_count))
-            # Cap the backlog of due pushes, so that skipped pushes do not cause a burst later.
+            # Cap the unused message allowance, so that skipped sends do not cause a burst later.
             self._push_credit = min(self._push_credit - num_sent, max(1.0, self.rho))
 
     def _accrue_credit(self, pending_steps: int = 0) -> None:
-        """Grow the push budget for all workers' steps since the last call, plus `pending_steps` uncounted local steps.
+        """Earn the right to send messages, in proportion to push-sum weight and all workers' steps since the last call.
 
-        Call this before merging. The sender was already credited for the incoming mass, and counting it twice would
-        exceed rho messages per step.
+        `pending_steps` adds local steps that are still in progress. Call this before merging messages, or both sender
+        and receiver would be credited for the same push-sum weight, exceeding the target rate.
         """
         queue = self._queue
         peers = queue.reachable_statuses()
@@ -225,7 +226,7 @@ class ProportionalPushes(RandomPushes):
 
 
 class AdaptivePushes(PushPolicy):
-    """Pushes when and where a message lowers the consensus error most (see adaptive_peers.py)."""
+    """Chooses the send times and receivers that bring the workers' weights closest together; see adaptive_peers.py."""
 
     def __init__(self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget) -> None:
         super().__init__(queue, rho, generator, budget)
@@ -250,7 +251,7 @@ class AdaptivePushes(PushPolicy):
                 return
 
     def merged(self, weight: float, sender: WorkerId) -> None:
-        """Update and publish this worker's estimated drift from the mean weights."""
+        """Update this worker's estimated squared distance from the mean weights, and share it with the peers."""
         self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
         self._publish_drift()
 

@@ -11,11 +11,11 @@ from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _FORWARD_TIMEOUT_S = 3.0
-_ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than reading the state at every step
+_ACTIVE = int(State.ACTIVE)  # a plain int avoids a slow Enum lookup in `poll`, which runs at every training step
 
 
 def poll(queue: MessageQueue, step: int) -> None:
-    """Discover new workers, merge messages, bootstrap joining workers and remove dead ones, after every step."""
+    """After each step, merge received weights, send initial weights to new workers, and remove failed workers."""
     queue.discover()
     queue.poll()
     if queue.status.state == _ACTIVE:
@@ -26,7 +26,7 @@ def poll(queue: MessageQueue, step: int) -> None:
 
 
 def bootstrap(queue: MessageQueue, step: int) -> None:
-    """Send joining workers the weight blocks that no peer has sent them yet. They need all blocks to start."""
+    """Send each joining worker the parts of the model that no peer has sent it yet, so that it can start training."""
     for peer in queue.peers:
         if _needs_initial_weights(queue, peer):
             blocks = range(len(queue.masses))

@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError
 
 
 class RuleGossip(VectorGossip):
-    """Adds support for the `rule` option. A rule changes only the model weights, never the push-sum weights."""
+    """Gossip with a user-defined `UpdateRule`, which can change gradients and merges, but not push-sum weights."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -48,7 +48,7 @@ class RuleGossip(VectorGossip):
         return received_weights
 
     def _prepare_rule(self) -> RuleRunner:
-        """Return the initialized rule runner. Like optimizer state, its state is reset after a divergence."""
+        """Return the runner of the user's `UpdateRule`, initializing its state on first use and after a divergence."""
         runner = self.rule_runner
         assert runner is not None
         if self._recoveries_at_init != self.recoveries:
@@ -82,7 +82,7 @@ class RuleGossip(VectorGossip):
         return self._prepare_rule().merge(load_message, message_id.sender.rank, staleness, weight)
 
     def _is_regular_push(self, message_id: MessageId) -> bool:
-        """Return False for initial weights, a leaving worker's last message, or an undelivered message merged back."""
+        """Return whether a message is ordinary gossip, not sent for a join or exit, or returned undelivered."""
         sender = message_id.sender
         neither_is_leaving = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
         return neither_is_leaving and sender != self.me

@@ -1,4 +1,4 @@
-"""Gossip for one flat weight vector: startup, pushes, merges and the final handover of the push-sum weight."""
+"""Push-sum gossip for one flat weight vector: sending it, averaging in received weights, and shutting down."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 
 
 class VectorGossip(PeerExchange):
-    """Gossip logic shared by `GoSGD` and its added tensor groups. Subclasses open the transport."""
+    """Base class for push-sum gossip on one flat vector: the model's weights, or tensors added during training."""
 
     Options = GoSGDConfig
     options: GoSGDConfig
@@ -74,8 +74,8 @@ class VectorGossip(PeerExchange):
         self._message_bytes = spec.message_bytes()
         self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
         self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][span] for span in block_slices]
-        self._newest_magnitudes: dict[int, AsyncRms] = {}  # keyed by block index
-        self._unchecked_magnitudes: dict[MessageId, AsyncRms] = {}  # for messages that await the divergence check
+        self._newest_magnitudes: dict[int, AsyncRms] = {}  # RMS of each weight block when it was last sent
+        self._unchecked_magnitudes: dict[MessageId, AsyncRms] = {}  # weight RMS, checked for divergence before sending
         self._push_policy = self._policy(ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock))
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._rate_tuner: AutomaticRate | None = None
@@ -130,7 +130,7 @@ class VectorGossip(PeerExchange):
 
     @property
     def mass(self) -> int:
-        """This worker's push-sum weight in mass units, out of `gosgd.gossip.communication.queue.mass.TOTAL_MASS`."""
+        """This worker's push-sum weight as a fixed-point integer, where `TOTAL_MASS` represents 1."""
         return self.queue.mass
 
     def _maintain(self) -> None:
@@ -141,7 +141,7 @@ class VectorGossip(PeerExchange):
             receiving.forward_initial_weights(self.queue, self.steps)
 
     def step(self) -> None:
-        """Send any pushes that are due, then merge the received messages."""
+        """Send the weights to peers if it is time to, then average the received weights into the model."""
         self.count_step()
         if self._runtime.guard.recovery.pending:
             return
@@ -167,7 +167,7 @@ class VectorGossip(PeerExchange):
         return result
 
     def _adapt_rate(self, rate_tuner: AutomaticRate, exchange_start_time: float) -> None:
-        """Time this step and apply any new rate. The evaluating worker logs the rate once it has settled."""
+        """Time this step and retune the message rate. One worker logs the rate once it has enough measurements."""
         now = time.perf_counter()
         rate_tuner.meter.add_exchange_time(now - exchange_start_time)
         if not rate_tuner.end_step(now):
@@ -180,7 +180,7 @@ class VectorGossip(PeerExchange):
                 self._show(rate_tuner.rate.describe())
 
     def answer(self) -> None:
-        """Merge messages while training is paused, and pass on any above-average push-sum weight to active peers."""
+        """Merge messages while training is paused. Excess push-sum weight is sent on, since it gets no updates here."""
         if self._consensus.is_loaded or self._runtime.guard.recovery.pending:
             return
         if self._runtime.guard.watch.suspects_divergence and not self.check_weights():
@@ -200,11 +200,11 @@ class VectorGossip(PeerExchange):
         # messages, which would otherwise lower the average and trigger needless pushes.
         held_masses = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
         total_mass = min(TOTAL_MASS // self.transport.blocks, 4 * sum(held_masses) // 3)
-        mean_mass = total_mass // len(held_masses) + 1  # rounded up, since initial shares may differ by one unit
+        mean_mass = total_mass // len(held_masses) + 1  # round up, so that an even split never counts as excess
         peers = [peer for peer in self._push_policy.receivers(self.steps) if not peer.status.finished]
         reusable_sends: ReusableSends = {}
         for peer in self._generator.sample(peers, len(peers)):
-            if self.queue.masses[0] > mean_mass:  # only block 0 is current; the others are sent later
+            if self.queue.masses[0] > mean_mass:  # check the first weight block, since the rest are sent later
                 self._push_policy.push(peer, self.steps, copies=reusable_sends)
         self._consensus.publish_if_due()
 
@@ -263,7 +263,7 @@ class VectorGossip(PeerExchange):
             "staleness_mean": mean_staleness,
             "staleness_max": max_staleness,
             "message_distance": self._copier.message_distance(),
-            # A lagging, biased estimate of the consensus error, reported only for backward compatibility.
+            # The workers' squared distance from their mean: a lagging, biased estimate kept for backward compatibility.
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL_MASS,
             **self._rate_stats(),
@@ -291,7 +291,7 @@ class VectorGossip(PeerExchange):
         shard = self.job.shard
         if shard is None:
             return self._hand_over_mass(timeout_s)
-        # All shards of the consensus model must end up on the same replica, so shard 0 decides which replica is last.
+        # Shard 0 decides which replica exits last, so that all shards of the final averaged model end up there.
         if shard.index == 0:
             is_last = self._hand_over_mass(timeout_s)
             shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()

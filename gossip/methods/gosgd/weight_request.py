@@ -14,11 +14,11 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _NO_WEIGHTS_TIMEOUT_S = 1.0
-"""Recovery fails only after no peer has had weights for this long, because a transfer may still be in progress."""
+"""Give up recovering from divergence if no peer has valid weights for this long. Some may still be in transit."""
 
 
 class WeightRequest:
-    """Asks the peers for weights and waits for them."""
+    """Replaces this worker's diverged weights by asking its peers for theirs."""
 
     def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
         self._queue = queue
@@ -26,9 +26,9 @@ class WeightRequest:
         self._partial_weights: Tensor | None = None
 
     def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
-        """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
+        """Wait for a peer's weights. After `patience_s` seconds, return `PENDING`; call again to keep waiting."""
         queue = self._queue
-        if not queue.status.process_steps:  # peers send weights only once to a worker that has taken no steps
+        if not queue.status.process_steps:  # before its first step, peers would not send this worker weights again
             return RecoveryResult.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
             queue.finish()

@@ -58,7 +58,7 @@ class MatrixExchange(Overlapping):
         super().__init__(*arguments, **options)
         workers = self.job.workers
         self._schedule = combine_rules(self.options.with_seed(self.seed).exchanges(workers), workers)
-        # A schedule without a period is a user function, which may be stateful and must not be called ahead of time.
+        # Only a user's topology function has no known period. It may be stateful, so never call it for future steps.
         self._has_schedule_function = self._schedule.period is None
         fixed_ops = [] if self._has_schedule_function else self._schedule.exchanges.moves
         update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
@@ -78,7 +78,7 @@ class MatrixExchange(Overlapping):
         self._agreement: MatrixConsistencyCheck | None = None
         self._check_same_matrix: Callable[[], None] = lambda: None
         self._connected_edges: set[tuple[int, ...]] = set()
-        self._initial_ops: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
+        self._initial_ops: dict[int, Mix] | None = None  # early mixing matrices by step, for the convergence check
         self._exchange_count = self._sent_bytes = 0
         self._sent_messages: float = 0
 
@@ -147,7 +147,7 @@ class MatrixExchange(Overlapping):
             self._restore_rule(self.rule_runner)
 
     def _restore_rule(self, runner: RuleRunner) -> None:
-        """Restore the rule's state on all workers or on none, because rules rely on sums over the workers' states."""
+        """Restore the `UpdateRule` state only if all workers can, since rules may rely on its sum over the workers."""
         saved_state, self._saved_rule_state = self._saved_rule_state, None
         if self.steps == 0:
             if saved_state is not None:
@@ -172,13 +172,13 @@ class MatrixExchange(Overlapping):
         )
         self._agreement.wait()
         if self.job.clock.simulated and not self._has_schedule_function and self.rule_runner is None:
-            # A fixed schedule is checked only once. Free the group: its polling thread slows large simulations.
+            # Fixed matrices need no further comparison, and the process group's polling thread slows large simulations.
             dist.destroy_process_group(self._agreement.group)
             self.side_groups = {name: group for name, group in self.side_groups.items() if name != "agreement"}
             self._agreement = None
 
     def _check_schedule(self) -> None:
-        """Warn if the topology may prevent consensus. A user function is checked later, from its first matrices."""
+        """Warn if the topology may keep the models from converging. A topology function is checked during training."""
         if not self._has_schedule_function:
             for warning in self.options.warnings(self.job.workers):
                 log.warning("%s", warning)
@@ -206,7 +206,7 @@ class MatrixExchange(Overlapping):
             self.rule_runner.change_gradient(self._round_mixing_op(last_step))
 
     def _round_mixing_op(self, last_step: int) -> Mix | None:
-        """Return the mixing operation after `last_step`. It is cached, because a user's schedule may be stateful."""
+        """Return the mixing matrix to apply after `last_step`, cached since a user's function may be stateful."""
         if self._cached_round is None or self._cached_round[0] != last_step:
             try:
                 mixing_op = self._mixing_op_after(last_step)
@@ -255,7 +255,7 @@ class MatrixExchange(Overlapping):
         return mixing_op
 
     def _needs_nccl_connection(self, mixing_op: Mix) -> bool:
-        """Return whether NCCL must connect a new edge, which blocks forever if the peer uses a different matrix."""
+        """Return whether two ranks will use NCCL send/recv for the first time, which hangs if their matrices differ."""
         if mixing_op.all_reduce_coefficients is not None or communicates_via_cpu(self.group, self.flat.vector.device):
             return False
         new_edges = set(zip(*mixing_op.messages, strict=True)) - self._connected_edges
@@ -289,7 +289,7 @@ class MatrixExchange(Overlapping):
             self._set_published_mass()
 
     def _count_transfer(self, transfer: MixingTraffic) -> None:
-        """Add one mixing operation's traffic to the metrics and the clock. All training traffic is counted here."""
+        """Add the messages and bytes of one weight exchange to the metrics, and advance any simulated clock."""
         num_messages = transfer.messages_sent_by(self.job.rank)
         self._sent_messages += num_messages
         self._sent_bytes += round(num_messages * transfer.nbytes)
@@ -307,7 +307,7 @@ class MatrixExchange(Overlapping):
 
     @property
     def lr_factor(self) -> float:
-        """The inverse push-sum weight, or 1 without push-sum. A loop without an optimizer scales its update by this."""
+        """Learning rate multiplier: 1 / push-sum weight. A loop without an optimizer must scale its updates by it."""
         self._lr_factor_was_read = True
         return 1 / self._local_mass
 
@@ -377,7 +377,7 @@ class MatrixExchange(Overlapping):
     # ---- Metrics and checkpointing
 
     def central(self) -> Tensor | None:
-        """Return the central weights on worker 0 if the schedule has updated them, and None otherwise."""
+        """Return the central weights (row 0 of the mixing matrix) on worker 0, or None if they were never updated."""
         return self._vectors_by_row.get(0) if self._center_was_updated else None
 
     def stats(self) -> dict[str, float | None]:
@@ -390,7 +390,7 @@ class MatrixExchange(Overlapping):
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the push-sum weights, any update rule or overlap state, and the central weights (worker 0 only)."""
+        """Return the push-sum weights, `UpdateRule` state, in-flight exchange and (on worker 0) central weights."""
         optional_state: dict[str, Any] = (
             {"center": self._vectors_by_row[0].clone()} if 0 in self._vectors_by_row else {}
         )

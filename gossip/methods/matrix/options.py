@@ -34,16 +34,16 @@ from gosgd.gossip.schedules.sources import FixedMatrices, MatrixFunction
 from gosgd.utils.errors import UserError, describe
 
 NUM_CHECKED_OPS = 200
-"""Number of mixing operations at the start of a schedule that are checked for convergence problems."""
+"""Number of initial mixing matrices that are analyzed to check that the workers' models converge to their mean."""
 _NUM_PRECHECKED_EXCHANGES = 8
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
 _RESERVED_KEYS = ("seed", "job", "model", "process_group")
 _FORWARDABLE_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0}
-"""If the user's schedule function has a parameter with one of these names, it gets the option instead of gosgd."""
+"""Options (with defaults) that gosgd passes on instead of applying, if the user's topology function accepts them."""
 
 
 def check_overlapped_matrix(move: Mix) -> None:
-    """Raise a `UserError` if the exchange with a matrix cannot run in the background."""
+    """Reject a mixing matrix with central weights, because `overlap_steps` can only mix the workers' weights."""
     if move.uses_center:
         workers = len(move.rows) - 1
         raise UserError(
@@ -97,7 +97,7 @@ class MatrixConfig(MethodConfig):
                 )
         return self
 
-    # Omit unset keys from copies, so that a schedule function receives `rule=None` only if the user set it.
+    # Omit unset options when the config is copied, or their defaults would be passed to the user's topology function.
     def __iter__(self) -> Generator[tuple[str, Any], None, None]:
         return ((key, value) for key, value in super().__iter__() if not self._is_unset(key))
 
@@ -146,7 +146,7 @@ class MatrixConfig(MethodConfig):
         return {"tau": 1 / rate}
 
     def exchange_rate(self, workers: int) -> float:
-        """Return 1 / tau. This is an upper bound, because a schedule function may skip exchanges."""
+        """Return the exchanges per step, 1 / tau. This is an upper bound, since a topology function may skip some."""
         return 1 / self.tau
 
     def with_seed(self, seed: int) -> Self:
@@ -156,11 +156,11 @@ class MatrixConfig(MethodConfig):
 
     @property
     def is_built_in(self) -> bool:
-        """Whether the schedule is one of the named graphs."""
+        """Whether the topology is a built-in graph, such as `ring`."""
         return isinstance(self.schedule, str) and self.schedule in GRAPH_NAMES
 
     def check(self, workers: int) -> None:
-        """Validate the schedule and the rule without calling the schedule function, which may be stateful."""
+        """Validate the topology and update rule, without calling a user's topology function, which may be stateful."""
         rule = self.update_rule()
         for key in self.model_extra or ():
             if rule and sources.takes_option(type(rule), key) and not sources.takes_option(self.schedule, key):
@@ -185,7 +185,7 @@ class MatrixConfig(MethodConfig):
             )
 
     def option_warnings(self) -> list[str]:
-        """Return warnings for gosgd options that have no effect because they are passed to the schedule function."""
+        """Return a warning for each option that gosgd ignores because the user's topology function takes that name."""
         return [
             f"`{key}` is passed to the function {sources.schedule_name(self.schedule)}, and gosgd does not apply it;"
             f" for exchange.{key}, the function must have neither a parameter `{key}` nor **kwargs"
@@ -202,7 +202,7 @@ class MatrixConfig(MethodConfig):
         return matrix_at(self.exchanges(workers), step, workers)
 
     def exchanges(self, workers: int) -> Schedule:
-        """After every tau-th step, all workers apply the next matrix."""
+        """Return the schedule in which all workers apply the next mixing matrix every `tau` steps."""
         return [self._build_sync_mixing(self._load_matrix_source(workers))]
 
     def warnings(self, workers: int) -> list[str]:
@@ -234,14 +234,14 @@ class MatrixConfig(MethodConfig):
                 )
             elif mixing.convergence_warnings(
                 rule.search(NUM_CHECKED_OPS)
-            ):  # search further, in case a rare edge fixes them
+            ):  # check more matrices before warning, because a rarely used edge may still connect the graph
                 problems += mixing.convergence_warnings(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
         return [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
-        """Validate the first matrices before launch, instead of failing in the workers' first exchanges."""
+        """Validate the first few mixing matrices, so that errors appear before the workers are launched."""
         mixing_ops, rule = [source(0)], self.update_rule()
         if rule is not None or self.exchange_delay():
             with contextlib.suppress(UserError):  # the job may end before an invalid matrix
