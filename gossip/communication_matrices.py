@@ -453,7 +453,7 @@ def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
     for rule in schedule:
         weighted_deltas = (rate * (matrix([op], workers) - identity) for rate, op in rule.moves())
         step_matrix = sum(weighted_deltas, start=identity)
-        if not isinstance(rule, SyncMixing):  # approximate asynchrony by `workers` steps, each by a random worker
+        if not isinstance(rule, SyncMixing):  # approximate a round of M workers as M steps of random workers
             step_matrix = np.linalg.matrix_power(average_over_permutations(step_matrix), workers)
         product = step_matrix @ product
     return product

@@ -1,4 +1,4 @@
-"""Forward hooks that capture a layer's output, either directly or later, such as after its normalization layer."""
+"""Forward hooks that capture a layer's output, or a downstream tensor such as the output of its normalization."""
 
 from __future__ import annotations
 

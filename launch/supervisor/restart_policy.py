@@ -17,12 +17,12 @@ class RestartPolicy:
     def __init__(self, restarts: int) -> None:
         self._restarts = restarts
         self._failure_count = 0
-        self._started = 0.0
+        self._start_time = 0.0
         self._max_failure_step = -1
 
     def started(self, now: float) -> None:
         """Record the process's start time, from `time.monotonic()`."""
-        self._started = now
+        self._start_time = now
 
     def failed(self, now: float, step: int, killed_in_training: bool = False) -> float | None:
         """Record a failure of the process.
@@ -34,7 +34,7 @@ class RestartPolicy:
         Returns:
             Seconds until the restart: 0 at first, then 1, 2, 4, 8, 8 ...; None if no restart is left.
         """
-        if now - self._started >= STABLE_UPTIME_S and step > self._max_failure_step:
+        if now - self._start_time >= STABLE_UPTIME_S and step > self._max_failure_step:
             self._failure_count = 0
         self._max_failure_step = max(self._max_failure_step, step)
         self._failure_count += 1

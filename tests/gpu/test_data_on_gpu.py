@@ -48,7 +48,7 @@ def test_a_regression_trains_on_a_tensor_dataset_on_the_gpu(tmp_path):
 
 
 @pytest.mark.parametrize("crop", [6, None])
-def test_resized_crops_equal_those_of_the_cpu_without_synchronization(crop):
+def test_resized_crops_on_gpu_match_cpu_and_do_not_synchronize(crop):
     source = TensorSource(torch.randint(256, (64, 3, 20, 28), dtype=torch.uint8), torch.arange(64) % 3)
     config = ImageConfig.of(batch_size=32, normalize=False, augment={"min_area": 0.08, "crop": crop, "flip": True})
     on_cpu, on_gpu = (

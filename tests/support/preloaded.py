@@ -12,8 +12,8 @@ from typing import Any
 from support import commands, hosts, interpreters, remote_workers  # noqa: F401
 
 digits: Any = importlib.import_module("gosgd.trainers.data.images.digits")
-digits._table = functools.cache(digits._table)
-digits._table()
+digits._load_digits_array = functools.cache(digits._load_digits_array)
+digits._load_digits_array()
 # torchrun names each event of its rendezvous with `inspect.stack`, which searches all modules for every frame.
 rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
 rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name

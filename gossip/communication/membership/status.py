@@ -110,7 +110,7 @@ class WorkerStatus:
 
     @property
     def notes(self) -> int:
-        """Number of times that the worker has called `Transport.post_note`. A change tells peers to reread the text."""
+        """Version of the text that the worker publishes with `Transport.post_note`. Peers reread it after a change."""
         return self._control_block[control_block.NOTE_COUNT]
 
     @property

@@ -19,13 +19,13 @@ The right column names the code for each line, in this package (with a leading d
 conserve sum lambda w, so the last worker ends with the mass-weighted mean of all models. That is the thesis's rule,
 `peers="uniform"`. gosgd adds:
 
-    pushes in proportion to lambda, with the default peers    .push_policy:ProportionalPushes
-    a factor on lr for the mass that misses updates           .compensation:Compensation
+    a push rate proportional to lambda (the default)          .push_policy:ProportionalPushes
+    a factor on lr, as messages in flight miss updates        .compensation:Compensation
     large models in blocks, each with its own lambda          .push_policy:PushPolicy.push_next
     an update rule in place of the weighted mean              rules.execution.runner:RuleRunner.merge
 
-A message from s to r is K = I + a (e_r e_s^T - e_r e_r^T) with a = lambda_s / (lambda_s + 2 lambda_r) and the masses
-before the push. Equation (2.11) of the thesis differs, but does not conserve sum lambda w.
+In terms of the masses before the push, a message from s to r has a = lambda_s / (lambda_s + 2 lambda_r), and the mixing
+matrix K = I + a (e_r e_s^T - e_r e_r^T). Equation (2.11) of the thesis differs, but does not conserve sum lambda w.
 """
 
 from gosgd.gossip.methods.gosgd.exchange import GoSGD as GoSGD

@@ -126,7 +126,7 @@ def test_averaging_with_peers_inside_gradient_hook_raises_with_asynchronous_goss
 def test_consensus_command_applies_options_only_to_supporting_methods():
     def compared(*options):
         words = ["consensus", "--methods=gosgd,ring,persyn", "--rhos=0.1", *(f"--option={one}" for one in options)]
-        return {case.method: case.code for case in build_cases(parser().parse_args(words))}
+        return {case.method: case.custom_code for case in build_cases(parser().parse_args(words))}
 
     assert compared("rule=support.merge_rules:Deaf", "rule=gosgd:FedProx") == {
         "gosgd+support.merge_rules:Deaf": "the rule Deaf",

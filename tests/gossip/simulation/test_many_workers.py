@@ -62,7 +62,7 @@ def test_the_default_hang_threshold_grows_only_on_an_overloaded_host(monkeypatch
     ]
     monkeypatch.setenv(HANG_TIMEOUT_ENV, "3")
     patience = HangTimeouts.from_environment(oversubscription_factor(64))
-    assert (patience.seconds, patience.period_s) == (3, 0.2)
+    assert (patience.seconds, patience.sample_interval_s) == (3, 0.2)
 
 
 @pytest.mark.parametrize("step_time", [0.1, [0.1, 0.3] * 32, "support.simulated_jobs:taking_turns"])

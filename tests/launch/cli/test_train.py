@@ -335,7 +335,7 @@ import time
 from gosgd.gossip.runtime import job
 from parts import Points, linear
 
-job.SILENCE_S = 8.0  # seconds that a collective operation waits, instead of 300
+job.COLLECTIVE_TIMEOUT_S = 8.0  # seconds that a collective operation waits, instead of 300
 
 class Slow(Points):
     left = 9

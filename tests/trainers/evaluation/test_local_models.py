@@ -87,7 +87,7 @@ def test_a_test_set_that_the_evaluating_worker_cannot_load_is_reported(caplog):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_differing_test_sets_without_per_worker_partition_warn():
+def test_warns_if_test_sets_unexpectedly_differ_between_workers():
     train("data.partition=null")
     assert any("to pool their sets" in text for _, text in RunDirectory("run").notices())
 

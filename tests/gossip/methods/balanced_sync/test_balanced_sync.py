@@ -62,7 +62,7 @@ def test_any_batch_split_matches_single_process_training(team, split, largest_pa
     assert job.ask("close") == [True, False, False]
 
 
-def test_dropping_one_sample_measurably_changes_single_process_reference_weights():
+def test_comparison_with_reference_detects_one_dropped_sample():
     lost = one_process(12, lambda step: slice(1 if step == 5 else 0, None))
     assert np.abs(lost - one_process(12)).max() > 1e-5
 

@@ -180,7 +180,7 @@ def test_send_buffer_pool_exceeds_its_limit_only_when_a_peer_stops_reading():
 
 
 @pytest.mark.parametrize("dimension", [100_000_000, 7_000_000_000])
-def test_message_buffers_of_large_model_total_one_copy_of_weights(dimension):
+def test_message_buffers_of_large_model_use_as_much_memory_as_the_weights(dimension):
     options = GoSGDConfig(rho="auto")
     assert options.copies(dimension) == 1
     slots, buffers = options.slots_between_hosts(dimension), options.receive_buffers(dimension, workers=64)

@@ -264,7 +264,7 @@ def test_push_sum_mass_is_accounted_for_when_one_of_two_leaving_workers_crashes(
     assert ("gone", "gone") in report.outcomes
 
 
-def test_leaving_worker_exits_even_if_joining_peer_receiving_its_weights_crashes():
+def test_worker_can_leave_when_its_newly_joined_receiver_crashes():
     programs = {A: [meet, *leave(3)], B: [], B1: join(1)}
     options = {"dead": frozenset({B}), "mortal": frozenset({B1}), "born_later": frozenset({B1})}
     report = explore(programs, 2, crashes=1, **options)
