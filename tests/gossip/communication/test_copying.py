@@ -53,8 +53,8 @@ def test_float16_message_is_lossless_for_float16_model():
 def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
     wire_dtype, compile_after, caplog, monkeypatch
 ):
-    for module in ("copying", "int8_rounding"):
-        monkeypatch.setattr(f"gosgd.gossip.communication.queue.{module}._SMALL", 1)
+    for threshold in ("copying._MIN_COMPILE_NUMEL", "int8_rounding._SMALL"):
+        monkeypatch.setattr(f"gosgd.gossip.communication.queue.{threshold}", 1)
     model = nn.Linear(300, 300)
     model.register_buffer("variance", torch.full((100,), 1e9))
     flat = FlatParameters(model)

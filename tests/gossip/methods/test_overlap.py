@@ -206,7 +206,7 @@ def test_nccl_transfers_add_no_host_synchronization(started, stand_in_log, case)
     workers.ask("steps_without_reading", 10)
     assert stand_in_log.events("nccl")
     # Every method waits for the divergence check of an earlier step.
-    assert all(event.callers.startswith("health/divergence") for event in stand_in_log.events("sync"))
+    assert all(event.callers.startswith("weights/divergence") for event in stand_in_log.events("sync"))
 
 
 @pytest.mark.parametrize("case", CASES)
