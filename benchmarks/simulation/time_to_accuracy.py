@@ -1,206 +1,159 @@
-"""Tune the methods and compare their time-to-accuracy on Fashion-MNIST, in four simulated clusters.
+"""Run the tuned sweep time_to_accuracy.yaml, and show its results by cluster.
 
     python -m benchmarks.simulation.time_to_accuracy --data-root data --out runs/time_to_accuracy --plot curves.png
 
-All runs belong to one tuned sweep in the folder of --out, so the same command continues after an interruption.
+The same command continues after an interruption.
 """
 
 from __future__ import annotations
 
-import itertools
-import json
+import math
+import statistics
 import subprocess
 import sys
 from argparse import Namespace
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from benchmarks.common import command_line, report
-from benchmarks.common.train_command import Settings
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
 from gosgd.launch.report.colors import group_color
-from gosgd.launch.report.curves import average_curves, evaluation_curve
+from gosgd.launch.report.curves import average_curves, cost_to_target, evaluation_curve
 from gosgd.launch.report.groups import SeedGroup, group_runs
+from gosgd.launch.report.run_reader import RunData
 from gosgd.launch.sweep.comparison import read_runs
-from gosgd.utils.byte_sizes import size
 
-TARGET = 0.82
-TUNING_SEED, SEEDS = 100, (0, 1, 2)
-_TIME, _BYTES = "simulated_seconds_to_target", "bytes_to_target"
+STUDY = Path(__file__).with_suffix(".yaml")
+CONTROLS = "controls"
+_QUICK = (
+    'variant="equal workers, GoSGD","controls, one worker"',
+    "data={name: digits, batch_size: 16}",
+    "seed=0",
+)
+_HEADER = ["method", "seconds to target", "local models", "final accuracy, %", "local models", "tuned values"]
 
-
-class Method(NamedTuple):
-    """A method with its `exchange` section for a period in steps, and the learning rates that are tried."""
-
-    exchange: Callable[[int], Settings]
-    rates: Sequence[float] = (0.02, 0.05, 0.12)
-    momentum: float = 0.9
-
-    @property
-    def has_period(self) -> bool:
-        return self.exchange(1) != self.exchange(2)
+Results = dict[str, dict[str, SeedGroup]]
+"""The test runs by cluster and method."""
 
 
-class Cluster(NamedTuple):
-    """A change of the `simulate` section, and the periods that are tried with it."""
-
-    simulate: Settings
-    periods: Sequence[int] = (1, 4, 16)
-
-
-class Trial(NamedTuple):
-    """A method in a cluster, with the values that the sweep has selected."""
-
-    cluster: str
-    method: str
-    period: int
-    rate: float
-
-
-ALONE, BALANCED, SYNCHRONOUS = "one worker", "balanced_sync", "fully_sync"
-_SYNCHRONOUS_RATES = (0.015, 0.02, 0.03, 0.04, 0.06, 0.08, 0.11, 0.15, 0.2)
-METHODS = {
-    "GoSGD": Method(lambda period: {"method": "gosgd", "rho": 1 / period}),
-    "PerSyn": Method(lambda period: {"method": "persyn", "tau": period}),
-    "one_peer_exponential": Method(lambda tau: {"method": "matrix", "schedule": "one_peer_exponential", "tau": tau}),
-    "EASGD (async)": Method(lambda period: {"method": "easgd", "mode": "async", "tau": period}),
-    # Stale updates already overshoot as momentum does, and the server adds those of all eight workers.
-    "Downpour": Method(lambda n: {"method": "downpour", "n_push": n, "n_fetch": n}, (0.008, 0.02, 0.05), momentum=0.0),
-    # Methods without a period spend the same nine trials on the learning rate.
-    SYNCHRONOUS: Method(lambda _: {"method": "fully_sync"}, _SYNCHRONOUS_RATES),
-    ALONE: Method(lambda _: {"method": "none"}, (0.002, 0.003, 0.005, 0.007, 0.01, 0.014, 0.02, 0.03, 0.05)),
-    BALANCED: Method(lambda _: {"method": "balanced_sync"}, _SYNCHRONOUS_RATES),
-}
-EQUAL, SLOW_WORKER = "equal workers", "one slow worker"
-CLUSTERS = {
-    EQUAL: Cluster({}),
-    "random stragglers": Cluster({"jitter": 0.7}),
-    SLOW_WORKER: Cluster({"step_time": [0.1] * 7 + [0.5]}),
-    "slow link": Cluster({"bandwidth": "8Mbit/s", "latency": "5ms"}, periods=(4, 16, 32)),
-}
-
-
-def job(given: Namespace) -> Settings:
-    """Return the settings that all trials share."""
-    data = {"name": "digits"} if given.quick else {"name": "fashion_mnist", "root": str(given.data_root.resolve())}
-    return {
-        "name": "time_to_accuracy",
-        "data": data | {"batch_size": 32},
-        "model": {"name": "mlp", "hidden": [64]},
-        "optimizer": {"name": "sgd", "schedule": {"name": "cosine", "warmup": given.steps // 16}},
-        "train": {"steps": given.steps},
-        "run": {"workers": 8, "max_workers": 8, "log_every": 32, "eval_every": 8, "tensorboard": False},
-        "simulate": {"step_time": 0.1, "bandwidth": "1Gbit/s", "latency": "0.1ms"},
-        "target": f"accuracy={TARGET}",
-        "tune": {"seed": [TUNING_SEED]},
-        "sweep": {"seed": SEEDS[: 1 if given.quick else None]},
-    }
-
-
-def variant(given: Namespace, cluster: str, name: str) -> Settings:
-    """Return the settings and the grid of a method in a cluster."""
-    method = METHODS[name]
-    grid: Settings = {"optimizer.lr": method.rates[: 1 if given.quick else None]}
-    if method.has_period:
-        grid["exchange"] = list(map(method.exchange, CLUSTERS[cluster].periods))
-    settings: Settings = {
-        "exchange": method.exchange(1),
-        "optimizer": {"momentum": method.momentum},
-        "simulate": CLUSTERS[cluster].simulate,
-        "tune": grid,
-    }
-    if name == ALONE:  # it needs more steps to reach the target at all
-        settings |= {"run": {"workers": 1, "eval_every": 16}, "train": {"steps": 3 * given.steps}}
-    return settings
-
-
-def sweep(given: Namespace, methods: Sequence[str], clusters: Sequence[str]) -> dict[Trial, SeedGroup]:
-    """Tune and test the methods with `gosgd sweep`."""
-    only_in = {ALONE: EQUAL, BALANCED: SLOW_WORKER}
-    cases = {
-        f"{cluster} {name}": (cluster, name)
-        for cluster, name in itertools.product(clusters, methods)
-        if only_in.get(name, cluster) == cluster
-    }
-    variants = {label: variant(given, *case) for label, case in cases.items()}
-    file, folder = given.out / "test.yaml", given.out / "test"
-    file.write_text(json.dumps(job(given) | {"variants": variants}, indent=1))
-    command = [sys.executable, "-m", "gosgd", "sweep", str(file), "--out", str(folder)]
+def run_study(args: Namespace) -> Results:
+    """Train the missing runs with `gosgd sweep`, and read all of them."""
+    overrides = [*_QUICK] if args.quick else [f"data.root={args.data_root.resolve()}"]
+    if args.steps:
+        overrides.append(f"train.steps={args.steps}")
+    command = [sys.executable, "-m", "gosgd", "sweep", str(STUDY), *overrides, "--out", str(args.out)]
     if (code := subprocess.run(command, stdout=sys.stderr).returncode) not in (DONE, FAILED):
         raise SystemExit(code)
-    runs = read_runs([folder])
-    groups = {group.runs[0].variant: group for group in group_runs(runs)}
-    trials = read_runs([folder / "tuning"])
+    return read_study(args.out)
+
+
+def read_study(folder: Path) -> Results:
+    """Read the test runs. A trial may have diverged, but every variant must have a result."""
+    runs, trials = read_runs([folder]), read_runs([folder / "tuning"])
     broken = [run.name for run in trials + runs if run.state not in ("finished", "diverged")]
-    if broken := broken + [label for label in cases if label not in groups]:
+    broken += map(str, {run.variant for run in trials} - {run.variant for run in runs})
+    if broken:
         raise SystemExit(f"these runs have no result: {', '.join(broken)}")
-    results = {}
-    for label, (cluster, name) in cases.items():
-        chosen = groups[label].runs[0].tuning.values
-        periods = (one for one in CLUSTERS[cluster].periods if METHODS[name].exchange(one) == chosen.get("exchange"))
-        results[Trial(cluster, name, next(periods, 1), chosen["optimizer.lr"])] = groups[label]
+    results: Results = defaultdict(dict)
+    for group in group_runs(runs):
+        cluster, _, method = str(group.runs[0].variant).partition(", ")
+        results[cluster][method] = group
     return results
 
 
-def row(trial: Trial, group: SeedGroup) -> list[str]:
-    """Return the cells of a method in a cluster."""
-    seconds, sent, accuracy = (tables.statistic(group, key) for key in (_TIME, _BYTES, "accuracy"))
-    time = "not reached" if seconds.mean is None else f"{seconds.mean:.1f}"
-    if seconds.std is not None:
-        time += f" ± {seconds.std:.1f}"
-    if 0 < seconds.runs < len(group.runs):
-        time += f" ({seconds.runs} of {len(group.runs)} seeds)"
-    return [
-        trial.cluster,
-        trial.method,
-        time,
-        "-" if sent.mean is None else size(sent.mean),
-        "diverged" if accuracy.mean is None else f"{100 * accuracy.mean:.1f} ± {100 * (accuracy.std or 0):.1f}",
-        f"{trial.rate:g}",
-        str(trial.period) if METHODS[trial.method].has_period else "-",
-    ]
+def seconds_to_target(runs: Iterable[RunData], metric: str = "accuracy") -> list[float]:
+    """Return the simulated time of each run that reaches the target's value with a metric."""
+    costs = (cost_to_target(replace(run, target=run.target._replace(metric=metric))) for run in runs if run.target)
+    return [cost[0] for cost in costs if cost]
 
 
-def plot(results: Mapping[Trial, SeedGroup], path: Path) -> None:
-    """Draw the test accuracy over simulated time in each cluster. One worker alone is the same in all of them."""
-    figure, grid = load_pyplot("--plot").subplots(2, 2, figsize=(11, 7), sharex=True, sharey=True, layout="constrained")
-    handles: dict[str, Any] = {}
-    for axis, cluster in zip(grid.flat, CLUSTERS, strict=True):
-        for trial, group in results.items():
+def measurements(group: SeedGroup) -> dict[str, Any]:
+    """Return the tuned values of a variant, and the results of each seed."""
+    tuning = group.runs[0].tuning
+    return {
+        "seeds": len(group.runs),
+        "tuned": tuning.values,
+        "seconds_to_target": seconds_to_target(group.finished),
+        "local_seconds_to_target": seconds_to_target(group.finished, "local_accuracy"),
+        **{key: tables.metric_values(group, key) for key in ("accuracy", "local_accuracy")},
+    }
+
+
+def mean_and_deviation(values: Sequence[float], seeds: int, factor: float = 1.0) -> str:
+    """Format the values of the seeds that have one."""
+    if not values:
+        return "not reached"
+    text = f"{factor * statistics.fmean(values):.1f}"
+    if len(values) > 1:
+        text += f" ± {factor * statistics.stdev(values):.1f}"
+    return text if len(values) == seeds else f"{text} ({len(values)} of {seeds} seeds)"
+
+
+def table_row(method: str, group: SeedGroup) -> list[str]:
+    """Return the cells under `_HEADER`. Those of the local models are empty if they were not evaluated."""
+    measured = measurements(group)
+    cells = [method]
+    for key, factor in (("seconds_to_target", 1), ("accuracy", 100)):
+        local = mean_and_deviation(measured[f"local_{key}"], len(group.runs), factor)
+        cells += [
+            mean_and_deviation(measured[key], len(group.runs), factor),
+            local if measured["local_accuracy"] else "",
+        ]
+    return [*cells, ", ".join(f"{key.rpartition('.')[2]} {value:g}" for key, value in measured["tuned"].items())]
+
+
+def plot(results: Results, clusters: Sequence[str], path: Path) -> None:
+    """Draw the mean test accuracy over simulated time in each cluster, with the controls."""
+    columns = 2 if len(clusters) <= 2 else 3
+    rows = math.ceil(len(clusters) / columns)
+    figure = load_pyplot("--plot").figure(figsize=(5.4 * columns, 4 * rows), layout="constrained")
+    colors: dict[str, str] = {}
+    for index, cluster in enumerate(clusters):
+        axis = figure.add_subplot(rows, columns, index + 1)
+        for method, group in (results[cluster] | results[CONTROLS]).items():
             curves = [curve for run in group.finished if (curve := evaluation_curve(run, "test_accuracy"))]
-            if curves and (trial.cluster == cluster or trial.method == ALONE):
-                mean = average_curves(curves, are_complete=True).mean
-                color = group_color(list(METHODS).index(trial.method))
-                (handles[trial.method],) = axis.plot(mean.seconds, 100 * mean.values, color=color)
-        axis.axhline(100 * TARGET, color="grey", linestyle=":")
-        axis.set(title=cluster, xlabel="simulated seconds", ylabel="test accuracy, %", xlim=(0, 70), ylim=(74, 86))
-        axis.label_outer()
-        axis.grid(alpha=0.25)
-    figure.legend(handles.values(), handles.keys(), loc="outside lower center", ncols=4, frameon=False)
-    figure.savefig(path, dpi=110)
+            if not curves:
+                continue
+            if method in results[CONTROLS]:
+                style = {"color": "grey", "linestyle": ":" if method == "one worker" else "--"}
+            else:
+                style = {"color": colors.setdefault(method.removeprefix("hierarchical "), group_color(len(colors)))}
+            mean = average_curves(curves, are_complete=True).mean
+            seconds = mean_and_deviation(seconds_to_target(group.finished), len(group.runs))
+            axis.plot(mean.seconds, 100 * mean.values, label=f"{method}: {seconds}", **style)
+        target = group.runs[0].target
+        assert target is not None
+        axis.axhline(100 * target.value, color="black", linewidth=0.5)
+        axis.set(title=cluster, xlabel="simulated seconds", ylabel="test accuracy, %", xlim=(0, 55), ylim=(80, 96))
+        axis.spines[["top", "right"]].set_visible(False)
+        axis.legend(title=f"seconds to {target.value:.0%}", loc="lower right", fontsize=8.5)
+    figure.savefig(path, dpi=100)
 
 
 def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("simulation.time_to_accuracy", __doc__)
-    command.add_argument("--data-root", type=Path, default=Path("data"), help="folder with Fashion-MNIST")
-    command.add_argument("--out", type=Path, default=Path("runs/time_to_accuracy"), help="folder of the sweeps")
-    command.add_argument("--steps", type=command_line.COUNT, default=256, help="local steps of each worker")
-    command.add_argument("--plot", type=command_line.output, metavar="FILE", help="draw the learning curves")
-    given, machine = command_line.begin(command, arguments, steps=16)
-    given.out.mkdir(parents=True, exist_ok=True)
-    results = sweep(given, ["GoSGD", ALONE], [EQUAL]) if given.quick else sweep(given, list(METHODS), list(CLUSTERS))
-    header = ["cluster", "method", f"simulated seconds to {TARGET:.0%}", "sent per worker", "final accuracy, %"]
-    print(report.grid([*header, "learning rate", "period"], itertools.starmap(row, results.items())))
-    if given.plot:
-        plot(results, given.plot)
-    figures = [
-        trial._asdict() | {key: tables.metric_values(group, key) for key in (_TIME, _BYTES, "accuracy")}
-        for trial, group in results.items()
-    ]
-    report.finish(given, machine, figures)
+    add = command.add_argument
+    add("--data-root", type=Path, default=Path("data"), help="folder with MNIST")
+    add("--out", type=Path, default=Path("runs/time_to_accuracy"), help="folder of the sweep")
+    add("--steps", type=command_line.COUNT, help="local steps of each worker, in place of the study's")
+    add("--plot", type=command_line.output, metavar="FILE", help="draw the learning curves of all clusters")
+    add("--readme-plot", type=command_line.output, metavar="FILE", help="draw those of two clusters")
+    args, machine = command_line.begin(command, arguments, steps=24)
+    results = run_study(args)
+    records = []
+    for cluster, methods in results.items():
+        print(f"\n{cluster}\n\n{report.grid(_HEADER, [table_row(*method) for method in methods.items()])}")
+        records += [{"cluster": cluster, "method": name} | measurements(group) for name, group in methods.items()]
+    if args.plot:
+        plot(results, [cluster for cluster in results if cluster != CONTROLS], args.plot)
+    if args.readme_plot:
+        plot(results, ["random stragglers", "slow link"], args.readme_plot)
+    report.finish(args, machine, records)
 
 
 if __name__ == "__main__":
