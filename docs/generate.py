@@ -94,8 +94,8 @@ def current() -> Iterator[tuple[Path, str]]:
 
 def _generated(kind: str, words: str) -> str:
     if kind == "advice":
-        rows = "".join(f"| {rule.situation} | {rule.choice} |\n" for rule in RULES)
-        return f"\n| Your cluster | Recommendation |\n| --- | --- |\n{rows}\n"
+        rows = "".join(f"| {rule.situation} | {rule.choice} | {rule.evidence} |\n" for rule in RULES)
+        return f"\n| Your cluster | Start with | Evidence |\n| --- | --- | --- |\n{rows}\n"
     section, name = words.split()
     every, common = keys(REGISTRIES[section].config(name)), _common_keys(section)
     own, shared = [key for key in every if key not in common], [key for key in every if key in common]

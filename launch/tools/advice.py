@@ -1,4 +1,4 @@
-"""Which method suits which GPUs and link. `gosgd explain` and docs/guide/choosing_a_method.md both show these rules."""
+"""Recommends an exchange method for a cluster, in `gosgd explain` and in docs/guide/choosing_a_method.md."""
 
 from __future__ import annotations
 
@@ -6,19 +6,17 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 FAST_LINK = 1.5
-"""Copies of the weights per step. With four hosts a step of `balanced_sync` then takes 1.3 times as long as its
-computation, and `async_diloco` has needed 0.9 to 1.5 times the steps for the same loss."""
+"""Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
+VERY_SLOW_LINK = 0.1
+"""Model copies per step. It lies between the links on which gossip (0.5) and `async_diloco` (0.03) were studied."""
 MOST_DILOCO_HOSTS = 16
-"""The most that were measured. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks."""
+"""The largest measured job. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks."""
+_STUDY = "../results/time_to_accuracy.md"
+_LANGUAGE_MODEL = "../../benchmarks/time_to_loss/README.md#gap-to-ddp"
 
 
 class Cluster(NamedTuple):
-    """The hosts of a job.
-
-    Attributes:
-        gpus: of each host.
-        copies_per_step: copies of the weights that a host can send during a step.
-    """
+    """The number of hosts, the GPUs per host, and the model copies that a host can send during a step."""
 
     hosts: int
     gpus: int
@@ -26,40 +24,65 @@ class Cluster(NamedTuple):
 
     @property
     def has_slow_link(self) -> bool:
-        """Whether waiting for all gradients would cost more than local steps do."""
         return self.hosts > 1 and self.copies_per_step < FAST_LINK
+
+    @property
+    def has_very_slow_link(self) -> bool:
+        return self.hosts > 1 and self.copies_per_step < VERY_SLOW_LINK
 
 
 class Recommendation(NamedTuple):
-    """One piece of advice. `situation` and `choice` are Markdown."""
+    """One row of the manual's table, in Markdown. `applies` checks the network, because step times are unknown."""
 
     situation: str
     choice: str
     applies: Callable[[Cluster], bool]
+    evidence: str = ""
 
 
 RULES = [
     Recommendation(
-        f"one host, or a network that can transfer at least {FAST_LINK} copies of the model per step",
+        f"a fast network (one host, or at least {FAST_LINK} copies per step) and equally fast workers",
+        "DDP: `exchange: {method: fully_sync}`",
+        lambda cluster: not cluster.has_slow_link,
+        f"[No method is faster]({_STUDY}#equal-workers)",
+    ),
+    Recommendation(
+        "a fast network and some permanently slower GPUs",
         "`exchange: {method: balanced_sync}`, the default of `gosgd run` without `--listen`",
         lambda cluster: not cluster.has_slow_link,
+        f"[Ties with GoSGD]({_STUDY}#one-slow-worker), and computes DDP's updates",
     ),
     Recommendation(
-        f"a slow network (under {FAST_LINK} model copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
+        "a fast network and random stragglers",
+        "`exchange: {method: gosgd, rho: 1}`",
+        lambda cluster: not cluster.has_slow_link,
+        f"[Ties with Downpour]({_STUDY}#random-stragglers), and needs no server",
+    ),
+    Recommendation(
+        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
+        "`exchange: {method: matrix, schedule: one_peer_exponential, tau: N, overlap_steps: N}` if sending one copy"
+        " takes N steps",
+        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
+        f"[Faster than GoSGD and PerSyn]({_STUDY}#slow-link)",
+    ),
+    Recommendation(
+        f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
-        lambda cluster: cluster.has_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
+        lambda cluster: cluster.has_very_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
+        f"[Lower loss than GoSGD]({_LANGUAGE_MODEL}) on a language model, with one seed",
     ),
     Recommendation(
-        f"a slow network (under {FAST_LINK} model copies per step) and more than {MOST_DILOCO_HOSTS} hosts",
-        "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`, or `gosgd run"
-        " --exchange method=gosgd --exchange wire_dtype=int8`",
-        lambda cluster: cluster.has_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
+        f"a very slow network and more than {MOST_DILOCO_HOSTS} hosts",
+        "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
+        lambda cluster: cluster.has_very_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
+        f"Not measured; extrapolated from [up to {MOST_DILOCO_HOSTS} workers]({_LANGUAGE_MODEL})",
     ),
     Recommendation(
-        "a slow network and N identical GPUs per host",
-        "in addition, one worker per host: `train.replicate: N` (`train.shard: N` for a large model), or `gosgd run"
-        " --group-size N`",
+        "a slow or very slow network and N identical GPUs per host",
+        "in addition, one worker per host: `train.replicate: N`, or `gosgd run --group-size N`",
         lambda cluster: cluster.has_slow_link and cluster.gpus > 1,
+        f"[Faster than flat gossip]({_STUDY}#four-nodes)",
     ),
 ]
 

@@ -12,7 +12,7 @@ from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs import memory_check
-from gosgd.launch.jobs.load_config import exchanged_weights, read
+from gosgd.launch.jobs.load_config import build_flat_parameters, read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.tools import advice
 from gosgd.trainers import data
@@ -123,7 +123,7 @@ def test_the_text_output_shows_the_matrix_and_abbreviates_a_large_one(job, capsy
 
 
 @pytest.mark.slow
-def test_a_schedule_of_the_users_own_is_explained_and_a_wrong_one_refused(job, capsys, roughly):
+def test_custom_topology_is_explained_and_invalid_one_rejected(job, capsys, roughly):
     (job / "own_matrices.py").write_text(
         "import numpy as np\n\n\ndef good(step, workers):\n    return np.full((workers, workers), 1 / workers)\n\n\n"
         "def leaky(step, workers):\n    return 0.9 * np.eye(workers)\n"
@@ -144,9 +144,9 @@ def test_a_schedule_of_the_users_own_is_explained_and_a_wrong_one_refused(job, c
 def test_a_plan_without_memory_for_the_weights_has_the_right_sizes(recipe, monkeypatch):
     run = load(recipe, [], RunConfig).config
     samples = data.build(run.data)
-    planned, _ = exchanged_weights(run, samples)
+    planned, _ = build_flat_parameters(run, samples)
     monkeypatch.setattr("gosgd.launch.jobs.load_config.needs_forward_check", lambda run: True)
-    real, _ = exchanged_weights(run, samples)
+    real, _ = build_flat_parameters(run, samples)
     assert planned.vector.is_meta and not real.vector.is_meta
     assert (planned.dimension, planned.parameter_size) == (real.dimension, real.parameter_size)
 
@@ -161,12 +161,12 @@ def test_copies_of_gpu_workers_have_to_fit_into_the_memory_of_the_host(monkeypat
         memory_check.check_memory(components, 2, on_gpu=True, elsewhere=1)
 
 
-def test_workers_that_join_are_not_taken_for_those_of_other_hosts(job, monkeypatch):
+def test_memory_check_counts_joining_workers_as_local(job, monkeypatch):
     monkeypatch.setattr(memory_check, "available_memory", lambda: 1000)
     with pytest.raises(
         ValueError, match=r"got 4 workers that need .*, which is too little for even one worker; use a smaller model$"
     ):
-        make_plan(load("small.yaml", [], RunConfig), "never", here=4)
+        make_plan(load("small.yaml", [], RunConfig), "never", local_world_size=4)
 
 
 def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, monkeypatch):
@@ -207,7 +207,7 @@ def test_the_memory_limit_of_a_container_a_slurm_job_or_a_service_is_found(tmp_p
     assert usable_memory.available_memory() == 1_000_000
 
 
-def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(job, monkeypatch):
+def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
     monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 15_000)  # the size of one worker and a half
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 1"):
@@ -221,9 +221,10 @@ def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(
 @pytest.mark.parametrize(
     ("copies", "words", "choices"),
     [
-        (1.6, "--workers 4 --hosts 2", ["balanced_sync"]),
-        (0.01, "--workers 2 --hosts 1", ["balanced_sync"]),
-        (1.4, "--workers 2", ["async_diloco"]),
+        (1.6, "--workers 4 --hosts 2", ["fully_sync", "balanced_sync", "gosgd"]),
+        (0.01, "--workers 2 --hosts 1", ["fully_sync", "balanced_sync", "gosgd"]),
+        (1.4, "--workers 2", ["overlap_steps"]),
+        (1.25, "--workers 4 --hosts 2", ["overlap_steps", "train.replicate"]),
         (0.01, "--workers 16", ["async_diloco"]),
         (0.01, "--workers 17", ["wire_dtype: int8"]),
         (0.01, "--workers 4 --hosts 2", ["async_diloco", "train.replicate"]),
@@ -239,9 +240,9 @@ def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, 
 
 
 def test_the_advice_is_printed_with_its_assumptions(job, capsys, roughly):
-    assert main(["explain", "small.yaml", "--workers", "2", "--bandwidth", "1kB/s"]) == 0
+    assert main(["explain", "small.yaml", "--workers", "2", "--bandwidth", "0.1kB/s"]) == 0
     *_, assumptions, _, choice = capsys.readouterr().out.splitlines()
-    assert assumptions.startswith("hosts: 2, GPUs per host: 1; 1 kB/s ") and "a step of 1 s" in assumptions
+    assert assumptions.startswith("hosts: 2, GPUs per host: 1; 100 B/s ") and "a step of 1 s" in assumptions
     assert choice == "  `exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`"
 
 
@@ -263,14 +264,14 @@ def test_the_advised_settings_are_valid(rule, job):
         ("--bandwidth 1Gbit/s --workers 2 --hosts 3", "got --hosts 3, expected 1 to 2"),
     ],
 )
-def test_a_mistake_in_the_link_is_told(words, why, job, capsys):
+def test_invalid_bandwidth_options_are_rejected(words, why, job, capsys):
     assert main(["explain", "small.yaml", *words.split()]) == 2
     assert why in capsys.readouterr().err
 
 
-def test_a_divided_batch_has_its_ratio_in_the_matrix_and_needs_no_published_weights(job, capsys, roughly):
+def test_balanced_sync_matrix_is_weighted_by_batch_share(job, capsys, roughly):
     given = ["exchange={method: balanced_sync, split: [5, 2, 1]}", "model.hidden=[4096]", "run.workers=3"]
     figures = explained(capsys, *given)
     assert figures["exchange"] == [[0, 5 / 8, 2 / 8, 1 / 8]] * 4
     assert (figures["memory"]["exchange"], figures["memory"]["evaluation"]) == (figures["vector_bytes"], 0)
-    assert make_plan(read("small.yaml", given), "never").shared_memory < figures["vector_bytes"] / 10
+    assert make_plan(read_run_config("small.yaml", given), "never").shared_memory < figures["vector_bytes"] / 10
