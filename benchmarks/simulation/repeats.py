@@ -51,7 +51,7 @@ def main(arguments: list[str] | None = None) -> None:
     given, machine = command_line.begin(command, arguments, methods="gosgd", repeats=2)
     results = {}
     for method in given.methods.split(","):
-        settings = job(method, workers=4, steps=48)
+        settings = job(METHODS[method], workers=4, steps=48)
         settings["run"]["eval_every"] = 10
         simulated = {digest_of(settings | {"simulate": SIMULATE}, repeat) for repeat in range(given.repeats)}
         results[method] = [len(simulated), len({digest_of(settings, repeat) for repeat in range(2)})]
