@@ -8,7 +8,6 @@ The same command continues after an interruption.
 from __future__ import annotations
 
 import math
-import statistics
 import subprocess
 import sys
 from argparse import Namespace
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import command_line, report
+from benchmarks.papers.result_pages import spread
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
@@ -88,9 +88,7 @@ def mean_and_deviation(values: Sequence[float], seeds: int, factor: float = 1.0)
     """Format the values of the seeds that have one."""
     if not values:
         return "not reached"
-    text = f"{factor * statistics.fmean(values):.1f}"
-    if len(values) > 1:
-        text += f" ± {factor * statistics.stdev(values):.1f}"
+    text = spread([factor * value for value in values], digits=1)
     return text if len(values) == seeds else f"{text} ({len(values)} of {seeds} seeds)"
 
 
