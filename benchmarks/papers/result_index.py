@@ -34,7 +34,8 @@ python -m benchmarks.papers continue --data-root DIR
 ```
 
 Run this in a checkout, with CIFAR-10 in `DIR`. It trains the missing CPU runs, updates these pages after each one, and
-can be interrupted. To repeat an experiment from scratch, use the command above its table."""
+can continue on another machine, because it never repeats a stored run. To repeat an experiment from scratch, use the
+command above its table, which writes to `runs/thesis`. `python -m benchmarks.papers list` shows all recipes."""
 
 _NOT_RUN = """## Not run
 
