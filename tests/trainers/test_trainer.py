@@ -97,6 +97,24 @@ def test_an_evaluation_before_the_first_step_does_not_change_the_training(tmp_pa
     torch.testing.assert_close(*(load_file(run.final / "model.safetensors") for run in runs), rtol=0, atol=0)
 
 
+class NoisyLinear(nn.Linear):
+    """Samples in evaluation mode too, like a VAE or Monte Carlo dropout."""
+
+    def forward(self, inputs):
+        return super().forward(inputs + torch.randn_like(inputs))
+
+
+def noisy_model(shape, classes):
+    return NoisyLinear(shape[0], classes)
+
+
+def test_evaluation_interval_does_not_change_the_weights_of_a_stochastic_model(tmp_path):
+    settings = f"data={{name: '{__name__}:loaders', classes: 2}}", f"model={{name: '{__name__}:noisy_model'}}"
+    runs = [train(tmp_path / str(interval), *settings, f"run.eval_every={interval}") for interval in (10, 20)]
+    assert [len(lines(run.metrics)) for run in runs] == [4, 2]
+    torch.testing.assert_close(*(load_file(run.final / "model.safetensors") for run in runs), rtol=0, atol=0)
+
+
 def test_throughput_is_unaffected_by_wall_clock_going_backwards(tmp_path, monkeypatch):
     clock = count(time.time(), -1)
     monkeypatch.setattr(time, "time", lambda: next(clock))

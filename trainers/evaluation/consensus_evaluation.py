@@ -35,7 +35,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
 from gosgd.trainers.simulation import SimulatedTimeRecorder
 from gosgd.trainers.torch_settings.precision import Precision
-from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states, snapshot_rng
+from gosgd.trainers.torch_settings.rng_state import snapshot_rng
 
 _log = logging.getLogger("gosgd")
 _MASS_AUDIT_TIMEOUT_S = 0.1
@@ -137,10 +137,7 @@ class ConsensusEvaluation:
         if consensus is None:
             return
         self._exchange.coordination.evaluation_begins()
-        device = consensus.vector.device
-        rng_state = get_rng_states(device)  # a custom DataLoader could advance the RNG and alter training
         self._evaluate(0, consensus)
-        set_rng_states(rng_state, device)
 
     def before_exchange(self) -> None:
         """Measure the workers' weight disagreement (consensus error) before averaging, if this step is evaluated.
@@ -173,11 +170,8 @@ class ConsensusEvaluation:
             return {}
         if self._shard.any(self._exchange.status.state == State.JOINING):  # a joining worker has no trained weights yet
             return {}
-        flat = self._exchange.flat
-        restore_rng = snapshot_rng(flat.vector.device)
         sums = self._sums(self._held_out_sets.local_batches(None if is_final else self._run.run.eval_samples))
-        restore_rng()
-        flat.reshard()
+        self._exchange.flat.reshard()
         if sums is None:
             return {}
         record = {f"test_{name}": value for name, value in mean_metrics(self._trainer.task, [sums]).items()}
@@ -329,9 +323,10 @@ class ConsensusEvaluation:
                 self._trainer.task, self._trainer.bare_model, self._interruptible_batches(batches), self._precision
             )
         except InterruptedError:
-            restore_rng()  # the resumed job repeats this evaluation from the same RNG state
             self._is_aborted = True
             return None
+        finally:
+            restore_rng()  # a stochastic model or a custom DataLoader would otherwise change the rest of the training
 
     def _must_abort_for_shutdown(self) -> bool:
         if not self._stopping.requested():

@@ -19,7 +19,7 @@ from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
 from gosgd.trainers.evaluation.held_out_digest import batch_tensors, tensor_crc32
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.torch_settings.rng_state import snapshot_rng, temporary_seed
+from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
 _log = logging.getLogger("gosgd")
 _HEARTBEAT_INTERVAL_S = 5.0
@@ -115,14 +115,12 @@ class ShardedEvaluation:
             most: total sample limit across all shards; None for the whole held-out set.
             measure: returns the metric sums over batches, or None if the evaluation is aborted.
         """
-        restore_rng = snapshot_rng(self._data.device)
         batches = (
             self._held_out_sets.local_batches(most)
             if self._held_out_sets.differ_by_worker
             else self._data.test_batches(most, shard)
         )
         local_sums = measure(self._with_heartbeats(batches))
-        restore_rng()
         results = self._exchange.gather_at_step(local_sums)
         while results is not None and _STILL_EVALUATING in results:
             results = self._exchange.gather_at_step(local_sums)
