@@ -11,17 +11,17 @@ from gosgd.utils.errors import KeyPath
 Settings = dict[str, Any]
 
 _COMPONENT_KEYS = ("name", "method")
+_DURATION_KEYS = ("steps", "epochs")  # mutually exclusive in `train`, so either one replaces the other
 
 
 def merge_settings(base: Settings, overrides: Settings) -> Settings:
     """Recursively merge overrides into `base`. A section whose `name` or `method` changes is replaced, not merged."""
     result = dict(base)
-    for duration_key, conflicting_key in (("steps", "epochs"), ("epochs", "steps")):
-        if overrides.get(duration_key) is not None:
-            result.pop(conflicting_key, None)
     for key, value in overrides.items():
         base_value = result.get(key)
         if isinstance(value, dict) and isinstance(base_value, dict) and _is_same_component(base_value, value):
+            if key == "train" and any(value.get(name) is not None for name in _DURATION_KEYS):
+                base_value = {name: option for name, option in base_value.items() if name not in _DURATION_KEYS}
             value = merge_settings(base_value, value)
         result[key] = value
     return result

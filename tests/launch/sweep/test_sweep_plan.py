@@ -76,6 +76,11 @@ def test_job_config_can_contain_sweep_section(job):
     assert [(run.name, list(run.model.hidden)) for run in runs] == [("1e3", [4]), ("1e3", [4, 4])]
 
 
+def test_merge_keeps_both_steps_and_epochs_of_a_custom_component():
+    base = {"model": {"name": "mine:Diffusion", "steps": 1000, "epochs": 3}}
+    assert merge_settings(base, {"model": {"epochs": 5}})["model"] == base["model"] | {"epochs": 5}
+
+
 def test_merge_replaces_config_section_only_if_its_name_changes():
     base = {"model": {"name": "cnn", "width": 2.0}, "train": {"epochs": 3, "clip": 1.0}, "seed": 0}
     other = merge_settings(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
