@@ -216,7 +216,8 @@ def _describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
         winners = []
         for models in [main_models] if has_test_metrics else [main_models, {LOCAL_PREFIX: LOCAL_MODELS}]:
             if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
-                winners.append(pick_best(means, key=lambda mean: mean[0])[1])
+                best_mean = pick_best(mean for mean, _ in means)
+                winners.append(" ties with ".join(text for mean, text in means if math.isclose(mean, best_mean)))
         if winners:
             yield f"{word} mean {'test' if has_test_metrics else evaluation_split(groups)} {name}: {', '.join(winners)}"
 

@@ -168,6 +168,14 @@ def test_terminal_summary_ranks_by_mean_over_seeds(tmp_path):
     assert loss.startswith("lowest mean test loss: gosgd (0.5500, consensus model, 2 of 3 runs)")
 
 
+def test_terminal_summary_names_all_variants_with_the_best_mean(tmp_path):
+    write_run(tmp_path / "a", loss=0.5, summary={"accuracy": 0.9})
+    write_run(tmp_path / "b", loss=0.7, exchange=PERSYN, summary={"accuracy": 0.9})
+    *_, accuracy, loss = tables.terminal_table(group_runs(read_all([tmp_path]))).splitlines()
+    assert accuracy.endswith(": a (90.00%, consensus model) ties with b (90.00%, consensus model)")
+    assert "ties" not in loss
+
+
 def test_table_and_axis_labels_include_model_and_data_split(tmp_path):
     for seed in (0, 1):
         write_run(tmp_path / str(seed), seed=seed, data={"held_out": "validation"})
