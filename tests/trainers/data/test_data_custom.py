@@ -1,6 +1,7 @@
 """Custom data by `package.module:name`."""
 
 import multiprocessing
+from collections import UserList
 
 import pytest
 import torch
@@ -32,6 +33,19 @@ def test_a_single_dataset_is_split_into_disjoint_training_and_test_sets():
     train, test = (whole(half)[0][:, 0].tolist() for half in (data.train_eval_batches(), data.test_batches()))
     assert sorted(train + test) == list(range(40))
     assert whole(built("squares", test_fraction=0.5).test_batches())[0].shape == (20, 2)
+
+
+def sets_with_an_unnamed_label():
+    train, test = (UserList((torch.zeros(2), label) for label in labels) for labels in ([0, 1, 0, 1], [0, 2, 1, 0]))
+    train.classes = ["cat", "dog"]
+    test.classes, test.class_to_idx = ["dog", "cat"], {"dog": 0, "cat": 2}
+    return train, test
+
+
+def test_label_missing_from_class_to_idx_is_rejected():
+    config = CONFIG.validate_python({"name": f"{__name__}:sets_with_an_unnamed_label", "batch_size": 2})
+    with pytest.raises(ValueError, match=r"got class 1, expected one of 0, 2; .*class_to_idx"):
+        whole(build(config).test_batches())
 
 
 def test_a_random_split_by_the_users_function_is_the_same_in_all_workers():

@@ -22,7 +22,7 @@ from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.sampling.partitions import OwnConfig
-from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, check_classes
+from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, check_classes, map_labels
 from gosgd.trainers.data.sampling.stratified_split import split_off
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.torch_settings.rng_state import seed_all
@@ -246,7 +246,7 @@ def _remap_labels(source: DatasetSource, names: list[str], split_name: str) -> D
     if source.labels is None:
         return replace(source, mapping=mapping)
     check_classes(source.labels, len(mapping), split_name)
-    return replace(source, labels=mapping[source.labels], mapping=mapping)
+    return replace(source, labels=map_labels(source.labels, mapping, split_name), mapping=mapping)
 
 
 def _make_dataset_source(split: Any, path: str) -> DatasetSource:

@@ -14,6 +14,7 @@ from torch.utils.data import default_collate
 
 from gosgd.trainers.data.batch import Batch, default_task, get_targets, map_input_tensor, with_targets
 from gosgd.trainers.data.preprocessing import ImageFormat, TableLayout
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError
 
 Indices = Tensor | slice
@@ -54,6 +55,19 @@ def check_classes(y: Tensor, classes: int, origin: str) -> None:
             f"{origin}: got class {int(invalid_labels.max())}, expected 0 ... {classes - 1}; check the labels and the"
             " number of classes (data.classes for custom data)"
         )
+
+
+def map_labels(labels: Tensor, mapping: Tensor, origin: str) -> Tensor:
+    """Translate a dataset's labels to the model's class indices. In `mapping`, -1 marks a label without a name."""
+    class_indices = mapping.to(labels.device)[labels]
+    unnamed_labels = labels[class_indices < 0]
+    if len(unnamed_labels):
+        named_labels = [str(label) for label, index in enumerate(mapping.tolist()) if index >= 0]
+        raise UserError(
+            f"{origin}: got class {int(unnamed_labels[0])}, expected one of {name_list(named_labels)}; remove its"
+            " samples, or add it to the Dataset's classes and class_to_idx"
+        )
+    return class_indices
 
 
 @dataclass
@@ -130,8 +144,7 @@ class DatasetSource:
             ) from error
         batch = as_batch(raw_batch, data_name, self.classes if self.mapping is None else len(self.mapping))
         if self.mapping is not None:
-            labels = get_targets(batch)
-            batch = with_targets(batch, self.mapping.to(labels.device)[labels])
+            batch = with_targets(batch, map_labels(get_targets(batch), self.mapping, data_name))
         return map_input_tensor(lambda x: pad(x, [self.padding] * 4), batch) if self.padding else batch
 
 
