@@ -51,7 +51,9 @@ class UpdateHook:
             return None
 
         def closure_with_hook() -> Any:
+            self._in_step = False  # torch skips the post-hook if the closure raises, and the script may go on
             loss = closure()
+            self._in_step = True
             self._prepare_gradients()
             return loss
 

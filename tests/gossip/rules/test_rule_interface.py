@@ -77,6 +77,19 @@ def test_rule_supports_optimizer_closure_and_mixed_dtypes():
     assert flat(model).tolist() == [8, 8, 8, 10]
 
 
+def test_rule_runs_in_the_step_after_a_closure_raised():
+    def oversized_batch():
+        raise torch.OutOfMemoryError
+
+    model = nn.ParameterList([torch.zeros(1)])
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    with attach(model, optimizer, Doubles):
+        with pytest.raises(torch.OutOfMemoryError):
+            optimizer.step(oversized_batch)
+        optimizer.step(lambda: model[0].sum().backward())
+    assert flat(model).tolist() == [-2]
+
+
 def rule_with(**members):
     return type("Mine", (gosgd.UpdateRule,), members)
 
