@@ -10,6 +10,7 @@ import secrets
 import selectors
 import socket
 from collections.abc import Callable, Sequence
+from multiprocessing.connection import wait
 from typing import Any
 
 _CONNECT_TIMEOUT_S = 1.0
@@ -33,7 +34,6 @@ class DirectLinks:
         self._check_interval_s = check_interval_s
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
-        self._listener.settimeout(check_interval_s)
         self._token = secrets.token_hex(8)
         self._links: dict[int, socket.socket] = {}
         self.endpoint = host, self._listener.getsockname()[1], self._token
@@ -47,24 +47,36 @@ class DirectLinks:
                 except TimeoutError:
                     self._check_liveness()
             self._links[rank].sendall(f"{token}{self._rank:04}".encode())
-        while len(self._links) < len(endpoints) - 1:
-            self._accept()
+        self._accept(peers=len(endpoints) - 1)
         self._listener.close()
         for link in self._links.values():
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
-    def _accept(self) -> None:
+    def _accept(self, peers: int) -> None:
+        """Accept connections until all peers are linked. Handshakes are multiplexed, as a stray client may stall."""
+        handshakes: dict[socket.socket, bytes] = {}
         try:
-            link = self._listener.accept()[0]
-        except TimeoutError:
-            self._check_liveness()
-            return
-        try:
-            handshake = self._receive({0: link}, _HANDSHAKE_BYTES)[0]
-        except BaseException:
-            link.close()
-            raise
-        if handshake.startswith(self._token.encode()):
+            while len(self._links) < peers:
+                readable = wait([self._listener, *handshakes], self._check_interval_s)
+                if not readable:
+                    self._check_liveness()
+                for link in handshakes.keys() & readable:
+                    self._read_handshake(link, handshakes)
+                if self._listener in readable:
+                    handshakes[self._listener.accept()[0]] = b""
+        finally:
+            for link in handshakes:
+                link.close()
+
+    def _read_handshake(self, link: socket.socket, handshakes: dict[socket.socket, bytes]) -> None:
+        """Read the available bytes. Once the handshake is complete, keep the connection only if it has the token."""
+        handshake, data = handshakes.pop(link), b""
+        with contextlib.suppress(ConnectionError):
+            data = link.recv(_HANDSHAKE_BYTES - len(handshake))
+        handshake += data
+        if data and len(handshake) < _HANDSHAKE_BYTES:
+            handshakes[link] = handshake
+        elif data and handshake.startswith(self._token.encode()):
             self._links[int(handshake[len(self._token) :])] = link
         else:
             link.close()
@@ -73,10 +85,11 @@ class DirectLinks:
         """All-gather one byte string per worker. All strings must have the same length."""
         for link in self._links.values():
             link.sendall(own)
-        messages = self._receive(self._links, len(own)) | {self._rank: own}
+        messages = self._receive(len(own)) | {self._rank: own}
         return [messages[rank] for rank in sorted(messages)]
 
-    def _receive(self, links: dict[int, socket.socket], nbytes: int) -> dict[int, bytes]:
+    def _receive(self, nbytes: int) -> dict[int, bytes]:
+        links = self._links
         messages = dict.fromkeys(links, b"")
         with selectors.PollSelector() as selector:
             for rank, link in links.items():
