@@ -11,7 +11,7 @@
   paper: equal on average (2.3); GoSGD's is higher (A.1)
 - name: Thesis, figure 2.4
   recipe: figure_2_4
-  results: {figure_2_4_full: "", figure_2_4: "yes"}
+  results: {figure_2_4_full: "yes", figure_2_4: "yes"}
   compares: training loss of PerSyn and GoSGD at ρ = 0.4, and of one worker
   arms: [PerSyn 0.4, GoSGD 0.4, one worker]
   key: training_loss
