@@ -11,7 +11,7 @@
   paper: equal on average (2.3); GoSGD's is higher (A.1)
 - name: Thesis, figure 2.4
   recipe: figure_2_4
-  results: {figure_2_4_full: "yes", figure_2_4: "yes"}
+  results: {figure_2_4_full: "in the ranking, but PerSyn's lead is large", figure_2_4: "yes"}
   compares: training loss of PerSyn and GoSGD at ρ = 0.4, and of one worker
   arms: [PerSyn 0.4, GoSGD 0.4, one worker]
   key: training_loss
@@ -25,11 +25,14 @@
   paper: GoSGD is much faster
 - name: Thesis, figure 2.6
   recipe: figure_2_6
-  results: {figure_2_4_full: "", figure_2_4: too short to tell}
+  results: {figure_2_4_full: "no, PerSyn leads at both rates", figure_2_4: too short to tell}
   compares: accuracy of PerSyn and GoSGD at ρ = 0.01, and at 0.4
   arms: [PerSyn 0.01, GoSGD 0.01, PerSyn 0.4, GoSGD 0.4]
   key: accuracy
   paper: equivalent at 0.01; GoSGD's is higher at 0.4
+- name: Thesis, figure 2.6b
+  recipe: figure_2_6
+  paper: accuracy of PerSyn and GoSGD at ρ = 0.1
 - name: Thesis, figure 3.1
   paper: AlexNet's filters form pairs of opposite sign (from Shang et al.)
 - name: Thesis, table 3.1
