@@ -12,6 +12,11 @@ QUANT_GROUP_SIZE = 64
 """Number of weights that share one quantization scale."""
 
 
+def bytes_per_parameter(dtype: torch.dtype) -> float:
+    """Return the size of a quantized weight, including its part of the group's scale."""
+    return Int8Layout(dtype, head=0, groups=1, tail=0).nbytes / QUANT_GROUP_SIZE
+
+
 class Int8Message(NamedTuple):
     """Views of the sections of an int8 message, in memory order.
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weights.int8_format import Int8Layout
+from gosgd.gossip.weights.int8_format import Int8Layout, bytes_per_parameter
 
 _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
 # A 64-bit descriptor tells the receiver how to read a message. From the low bits up, it holds the buffer index, the
@@ -24,10 +24,13 @@ def default_block_count(dimension: int) -> int:
     return min(MAX_DEFAULT_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
+def is_int8(descriptor: int) -> bool:
+    return descriptor >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
+
+
 def with_block(descriptor: int, block: int) -> int:
     """Pack the model block's index into an int8 message's descriptor, so that the receiver can compute its length."""
-    is_int8 = descriptor >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
-    return descriptor | block << _BLOCK_SHIFT if is_int8 else descriptor
+    return descriptor | block << _BLOCK_SHIFT if is_int8(descriptor) else descriptor
 
 
 def _length_unit(slot_bytes: int) -> int:
@@ -74,10 +77,22 @@ class VectorSpec:
     def int8_layout(self, block: int) -> Int8Layout:
         return Int8Layout.of(range(self.dimension)[self.part(block)], self.dimension - self.buffers, self.dtype)
 
-    def message_bytes(self) -> int:
+    def int8_bytes(self, block: int, for_scaling: bool) -> int:
+        """Return the size of a block's int8 message.
+
+        `for_scaling` counts all parameters as quantized. The few at the ends of a block are not, but their number does
+        not grow with the model, so `simulate.model_size` must not multiply their additional bytes.
+        """
+        if not for_scaling:
+            return self.int8_layout(block).nbytes
+        parameters = len(range(self.dimension - self.buffers)[self.part(block)])
+        buffers = len(range(self.dimension)[self.part(block)]) - parameters
+        return round(parameters * bytes_per_parameter(self.dtype)) + buffers * self.dtype.itemsize
+
+    def message_bytes(self, for_scaling: bool = False) -> int:
         """Return the number of bytes needed to send all blocks, after any quantization."""
         if self.wire_dtype == torch.int8:
-            return sum(self.int8_layout(block).nbytes for block in range(self.blocks))
+            return sum(self.int8_bytes(block, for_scaling) for block in range(self.blocks))
         return self.dimension * min(self.dtype.itemsize, (self.wire_dtype or self.dtype).itemsize)
 
     def encode(self, slot: int, exact: bool) -> int:

@@ -37,7 +37,7 @@ from gosgd.gossip.communication.queue.message import (
 )
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.base import Slot, SlotLostError, Transport
-from gosgd.gossip.communication.transports.vector_layout import with_block
+from gosgd.gossip.communication.transports.vector_layout import is_int8, with_block
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -263,6 +263,8 @@ class MessageQueue(Peers[Peer]):
             message.announced_at = transport.clock.now()
         if transport.clock.simulated:
             nbytes = transport.slot(transport.me, message.slot_descriptor).nbytes
+            if transport.clock.model_bytes is not None and is_int8(message.slot_descriptor):
+                nbytes = transport.spec.int8_bytes(block, for_scaling=True)
             transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
 
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:

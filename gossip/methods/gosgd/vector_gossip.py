@@ -85,7 +85,8 @@ class VectorGossip(PeerExchange):
         self._unchecked_copies: dict[MessageId, _BlockCopy] = {}  # checked for divergence before they are sent
         self._sent_bytes = 0
         self._merged_bytes = 0
-        self._push_policy = self._policy(ByteBudget(self.options.max_bandwidth, spec.message_bytes(), self.job.clock))
+        message_bytes = spec.message_bytes(for_scaling=self.job.clock.model_bytes is not None)
+        self._push_policy = self._policy(ByteBudget(self.options.max_bandwidth, message_bytes, self.job.clock))
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._rate_tuner: AutomaticRate | None = None
         self._has_logged_rate = False

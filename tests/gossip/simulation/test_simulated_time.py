@@ -80,6 +80,15 @@ def test_the_simulated_time_equals_the_closed_form(method, capsys):
 
 
 @pytest.mark.slow
+def test_int8_messages_take_the_time_of_the_simulated_model():
+    # The blocks of the trained model are too small to be quantized, whereas those of a 64 MB model are not.
+    exchange = "exchange={method: gosgd, rho: 0.125, blocks: 8, wire_dtype: int8}"
+    train("run", exchange, "run.workers=2", "simulate={step_time: 1, model_size: 64MB, bandwidth: 17MB/s}")
+    sends = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
+    assert min(end - start for start, end in sends) == pytest.approx(1 / 8)
+
+
+@pytest.mark.slow
 def test_load_balancing_follows_the_simulated_speeds():
     train("run", METHODS["balanced_sync"], "simulate.step_time=[1, 2, 2]")
     *_, before, last = lines(Path("run/workers/0/metrics.jsonl"))
