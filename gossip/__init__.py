@@ -27,7 +27,17 @@ from gosgd.gossip.methods import (
     PerSyn,
 )
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
-from gosgd.gossip.rules import AdPsgd, ChocoSign, ChocoTopK, FedProx, GradientTracking, PeerRule, Scaffold, UpdateRule
+from gosgd.gossip.rules import (
+    AdPsgd,
+    ChocoSign,
+    ChocoTopK,
+    DiLoCo,
+    FedProx,
+    GradientTracking,
+    PeerRule,
+    Scaffold,
+    UpdateRule,
+)
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.consensus_error import consensus_error
@@ -42,6 +52,7 @@ __all__ = [
     "BalancedSync",
     "ChocoSign",
     "ChocoTopK",
+    "DiLoCo",
     "DivergedError",
     "Downpour",
     "Exchange",

@@ -107,6 +107,18 @@ def scaffold(steps, tau, global_lr):
     return np.tile(x, (M, 1))
 
 
+def diloco(steps, tau, outer_lr, outer_momentum):
+    x = torch.tensor(START)
+    outer_optimizer = torch.optim.SGD([x], outer_lr, outer_momentum, nesterov=True)
+    for _ in range(steps // tau):
+        y = np.tile(x.numpy(), (M, 1))
+        for _ in range(tau):
+            y = y - LR * gradients(y)
+        x.grad = x - torch.tensor(y.mean(0))
+        outer_optimizer.step()
+    return np.tile(x.numpy(), (M, 1))
+
+
 VECTOR, PADDED, BUFFER = 8 * D, 8 * 24, 8 * 8
 # The options, the weights after 12 steps, and the bytes of a worker in the last 7 of them.
 CASES = {
@@ -133,6 +145,11 @@ CASES = {
     "fedprox": (
         {"schedule": "complete", "tau": 3, "rule": gosgd.FedProx(0.7)},
         fedprox(12, 3, 0.7),
+        3 * 1.5 * (VECTOR + BUFFER),
+    ),
+    "diloco": (
+        {"schedule": "complete", "tau": 3, "rule": "gosgd:DiLoCo"},
+        diloco(12, 3, 0.7, 0.9),
         3 * 1.5 * (VECTOR + BUFFER),
     ),
     "scaffold": (

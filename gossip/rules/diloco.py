@@ -1,0 +1,81 @@
+"""The DiLoCo update rule: local steps with an outer Nesterov optimizer, and optionally a quantized all-reduce."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
+from gosgd.utils.errors import ConfigError
+
+_GROUP_SIZE = 128
+"""Number of values that share a quantization scale."""
+
+
+class DiLoCo(UpdateRule):
+    """Applies the workers' mean update to the global weights x with an outer Nesterov optimizer.
+
+        each exchange:  d = mean of (y - x)
+                        m <- outer_momentum m + d
+                        x, y <- x + outer_lr (d + outer_momentum m)
+
+    Douillard et al. 2023, DiLoCo: Distributed low-communication training of language models. It needs
+    `schedule: complete`. With `bits` of 8 or 4, the all-reduce sends integers of that width and sums them in float32.
+    """
+
+    needs_constant_matrix = True
+
+    def __init__(self, outer_lr: float = 0.7, outer_momentum: float = 0.9, bits: int | None = None) -> None:
+        if not outer_lr > 0:
+            raise ValueError(f"got outer_lr={outer_lr}, expected above 0")
+        if not 0 <= outer_momentum < 1:
+            raise ValueError(f"got outer_momentum={outer_momentum}, expected at least 0 and below 1")
+        if bits not in (None, 4, 8):
+            raise ValueError(f"got bits={bits}, expected 4, 8, or null for no quantization")
+        self.outer_lr = outer_lr
+        self.outer_momentum = outer_momentum
+        self.bits = bits
+
+    def init(self, weights: Tensor) -> State:
+        return {"x": weights, "momentum": torch.zeros_like(weights)}
+
+    def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
+        if len(mix.peers) != self.workers - 1:  # only updates are averaged, so the copies of x would drift apart
+            raise ConfigError(
+                f"rule: got DiLoCo with {len(mix.peers)} of {self.workers - 1} other workers as neighbours, expected"
+                " all; set schedule: complete"
+            )
+        update = weights.sub_(state["x"])
+        mean = mix(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
+        state["momentum"].mul_(self.outer_momentum).add_(mean)
+        global_weights: Tensor = state["x"]
+        return global_weights.add_(mean.add_(state["momentum"], alpha=self.outer_momentum), alpha=self.outer_lr)
+
+    def _quantized_mean(self, update: Tensor, bits: int, mix: MixFunction) -> Tensor:
+        """Reduce-scatter and all-gather, so that a worker sends less than two quantized vectors in any job size."""
+        padding = -len(update) % (self.workers * _GROUP_SIZE)
+        parts = functional.pad(update.float(), (0, padding)).view(self.workers, -1, _GROUP_SIZE)
+        received = mix.gather({peer: _quantize(parts[peer], bits) for peer in mix.peers})
+        total = parts[self.rank] + sum(_dequantize(message, bits) for message in received.values())
+        means = mix.gather(_quantize(total / self.workers, bits))
+        return _dequantize(torch.cat(list(means.values())), bits).flatten()[: len(update)].to(update.dtype)
+
+
+def _quantize(groups: Tensor, bits: int) -> Tensor:
+    """Encode each float32 row as bytes: its scale, and its values rounded to the nearest multiple of that scale."""
+    largest = 2 ** (bits - 1) - 1
+    scales = (groups.abs().amax(1, keepdim=True) / largest).clamp_min(torch.finfo(torch.float32).tiny)
+    levels = (groups / scales).round_().add_(largest).to(torch.uint8)
+    if bits == 4:
+        low, high = levels.chunk(2, dim=1)
+        levels = low + 16 * high
+    return torch.cat([scales.view(torch.uint8), levels], dim=1)
+
+
+def _dequantize(message: Tensor, bits: int) -> Tensor:
+    scales, levels = message.tensor_split([torch.float32.itemsize], dim=1)
+    if bits == 4:
+        levels = torch.cat([levels % 16, levels // 16], dim=1)
+    largest: int = 2 ** (bits - 1) - 1
+    return (levels.float() - largest) * scales.view(torch.float32)

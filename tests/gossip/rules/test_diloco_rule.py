@@ -1,0 +1,63 @@
+"""DiLoCo's quantized all-reduce and its checks. test_update_rules.py compares its outer optimizer with torch's."""
+
+import numpy as np
+import pytest
+import torch
+from support.remote_objects import RemoteError
+from torch import nn
+
+import gosgd
+
+M, D = 4, 1000
+UPDATES = np.random.default_rng(0).normal(size=(M, D)) * np.logspace(-3, 0, D)
+UPDATES[:, 128:256] = 0
+
+
+class OneUpdate:
+    def __init__(self, method, rank, options):
+        self.model = nn.ParameterList([torch.zeros(D)])
+        self.update = torch.tensor(UPDATES[rank]).float()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 1.0)
+        self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
+
+    def step(self):
+        (-self.model[0] @ self.update).backward()
+        self.optimizer.step()
+        return self.model[0].detach().numpy()
+
+    def close(self):
+        self.exchange.close()
+        return self.exchange.stats()["sent_bytes"]
+
+
+def rounded(values, levels):
+    scale = np.abs(values).max() / levels or 1
+    return np.round(values / scale) * scale
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bits", "levels"), [(4, 7), (8, 127)])
+def test_quantized_all_reduce_matches_numpy_and_sends_as_much_as_a_ring(team, bits, levels):
+    expected = []
+    for start in range(0, D, 128):
+        owner, rows = start // 256, UPDATES[:, start : start + 128]
+        terms = [row if rank == owner else rounded(row, levels) for rank, row in enumerate(rows)]
+        expected.extend(rounded(np.mean(terms, 0), levels))
+    workers = team("matrix", M, {"schedule": "complete", "rule": gosgd.DiLoCo(1, 0, bits)}, worker=OneUpdate)
+    weights = workers.ask("step")
+    np.testing.assert_allclose(weights[0], expected, rtol=1e-5)
+    np.testing.assert_array_equal(weights, [weights[0]] * M)
+    assert workers.ask("close") == [2 * (M - 1) / M * 8 * (128 * bits / 8 + 4)] * M
+
+
+@pytest.mark.slow
+def test_diloco_rejects_an_incomplete_graph(team):
+    workers = team("matrix", M, {"schedule": "ring", "rule": gosgd.DiLoCo}, worker=OneUpdate)
+    with pytest.raises(RemoteError, match=r"2 of 3 other workers.*schedule: complete"):
+        workers.ask("step")
+
+
+@pytest.mark.parametrize(("option", "value"), [("outer_lr", 0), ("outer_momentum", 1), ("bits", 2)])
+def test_diloco_rejects_invalid_options(option, value):
+    with pytest.raises(ValueError, match=f"got {option}={value}, expected"):
+        gosgd.DiLoCo(**{option: value})
