@@ -1,1 +1,1 @@
-"""Seconds until the consensus model reaches DDP's final held-out loss; see this benchmark's README.md."""
+"""The language-model study of docs/results/language_model.md."""

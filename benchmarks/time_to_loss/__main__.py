@@ -1,47 +1,34 @@
-"""Seconds until the model of four workers has the held-out loss that DDP has at its end.
+"""Run the sweep language_model.yaml, which times how long each method needs to train a small GPT to a target loss.
 
-A small GPT is trained with the methods of gosgd and with their strongest rivals, each at its best settings. The runs
-have a simulated clock, and runs in real time confirm them. This benchmark's README.md describes the method.
+Options that you leave out keep the values of that file. The same command continues after an interruption.
+docs/results/language_model.md has the results and the method.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
-import dataclasses
 import json
-from concurrent.futures import ThreadPoolExecutor
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
-import torch
+import yaml
 
-from benchmarks.common import command_line, network_namespaces, report
-from benchmarks.common.command_line import COUNT
-from benchmarks.common.torchft_job import require_torchft
-from benchmarks.time_to_loss import comparisons, language_model, plot, tables
-from benchmarks.time_to_loss.comparisons import USUAL_BATCHES, Comparison
-from benchmarks.time_to_loss.processes import Runners
-from benchmarks.time_to_loss.saved_runs import NotMeasuredError, SavedRuns
-from benchmarks.time_to_loss.search import Row, Search
-from benchmarks.time_to_loss.trial import ENGINES, OWN_ENGINES, SCENARIOS, Task, Trial
-from gosgd.gossip.methods.base import METHODS
+from benchmarks.common import command_line, report
+from benchmarks.common.command_line import COUNT, above_zero, output, some_of
+from benchmarks.time_to_loss import earlier_files, results, sweep_file
+from benchmarks.time_to_loss.sweep_file import ENGINES, KEYS, REMOVED_ENGINES, REMOVED_SCENARIOS, SCENARIOS
 from gosgd.launch.argument_parser import Parser
 from gosgd.launch.output import load_pyplot
+from gosgd.launch.report import tables
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.sweep.folder import SweepFolder, is_sweep
 from gosgd.utils.errors import UserError
 
-_REMOVED_ENGINE = "averager"
-_QUICK = {
-    "layers": 1,
-    "width": 16,
-    "context": 8,
-    "warmup": 2,
-    "test_tokens": 256,
-    "steps": 12,
-    "step_ms": 50.0,
-    "attempts": 1,
-}
-Selection = list[tuple[Comparison, str]]
+_QUICK = {"layers": 1, "width": 16, "context": 8, "warmup": 2, "test_tokens": 256, "steps": 12, "seeds": "0"}
+_REPORT_OPTIONS = ("phase", "out", "results", "json", "plot", "page")
 
 
 def _options(text: str) -> dict[str, Any]:
@@ -53,144 +40,97 @@ def _options(text: str) -> dict[str, Any]:
 
 def _parser() -> Parser:
     parser = command_line.parser("time_to_loss", __doc__)
+    folder = parser.add_mutually_exclusive_group()
+    folder.add_argument("--out", type=Path, default=Path("runs/language_model-sweep"), help="folder of the sweep")
+    folder.add_argument("--results", type=output, metavar="FILE.jsonl", help="short for --out FILE-sweep")
     add = parser.add_argument
-    output = command_line.output
-    add("--results", type=output, metavar="FILE.jsonl", help="save each run, so that the benchmark can continue")
-    add("--plot", type=output, metavar="FILE.png", help="plot the times")
-    add("--page", action="store_true", help="update this benchmark's README.md; needs --json")
-    add(
-        "--phase",
-        choices=["tune", "measure", "report"],
-        default="measure",
-        help="tune: only the runs in simulated time, for which the machine may be busy; report: no runs",
-    )
-    add("--comparisons", type=Path, default=comparisons.DEFAULT_FILE, metavar="FILE.yaml", help="the settings to try")
-    add("--scenarios", type=command_line.some_of(SCENARIOS), default=",".join(SCENARIOS), help="scenarios to run")
-    engines = command_line.some_of([*ENGINES, _REMOVED_ENGINE])
-    add("--engines", type=engines, default=",".join(ENGINES), help="engines to run")
-    add("--optimizer", choices=list(tables.OPTIMIZERS), help="by default both")
-    add("--seeds", type=command_line.wholes(0), default="0", help="settings are always chosen with seed 0")
-    add("--side-by-side", type=COUNT, default=2, metavar="N", help="runs in real time that are made at once")
-
-    add("--text", metavar="FILE", help="by default the source files of Python's standard library")
-    add("--layers", type=COUNT, default=2)
-    add("--width", type=COUNT, default=64)
-    add("--context", type=COUNT, default=32, help="bytes in a sequence")
-    add("--batch", type=command_line.whole(2), default=8, help="sequences in a step of one of four workers")
-    add("--warmup", type=command_line.whole(0), default=50, help="steps of the warm-up")
-    add("--test-tokens", type=COUNT, default=65536, help="held-out bytes")
-    add("--steps", type=command_line.whole(10), default=1000, help="steps of DDP")
-    add("--step-ms", type=command_line.above_zero, default=200.0, help="duration of a step on a fast GPU")
-
-    add("--gosgd-options", type=_options, default={}, metavar="JSON", help="further options of gossip")
-    add("--longest", type=command_line.above_zero, default=4.0, help="longest run, in multiples of the time of DDP")
-    add("--attempts", type=COUNT, default=3, help="most lengths of the schedule that are tried for one result")
-    earlier = "--lrs", "--periods", "--rates", "--link-rates", "--wire-dtype"
-    command_line.ignore_options(parser, *earlier, reason="the file of --comparisons lists the settings")
+    add("--plot", type=output, metavar="FILE.png", help="plot the test loss over time")
+    add("--page", action="store_true", help="update the table of docs/results/language_model.md; needs --json")
+    add("--phase", choices=["tune", "measure", "report"], help="report: only read a finished sweep")
+    add("--comparisons", type=Path, metavar="FILE.yaml", help="settings in the format of 0.8.0; prefer a sweep file")
+    add("--scenarios", type=some_of([*SCENARIOS, *REMOVED_SCENARIOS]), help=f"some of {', '.join(SCENARIOS)}")
+    add("--engines", type=some_of([*ENGINES, *REMOVED_ENGINES]), help=f"some of {', '.join(ENGINES)}")
+    add("--optimizer", choices=["muon", "adamw"], help="the inner optimizer")
+    add("--seeds", type=command_line.wholes(0), help="seeds of the test runs")
+    add("--target", type=above_zero, metavar="LOSS", help="the study's target suits only its own text and sizes")
+    add("--side-by-side", type=COUNT, metavar="N", help="at most N runs at a time")
+    for option, key in KEYS.items():
+        add(f"--{option.replace('_', '-')}", type=str if option == "text" else int, help=f"sets {key}")
+    add("--step-ms", type=above_zero, help="duration of a step; the links keep their model copies per step")
+    add("--gosgd-options", type=_options, metavar="JSON", help="additional options of GoSGD")
+    grids = "--lrs", "--periods", "--rates", "--link-rates", "--wire-dtype"
+    command_line.ignore_options(parser, *grids, reason=f"{sweep_file.STUDY.name} lists the settings")
+    command_line.ignore_options(parser, "--longest", "--attempts", reason="--steps fixes the training duration")
     return parser
 
 
-def _search(given: argparse.Namespace, runs: SavedRuns) -> Search:
-    sizes = vars(given) | {"sequences": USUAL_BATCHES * given.batch}
-    task = Task(**{field.name: sizes[field.name] for field in dataclasses.fields(Task)})
-    listed = comparisons.read(given.comparisons)
-    return Search(runs.outcome, listed, task, given.steps, given.longest, given.attempts, given.gosgd_options)
+def write_sweep(args: argparse.Namespace) -> Path:
+    """Write the sweep file that the options describe, next to the sweep's folder."""
+    if args.quick:
+        vars(args).update({name: value for name, value in _QUICK.items() if getattr(args, name) is None})
+    with_variants = earlier_files.listed_variants if args.comparisons else sweep_file.select_variants
+    study = with_variants(sweep_file.read_study(args), args)
+    if not study["variants"]:
+        raise UserError("got nothing to run, expected one of the --engines and --scenarios that --help lists")
+    path = Path(f"{args.out.resolve()}.generated.yaml")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(yaml.safe_dump(study, sort_keys=False))
+    return path
 
 
-def _select(given: argparse.Namespace, search: Search) -> Selection:
-    engines = given.engines.split(",")
-    if _REMOVED_ENGINE in engines:
-        report.progress(f"{_REMOVED_ENGINE}: ignored, because streaming DiLoCo (diloco) is the stronger rival")
-    return [
-        (comparison, engine)
-        for comparison in search.comparisons
-        for engine in comparison.engines
-        if given.optimizer in (None, comparison.optimizer)
-        if (comparison.table == "target" and not comparison.large and comparison.batches == USUAL_BATCHES)
-        or (comparison.table != "target" and comparison.scenario in given.scenarios.split(",") and engine in engines)
-    ]
+def _train(args: argparse.Namespace) -> None:
+    if args.phase == "measure":
+        report.progress("--phase measure: all runs are simulated; benchmarks.simulation.fidelity has real ones")
+    if args.results:
+        report.progress(f"--results: the runs are kept in {args.out}, and {args.results} is neither read nor written")
+    parallel = [f"--parallel={args.side_by_side}"] if args.side_by_side else []
+    command = [sys.executable, "-m", "gosgd", "sweep", str(write_sweep(args)), f"--out={args.out}", *parallel]
+    if code := subprocess.run(command, stdout=sys.stderr).returncode:
+        raise SystemExit(code)
 
 
-def _check(given: argparse.Namespace, search: Search, selection: Selection) -> None:
-    """Raise a `UserError` now for everything that would fail after minutes of measurement."""
-    if given.page and given.json is None:
-        raise UserError("got --page without --json, expected both: the tables of the page are those of that file")
-    if given.plot is not None:
-        load_pyplot("--plot")
-    language_model.build_model(search.task, 0)
-    if given.phase == "report":
+def _report(args: argparse.Namespace, machine: dict[str, Any]) -> None:
+    if not is_sweep(args.out):
+        if not (args.results and args.results.exists()):
+            raise UserError(f"found no measured run in {args.out}; give the --out or --results of the measurement")
+        print(earlier_files.stored_runs_table(args.results))
+        if args.json or args.plot:
+            raise UserError("got runs of an earlier release, expected a sweep for --json and --plot; omit --phase")
         return
-    language_model.load_data(search.task, search.task.sequences)
-    for comparison, engine in selection:
-        if engine in OWN_ENGINES:
-            for trial in search.candidates(comparison, engine):
-                METHODS.config(engine).of(**trial.options).check(trial.workers)
-        if given.phase == "measure" and engine in comparison.real:
-            if engine == "torchft":
-                require_torchft("--phase tune")
-            if SCENARIOS[comparison.scenario].link and (why := network_namespaces.why_none()):
-                raise UserError(f"{why}; use --phase tune, or --scenarios equal,unequal,changing,killed")
-
-
-def _run_in_real_time(trials: list[Trial], runs: SavedRuns, side_by_side: int) -> None:
-    runners = Runners()
-    with ThreadPoolExecutor(side_by_side) as threads:
-        try:
-            list(threads.map(lambda trial: runs.run(trial, runners.run), trials))
-        finally:
-            runners.stop()
-
-
-def _rows(search: Search, selection: Selection, seeds: list[int]) -> list[Row]:
-    """Return the rows of which all runs are saved or may be simulated."""
-    rows = []
-    for comparison, engine in selection:
-        with contextlib.suppress(NotMeasuredError):
-            rows.append(search.row(comparison, engine, seeds))
-            if engine in comparison.real:
-                real = search.confirmation(comparison, engine)
-                pair = {"simulated": search.outcome(real.but(real=False)), "real": search.outcome(real)}
-                rows[-1] |= {name: dataclasses.asdict(outcome) for name, outcome in pair.items()}
-    return rows
+    runs = read_runs([args.out])
+    problems = [f"{run.name} is {run.state}" for run in runs if run.state != "finished"]
+    problems += SweepFolder(args.out).tuning_failures
+    if problems or not runs:
+        raise UserError("; ".join([f"got an incomplete sweep in {args.out}, expected a finished one", *problems]))
+    groups = group_runs(runs)
+    trials = read_runs([args.out / "tuning"]) if any(run.tuning.values for run in runs) else []
+    records = [results.record(group, trials) for group in groups]
+    print(tables.terminal_table(groups))
+    report.finish(args, machine, records)
+    if args.plot:
+        results.save_plot(groups, args.plot)
+    if args.page:
+        results.PAGE.write_text(results.filled_page(records))
 
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = _parser()
-    given, machine = command_line.begin(parser, arguments, **_QUICK)
-    seeds = [int(seed) for seed in given.seeds.split(",")]
+    args, machine = command_line.begin(parser, arguments)
+    if args.results:
+        args.out = args.results.with_name(f"{args.results.stem}-sweep")
     with command_line.mistakes(parser):
-        runs = SavedRuns(given.results, machine)
-        search = _search(given, runs)
-        selection = _select(given, search)
-        _check(given, search, selection)
-
-    torch.set_num_threads(1)
-    runs.simulates = given.phase != "report"
-    rows = _rows(search, selection, seeds)
-    if not rows:
-        parser.error("found no measured run with these options; give those of the measurement, and its --results")
-    if given.phase == "measure":
-        real = [
-            search.confirmation(comparison, engine) for comparison, engine in selection if engine in comparison.real
-        ]
-        _run_in_real_time([trial for trial in real if trial not in runs], runs, given.side_by_side)
-        rows = _rows(search, selection, seeds)
-
-    sizes = {"small": search.task, "large": search.task.larger()}
-    results = {
-        "parameters": {name: language_model.count_parameters(task) for name, task in sizes.items()},
-        "rows": rows,
-    }
-    for name, (header, lines) in tables.all_tables(results, given.batch).items():
-        if lines:
-            print(f"\n{name}\n{report.table(header, lines)}")
-    report.finish(given, runs.file.machine, results)
-    if given.plot is not None:
-        plot.draw(rows, given.plot)
-    if given.page:
-        document = json.loads(given.json.read_text())
-        tables.PAGE.write_text(tables.filled(tables.PAGE.read_text(), document))
+        if args.page and args.json is None:
+            raise UserError("got --page without --json, expected both: the table of the page is that of the file")
+        if args.plot:
+            load_pyplot("--plot")
+        if args.phase == "report":
+            for name, value in vars(args).items():
+                if name not in _REPORT_OPTIONS and value is not None and value is not False:
+                    report.progress(f"--{name.replace('_', '-')}: ignored, because a report shows the whole sweep")
+        else:
+            _train(args)
+        _report(args, machine)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ VERY_SLOW_LINK = 0.1
 MOST_DILOCO_HOSTS = 16
 """The largest measured job. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks."""
 _STUDY = "../results/time_to_accuracy.md"
-_LANGUAGE_MODEL = "../../benchmarks/time_to_loss/README.md#gap-to-ddp"
+_LANGUAGE_MODEL = "../results/language_model.md"
 
 
 class Cluster(NamedTuple):
