@@ -2,13 +2,13 @@
 - name: Thesis, figure 2.1
   recipe: figure_2_1
   paper: larger batches converge in fewer steps
-- name: Thesis, figures 2.3 and A.1
+- name: Thesis, figures 2.3 and A.1 to A.3
   recipe: figure_2_3
   results: {figure_2_3: "in the ranking, but our gap is larger"}
   compares: consensus error of GoSGD and PerSyn at ρ = 0.4
   arms: [GoSGD rho=0.4, PerSyn rho=0.4]
   key: level
-  paper: equal on average (2.3); GoSGD's is higher (A.1)
+  paper: equal on average (2.3); GoSGD's is higher (appendix)
 - name: Thesis, figure 2.4
   recipe: figure_2_4
   results: {figure_2_4_full: "in the ranking, but PerSyn's lead is large", figure_2_4: "yes"}
@@ -102,20 +102,6 @@
   recipe: imagenet_reve
   compares: accuracy on ImageNet before and after REVE
   paper: 78.51, 79.87
-- name: Thesis, figure A.2
-  recipe: figure_a_2
-  results: {figure_a_2: as for figure 2.3}
-  compares: as figure 2.3, with variance 4
-  arms: [GoSGD rho=0.4, PerSyn rho=0.4]
-  key: level
-  paper: GoSGD's is higher
-- name: Thesis, figure A.3
-  recipe: figure_a_3
-  results: {figure_a_3: as for figure 2.3}
-  compares: as figure 2.3, with variance 8
-  arms: [GoSGD rho=0.4, PerSyn rho=0.4]
-  key: level
-  paper: GoSGD's is higher
 - name: VCL, figure 1
   paper: activations have several modes with VCL
 - name: VCL, figure 2

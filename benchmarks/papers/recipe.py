@@ -23,6 +23,7 @@ RECIPES = Path(__file__).parent / "recipes"
 _OWN = ("title", "source", "claim", "paper", "reported", "text", "runs_of", "like")
 """Keys that `like` does not inherit."""
 SCALES = ("smoke", "cpu", "paper")
+VALIDATION = {"data": {"held_out": "validation"}}
 
 Settings = dict[str, Any]
 Scale = Literal["smoke", "cpu", "paper"]
@@ -97,8 +98,8 @@ class Recipe(Config):
         job: configuration at the size of the paper.
         rows, arms: changes of the job by name.
         control: arm (in a comparison: row) with which the others are compared, paired by seed.
-        tuned: in a comparison, whether the arms are increasing values of a hyperparameter, of which each row uses its
-            best one.
+        tuned: in a comparison, whether the arms are values of a hyperparameter, of which each row uses the best one on
+            validation data.
         search: selects the hyperparameters of each arm before its first run.
         also: other recipes, each with the arms whose models are also evaluated with its measure.
         paper: figures of the paper by row and arm.
@@ -213,7 +214,7 @@ def tasks(recipe: Recipe, scale: str) -> Iterator[Task]:
 def candidates(recipe: Recipe, scale: str, row: str, arm: str, inherited: Settings) -> list[Task]:
     """Runs of the search for one arm, on top of the `inherited` hyperparameters of the control."""
     assert recipe.search is not None
-    job = merge_settings(merge_settings(recipe.job, recipe.search.change), {"data": {"held_out": "validation"}})
+    job = merge_settings(merge_settings(recipe.job, recipe.search.change), VALIDATION)
     base = _task(recipe, scale, row, arm, 0, job).with_change(inherited)
     return [
         base.with_change(change)._replace(candidate=label, also=())

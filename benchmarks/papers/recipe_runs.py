@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator
@@ -24,10 +25,12 @@ from gosgd.configs.loader import dump_value, validate
 from gosgd.configs.yaml_document import parse
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.sweep.checks import check_runs
-from gosgd.launch.sweep.combinations import Combination, merge_settings
+from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch, merge_settings
+from gosgd.launch.sweep.comparison import read_runs
 from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
+from gosgd.launch.sweep.tuning import apply_best_candidates, tuning_trials
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
@@ -61,6 +64,10 @@ class Workplace:
         self._root = root
         self._backgrounds = backgrounds
         self._earlier = {row["checksum"]: row for row in earlier if "checksum" in row}
+
+    def for_trials(self) -> Workplace:
+        """The workplace of the sweep's tuning trials, with the same data."""
+        return Workplace(SweepFolder(self.folder).trials_folder().path, self._root, self._backgrounds)
 
     def known(self, task: Task) -> Row | None:
         """Saved record of a run; empty before its start, without `figures` before its end.
@@ -143,27 +150,31 @@ def _machine(folder: Path) -> Row:
 
 
 def run_recipe(wanted: Recipe, scale: str, place: Workplace, fork_server: ForkServer | None) -> list[Row]:
-    """Like `run` for all runs of a recipe; of a tuned one, only for those that find the best arm of each row.
-
-    The first seed tries the middle arm, then the neighbours of the best one until that is better than both. The other
-    seeds repeat the best arm. The search continues if it is then no longer the best, like a learning rate that is
-    stable with some seeds only.
-    """
+    """Like `run` for all runs of a recipe; of a tuned one, only for the selected arm of each row."""
     every = list(recipe.tasks(wanted, scale))
-    if not wanted.tuned:
-        return with_search(wanted, scale, every, lambda tasks: run(tasks, wanted.measure, place, fork_server))
-    arms = list(dict.fromkeys(task.arm for task in every))
-    best = dict.fromkeys((task.row for task in every), arms[len(arms) // 2])
-    tried: set[str] = set()
-    rows: list[Row] = []
-    while True:
-        neighbours = {task.name for task in every if task.seed == 0 and task.arm in _neighbours(arms, best[task.row])}
-        repetitions = {task.name for task in every if task.arm == best[task.row]}
-        if not (untried := neighbours - tried or repetitions - tried):
-            return rows
-        tried |= untried
-        rows = run([task for task in every if task.name in tried], wanted.measure, place, fork_server)
-        best |= recipe.best_arms(wanted, rows)
+    if wanted.tuned and fork_server is not None:
+        # A row that has all seeds of an arm keeps its result, because its trials may be on another machine.
+        incomplete = {(task.row, task.arm) for task in every if not place.trained(task)}
+        arms = recipe.best_arms(wanted, place.results(task for task in every if (task.row, task.arm) not in incomplete))
+        if untuned := [task for task in every if task.seed == 0 and task.row not in arms]:
+            arms |= _tune(untuned, wanted.measure, place.for_trials(), fork_server)
+        every = [task for task in every if task.arm == arms[task.row]]
+    return with_search(wanted, scale, every, lambda tasks: run(tasks, wanted.measure, place, fork_server))
+
+
+def _tune(tasks: list[Task], measure: str, place: Workplace, fork_server: ForkServer) -> dict[str, str]:
+    """Return the arm that a sweep's grid search selects for each row. The tasks must be ordered by row."""
+    trials = [task.with_change(recipe.VALIDATION) for task in tasks]
+    searches = []
+    for row, own in itertools.groupby(trials, lambda task: task.row):
+        candidates = [Candidate({"arm": task.arm}, [_combination(task, measure, place)]) for task in own]
+        configs = [candidate.trials[0].loaded for candidate in candidates]
+        searches.append(Combination(row, configs[0], search=GridSearch(row, candidates), alternatives=configs))
+    _train(trials, SweepFolder(place.folder).assign(tuning_trials(searches)), measure, place, fork_server)
+    selected, failures = apply_best_candidates(searches, read_runs([place.folder]))
+    if failures:
+        raise RuntimeError("; ".join(failures))
+    return {one.name: one.tuning.values["arm"] for one in selected}
 
 
 def stored(wanted: Recipe, scale: str, place: Workplace) -> list[Row]:
@@ -173,6 +184,8 @@ def stored(wanted: Recipe, scale: str, place: Workplace) -> list[Row]:
 
 def with_search(wanted: Recipe, scale: str, tasks: list[Task], results: Callable[[list[Task]], list[Row]]) -> list[Row]:
     """Return the records of the searches that the tasks need, and of the tasks with the selected hyperparameters.
+
+    A sweep's `tune` needs the run directories of its trials. This selects from their records, which docs/results keeps.
 
     Args:
         results: returns the records of the complete runs among some tasks, and may train them first.
@@ -198,12 +211,6 @@ def with_search(wanted: Recipe, scale: str, tasks: list[Task], results: Callable
             selected[row, arm] = merge_settings(inherited, wanted.search.candidates[arm][best])
     ready = [task.with_change(selected[task.row, task.arm]) for task in tasks if (task.row, task.arm) in selected]
     return records + results(ready)
-
-
-def _neighbours(arms: list[str], arm: str) -> list[str]:
-    """An arm with the previous and the next one."""
-    at = arms.index(arm)
-    return arms[max(0, at - 1) : at + 2]
 
 
 def run(tasks: Iterable[Task], measure: str, place: Workplace, fork_server: ForkServer | None) -> list[Row]:

@@ -11,7 +11,7 @@ import yaml
 from pydantic import Field
 
 from benchmarks.common.report import grid
-from benchmarks.papers import plan, recipe, result_pages
+from benchmarks.papers import recipe, result_pages
 from benchmarks.papers.plots import values
 from benchmarks.papers.result_pages import Found
 from gosgd.configs.schema_base import Config
@@ -27,20 +27,15 @@ Accuracies and errors are in percent, and \N{GREEK SMALL LETTER RHO} is the numb
 A reduced experiment uses a smaller network, less data or fewer steps than the
 paper. It can show the ranking of methods early in training, but it cannot confirm or refute a result at convergence."""
 
-_ABOUT_THE_PLAN = """## Run the experiments
+_ABOUT_THE_COMMANDS = """## Run the experiments
 
-```
-python -m benchmarks.papers continue --data-root DIR
-```
+Run the command above a table in a checkout, with the data sets in `DIR`. It writes to `runs/thesis`, and
+`--scale paper` selects the paper's size. `python -m benchmarks.papers --help` explains how to update these pages."""
 
-Run this in a checkout, with CIFAR-10 in `DIR`. It trains the missing CPU runs, updates these pages after each one, and
-can continue on another machine, because it never repeats a stored run. To repeat an experiment from scratch, use the
-command above its table, which writes to `runs/thesis`. `python -m benchmarks.papers list` shows all recipes."""
+_NOT_REPRODUCED = """## Not reproduced
 
-_NOT_RUN = """## Not run
-
-Recipes that are not marked as CPU runs need a GPU: `python -m benchmarks.papers RECIPE --scale paper --data-root DIR`.
-That command also runs the reduced experiments at full scale."""
+We have no results for these experiments. Their recipes need a GPU:
+`python -m benchmarks.papers RECIPE --scale paper --data-root DIR`."""
 
 _HEADER = ["source", "comparison", "paper", "ours", "scale", "agreement"]
 
@@ -90,30 +85,15 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
         "\n".join(pages),
         _ABOUT_THE_TABLE,
         grid(_HEADER, compared),
-        _ABOUT_THE_PLAN,
-        _NOT_RUN,
-        grid(["source", "experiment or claim", "recipe"], _missing_cpu_runs(results) + not_run),
+        _ABOUT_THE_COMMANDS,
+        _NOT_REPRODUCED,
+        grid(["source", "experiment or claim", "recipe"], not_run),
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def _title(page: Path) -> str:
     return page.read_text().partition("\n")[0].removeprefix("# ")
-
-
-def _missing_cpu_runs(results: Mapping[str, Found]) -> list[list[str]]:
-    lines = []
-    for name in dict.fromkeys(stage.recipe for stage in plan.stages()):
-        wanted, found = recipe.read(name), results.get(name, {"scale": "cpu", "rows": []})
-        stored = {(run["row"], run["arm"], run["seed"]) for run in found["rows"] if "candidate" not in run}
-        missing = dict.fromkeys(
-            f"more seeds of {task.arm}" if (task.row, task.arm, 0) in stored else task.arm
-            for task in recipe.tasks(wanted, found["scale"])
-            if (task.row, task.arm, task.seed) not in stored
-        )
-        if missing:
-            lines.append([wanted.source, ", ".join(missing) if stored else wanted.title, f"`{name}` (CPU)"])
-    return lines
 
 
 def _paper(figure: Figure) -> str:

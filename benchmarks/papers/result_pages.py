@@ -69,7 +69,7 @@ def filled(page: str, results: Mapping[str, Found]) -> str:
     def fill(match: re.Match[str]) -> str:
         key = match[1]
         name = key.split()[0]
-        if name not in results:  # the index lists it as not run
+        if name not in results:
             return f"<!-- {key} -->\n<!-- end -->"
         found = results[name]
         view = views(name, recipes.read(name), found)[key]
@@ -133,9 +133,7 @@ def count_range(counts: Sequence[int]) -> str:
 
 
 def cpu_time(runs: Sequence[Found]) -> str:
-    """Total CPU time of runs, if each has one."""
-    if not all("cpu_seconds" in run for run in runs):
-        return "not recorded"
+    """Total CPU time of runs."""
     seconds = sum(run["cpu_seconds"] for run in runs)
     return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
 
@@ -161,21 +159,12 @@ def searched(recipe: Recipe, found: Found) -> str:
                 "not in the paper" if paper is None else f"{paper:.2f}",
                 spread([*differences(measured, recipe.control).get((row, arm), {}).values()], 1, "+"),
                 str(len(final)),
-                cpu_time(final) if final else "",
             ]
         )
         if tried:
-            searches.append([label, "; ".join(_candidate(run, best) for run in tried), cpu_time(tried)])
-    header = [
-        "",
-        "selected",
-        f"test {recipe.quantity}",
-        "paper",
-        "difference from the baseline",
-        "seeds",
-        "CPU time",
-    ]
-    return f"{grid(header, results)}\n\n{grid(['search', f'validation {recipe.quantity}', 'CPU time'], searches)}"
+            searches.append([label, "; ".join(_candidate(run, best) for run in tried)])
+    header = ["", "selected", f"test {recipe.quantity}", "paper", "difference from the baseline", "seeds"]
+    return f"{grid(header, results)}\n\n{grid(['search', f'validation {recipe.quantity}'], searches)}"
 
 
 def _candidate(run: Found, best: str | None) -> str:
@@ -213,18 +202,17 @@ def table(recipe: Recipe, found: Found) -> str:
         paper = recipe.paper.get(name, {}).get(arm)
         return own if paper is None else f"{own} ({paper:g})"
 
-    rows = [[name, *(cell(name, arm) for arm in arms)] for name in names]
-    parts = [_heading(recipe), grid([recipe.across, *(arm or recipe.measure for arm in arms)], rows)]
-    if recipe.control in arms:
-        others = [arm for arm in arms if arm != recipe.control]
-        gains = [
-            [name, *(_gain(recipe, measured, name, arm) if (name, arm) in measured else "" for arm in others)]
-            for name in names
-        ]
-        parts += [
-            f"Difference from the baseline ({recipe.control}), paired by seed:",
-            grid([recipe.across, *others], gains),
-        ]
+    others = [arm for arm in arms if arm != recipe.control] if recipe.control in arms else []
+    header = [
+        recipe.across,
+        *(arm or recipe.measure for arm in arms),
+        *(f"{arm} minus {recipe.control}" for arm in others),
+    ]
+    rows = []
+    for name in names:
+        gains = [_gain(recipe, measured, name, arm) if (name, arm) in measured else "" for arm in others]
+        rows.append([name, *(cell(name, arm) for arm in arms), *gains])
+    parts = [_heading(recipe), grid(header, rows)]
     if recipe.reported is not None:
         parts += [f"{recipe.reported.what}:", _reported(recipe.across, recipe.reported)]
     return "\n\n".join(parts)

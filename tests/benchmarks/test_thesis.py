@@ -88,18 +88,23 @@ def attempts(folder):
 
 
 @pytest.mark.slow
-def test_the_first_seed_of_a_tuned_recipe_searches_the_best_arm(tmp_path, forks):
+def test_a_tuned_recipe_selects_its_arm_on_validation_data(tmp_path, forks):
     job = small(20)[0].settings
-    arms = {str(rate): {"optimizer": {"lr": rate}} for rate in (1e-8, 1e-7, 1e-6, 0.01, 0.3)}
+    arms = {str(rate): {"optimizer": {"lr": rate}} for rate in (1e-6, 0.3, 1e30)}
     words = {"title": "Digits", "source": "nobody", "claim": "none", "shows": "comparison", "tuned": True}
     scales = {"cpu": recipe.Extent(seeds=2)}
     wanted = recipe.Recipe(**words, measure="points", better="low", job=job, arms=arms, scales=scales)
     rows = recipe_runs.run_recipe(wanted, "cpu", recipe_runs.Workplace(tmp_path, tmp_path, None), forks)
-    assert [(float(row["arm"]), row["seed"]) for row in rows] == [(1e-7, 0), (1e-6, 0), (0.01, 0), (0.3, 0), (0.3, 1)]
+    assert [(float(row["arm"]), row["seed"]) for row in rows] == [(0.3, 0), (0.3, 1)]
     assert attempts(tmp_path) == 5
+    for folder, split in ((tmp_path / "tuning", "validation"), (tmp_path, "test")):
+        assert {json.loads(path.read_text())["held_out"] for path in folder.glob("*/final/summary.json")} == {split}
+    elsewhere = recipe_runs.Workplace(tmp_path / "elsewhere", tmp_path, None, rows)
+    assert recipe_runs.run_recipe(wanted, "cpu", elsewhere, forks) == rows
+    assert attempts(tmp_path) == 5, "stored results need no trials"
 
 
-def test_a_tuned_recipe_avoids_arms_that_diverge_or_are_good_with_one_seed_only(tmp_path):
+def test_stored_runs_of_several_arms_are_shown_at_the_best_mean(tmp_path):
     losses = {"0.004": [math.nan], "0.008": [1.9, 1.9, 1.9], "0.016": [1.8, 2.0, 2.2], "0.032": [2.4]}
     scales = {"cpu": recipe.Extent(seeds=3, rows=["gossip"])}
     wanted = recipe.read("comparison_gpt").model_copy(update={"scales": scales})
@@ -217,14 +222,15 @@ def test_the_index_lists_all_stored_results():
 def test_the_index_has_every_recipe_of_a_paper_and_our_means_beside_its_values(tmp_path):
     of_papers = {name for name in recipe.names() if recipe.read(name).source.startswith(("Thesis", "Variance"))}
     listed = {name for figure in result_index.figures() for name in (figure.recipe, *figure.results)}
-    assert of_papers - listed == {"figure_a_1", "figure_2_3_readings", "table_4_1_readings"}, "variants of listed ones"
+    variants = {"figure_a_1", "figure_a_2", "figure_a_3", "figure_2_3_readings", "table_4_1_readings"}
+    assert of_papers - listed == variants
     found = {"none": [20.0, 22.0], "REVE": [19.0, 20.0]}
     rows = [
         {"row": "AlexNet", "arm": arm, "seed": seed, "figures": found[arm][seed]} for arm in found for seed in (0, 1)
     ]
     index = result_index.index(tmp_path, {"table_5_1": {"scale": "paper", "rows": rows}})
     assert "| 15.62, 13.92 | [21.0, 19.5](table_5_1.md) | full, 2 seeds |  |" in index
-    assert "7.68, 6.55 | `table_5_2` |" in index.partition("## Not run")[2]
+    assert "7.68, 6.55 | `table_5_2` |" in index.partition("## Not reproduced")[2]
 
 
 def test_a_derived_recipe_inherits_the_runs_but_not_the_text():
@@ -243,11 +249,10 @@ def test_rows_are_paired_by_seed_and_numbers_are_read_from_names(tmp_path):
         for seed, value in enumerate(found)
     ]
     page = result_pages.table(wanted, {"rows": rows})
-    assert "| 30K | 61.0 ± 1.4 (69.98) | 62.5 ± 2.1 (73.81) |" in page
-    assert "| 30K | +1.5 ± 0.7 (+3.83) |" in page
+    assert "| 30K | 61.0 ± 1.4 (69.98) | 62.5 ± 2.1 (73.81) | +1.5 ± 0.7 (+3.83) |" in page
     rows[1]["seed"] = 2
     incomplete = {"row": "60K", "arm": "MaxMin CNN", "seed": 0, "figures": 65.0}
-    assert "| 30K | +1.0 (+3.83) |" in result_pages.table(wanted, {"rows": [*rows, incomplete]})
+    assert "(73.81) | +1.0 (+3.83) |" in result_pages.table(wanted, {"rows": [*rows, incomplete]})
     assert [plots.number(name) for name in ("30K", "1,000", "15M")] == [30e3, 1e3, 15e6]
 
 

@@ -64,7 +64,7 @@ def test_partial_results_show_what_is_missing_and_exclude_validation_runs(tmp_pa
     page = result_pages.filled(f"<!-- {NAME} -->\n<!-- end -->\n{foreign}", results)
     assert "| none | lr 0.01 | not run | 64.68 |  | 0 |" in page
     assert "| SHADE | weight 0.001 | 70.0 | 70.45 |  | 1 |" in page
-    assert "more seeds of SHADE" in result_index.index(tmp_path, results).partition("## Not run")[2]
+    assert NAME not in result_index.index(tmp_path, results), "the table has the seeds, and the index is no work queue"
     assert "decay 0.99: diverged" in page and page.endswith(foreign)
     assert "Not run." in result_pages.filled(f"<!-- {NAME} table_4_2 -->\n<!-- end -->", results)
     assert "| 64.68, 70.45 | not run |" in result_index.index(tmp_path, results)
