@@ -16,6 +16,7 @@ extensions = [
     "sphinx.ext.napoleon",
     "sphinx.ext.viewcode",
     "sphinx_argparse_cli",
+    "docs.site.api_tables",
     "docs.site.docstrings",
     "docs.site.formulas",
     "docs.site.navigation",

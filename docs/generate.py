@@ -7,19 +7,22 @@ On every page, the text between one of these comments and the next `<!-- end -->
 
 <!-- options: exchange gosgd -->          section and name
 <!-- advice: rules -->                    the advice of `gosgd explain`
+<!-- summary: api -->                     the docstring summary of each name in the table's first column
 """
 
 from __future__ import annotations
 
 import inspect
+import itertools
 import pkgutil
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from docs.key_reference import Key, about, keys
+from docs.site.api_tables import listed_names
 from gosgd.configs.component_registry import Registry
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.simulation.options import SimulateConfig
@@ -56,6 +59,8 @@ gosgd handles these keys itself, and passes all others to the constructor of a
 [custom optimizer](../extending/model_and_data.md#custom-optimizer-and-lr-scheduler).""",
 }
 """Introductions to the keys that the trainer reads in the section of a user-defined component."""
+_SMALLEST_TABLE = 3
+"""Components with fewer keys of their own share a table."""
 _BLOCK = re.compile(r"(<!-- (options|advice|summary): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
 _INTRODUCTION = """\
 # YAML configuration reference
@@ -94,10 +99,10 @@ def current() -> Iterator[tuple[Path, str]]:
             yield path, _BLOCK.sub(lambda match: f"{match[1]}{_generated(match)}{match[4]}", text)
 
 
-def _api_summary(directives: str) -> str:
-    """A table of the names in autodoc directives, for readers of the Markdown source."""
+def _api_summary(names: Iterable[str]) -> str:
+    """A table with the source file and the first paragraph of the docstring of each name."""
     rows = []
-    for name in re.findall(r"^\.\. auto\w+:: (\S+)", directives, re.MULTILINE):
+    for name in names:
         target = pkgutil.resolve_name(name)
         source = Path(inspect.getfile(inspect.unwrap(target))).resolve().relative_to(HERE.resolve().parent)
         summary = " ".join(target.__doc__.partition("\n\n")[0].split()).replace("|", "\\|")
@@ -108,7 +113,7 @@ def _api_summary(directives: str) -> str:
 def _generated(block: re.Match[str]) -> str:
     kind, words = block[2], block[3]
     if kind == "summary":
-        return _api_summary(block.string[block.end() :].split("```")[1])
+        return _api_summary(listed_names(block[0]))
     if kind == "advice":
         rows = "".join(f"| {rule.situation} | {rule.choice} | {rule.evidence} |\n" for rule in RULES)
         return f"\n| Your cluster | Start with | Evidence |\n| --- | --- | --- |\n{rows}\n"
@@ -149,10 +154,10 @@ def _tables(section: str) -> dict[str, list[Key]]:
     return {name: keys(registry.config(name)) for name in registry.names()}
 
 
-def _groups(section: str) -> dict[tuple[str, ...], list[Key]]:
+def _groups(tables: dict[str, list[Key]]) -> dict[tuple[str, ...], list[Key]]:
     """The keys of a section, each once, by the components that take them with the same default and meaning."""
     users: dict[Key, list[str]] = {}
-    for name, rows in _tables(section).items():
+    for name, rows in tables.items():
         for key in rows:
             users.setdefault(key, []).append(name)
     groups: dict[tuple[str, ...], list[Key]] = {}
@@ -161,9 +166,25 @@ def _groups(section: str) -> dict[tuple[str, ...], list[Key]]:
     return dict(sorted(groups.items(), key=lambda group: -len(group[0])))
 
 
+def _with_merged_defaults(tables: dict[str, list[Key]]) -> dict[str, list[Key]]:
+    """Make keys equal that differ only in their default, by listing the rarer defaults after the usual one."""
+
+    def merged(key: Key) -> Key:
+        users: dict[str, list[str]] = {}
+        for name, rows in tables.items():
+            for other in rows:
+                if other._replace(default=key.default) == key:
+                    users.setdefault(other.default, []).append(name)
+        usual, *rare = sorted(users, key=lambda default: -len(users[default]))
+        exceptions = [f"({', '.join(users[default])}: {default})" for default in rare]
+        return key._replace(default=" ".join([usual, *exceptions]))
+
+    return {name: [merged(key) for key in rows] for name, rows in tables.items()}
+
+
 def _common_keys(section: str) -> list[Key]:
-    """The keys that most components of a section share. `weight` stays on each page, whose advice refers to it."""
-    groups = [rows for users, rows in _groups(section).items() if 2 * len(users) > len(_tables(section))]
+    """The keys that several components of a section share. `weight` stays on each page, whose advice refers to it."""
+    groups = [rows for users, rows in _groups(_tables(section)).items() if len(users) > 1]
     return [key for rows in groups for key in rows if key.name != "weight"]
 
 
@@ -171,43 +192,53 @@ def _section(section: str, registry: Registry[Any]) -> str:
     names = registry.names()
     if folder := PAGES_OF.get(section):
         pages = ", ".join(f"[`{name}`](../{folder}/{name}.md)" for name in names)
-        introduction = f"`{registry.key}` is one of {pages}. Each page lists its own options. These are common:"
+        introduction = (
+            f"`{registry.key}` is one of {pages}. Each page lists its own options, and which of these it takes:"
+        )
         return f"{introduction}\n\n{table(_common_keys(section))}"
-    groups = _groups(section)
-    parts = [f"`{registry.key}` is one of {_listed(names)}."]
-    for users, rows in groups.items():
+    groups = _groups(_with_merged_defaults(_tables(section)))
+    large = {users: rows for users, rows in groups.items() if len(rows) >= _SMALLEST_TABLE}
+    descriptions = {name: " ".join(about(registry.config(name)).split()) for name in names}
+    parts = [
+        f"`{registry.key}` is one of {_listed(names)}.",
+        "\n".join(f"- `{name}`: {text}" for name, text in descriptions.items() if text and (name,) not in large),
+    ]
+    for users, rows in large.items():
         if len(users) > 1:
-            parts += [_shared_by(users, names), table(rows)]
+            parts += [
+                "Common options:" if len(users) == len(names) else f"Options of {_users(users, names)}:",
+                table(rows),
+            ]
+    if small := {key: _users(users, names) for users, rows in groups.items() if users not in large for key in rows}:
+        parts += ["Other options:" if any(len(users) > 1 for users in large) else "", table(small, users=small)]
     for name in names:
-        own = groups.get((name,))
-        if (text := about(registry.config(name))) or own:
-            parts += [f"### {section}: {name}", text, table(own) if own else ""]
+        if own := large.get((name,)):
+            parts += [f"### {section}: {name}", descriptions[name], table(own)]
     if section in USER_DEFINED:
         options = [key for key in keys(registry.custom) if key.name != registry.key]
         parts += [f"### {section}: user-defined", USER_DEFINED[section], table(options)]
     return "\n\n".join(filter(None, parts))
 
 
-def _shared_by(users: Sequence[str], names: Sequence[str]) -> str:
+def _users(users: Sequence[str], names: Sequence[str]) -> str:
     others = [name for name in names if name not in users]
     if not others:
-        return "Common options:"
-    return (
-        f"Options of all except {_listed(others)}:" if 2 * len(others) < len(users) else f"Options of {_listed(users)}:"
-    )
+        return "all"
+    return f"all except {_listed(others)}" if 2 * len(others) < len(users) else _listed(users)
 
 
 def _listed(names: Iterable[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def table(rows: Iterable[Key]) -> str:
-    """Markdown table of keys."""
+def table(rows: Iterable[Key], users: Mapping[Key, str] | None = None) -> str:
+    """Markdown table of keys, optionally with the components that take each. Keys that read the same share a row."""
     lines = ["| Key | Default | Values | Description |", "| --- | --- | --- | --- |"]
-    for key in rows:
+    for key, alike in itertools.groupby(rows, lambda key: key._replace(name="")):
+        names = ", ".join(f"`{one.name}` ({users[one]})" if users else f"`{one.name}`" for one in alike)
         default = f"`{key.default}`" if key.default else "required"
         description = f"{key.meaning[0].upper()}{key.meaning[1:].rstrip('.')}." if key.meaning else ""
-        cells = [f"`{key.name}`", default, key.kind, description]
+        cells = [names, default, key.kind, description]
         lines.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
     return "\n".join(lines)
 

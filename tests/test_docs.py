@@ -323,8 +323,15 @@ def test_the_reference_describes_every_exported_name():
     reference = (DOCS / "reference/python.md").read_text()
     for module in (gosgd, gosgd.regularizers):
         for name in set(module.__all__) - {"regularizers"}:
-            assert re.search(rf"{module.__name__}\.{name}\b", reference), name
+            assert f"`{module.__name__}.{name}`" in reference, name
             assert getattr(module, name).__doc__, f"{name} has no docstring"
+
+
+def test_the_reference_lists_the_classes_that_the_examples_import():
+    reference = (DOCS / "reference/python.md").read_text()
+    for path in [*PAGES, *(ROOT / "examples").glob("*.py")]:
+        for names in re.findall(r"^\+?from gosgd\S* import (.+)", path.read_text(), re.M):
+            assert [name for name in names.split(", ") if f".{name}`" not in reference] == [], path.name
 
 
 def test_the_messages_on_the_page_about_troubleshooting_are_in_the_source():
