@@ -34,7 +34,7 @@ Run the command above a table in a checkout, with the data sets in `DIR`. It wri
 
 _NOT_REPRODUCED = """## Not reproduced
 
-We have no results for these experiments. Their recipes need a GPU:
+We have no results for these experiments. The recipes in parentheses need a GPU:
 `python -m benchmarks.papers RECIPE --scale paper --data-root DIR`."""
 
 _HEADER = ["source", "comparison", "paper", "ours", "scale", "agreement"]
@@ -74,12 +74,13 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
     links = result_pages.locations(folder)
     compared, not_run = [], []
     for figure in figures():
-        paper = _paper(figure)
         if ours := _ours(figure, results, links):
-            compared.append([figure.name, figure.compares, paper, *ours])
+            compared.append([figure.name, figure.compares, _paper(figure), *ours])
         else:
-            reported = f"{figure.compares}: {paper}" if figure.compares else paper
-            not_run.append([figure.name, reported, f"`{figure.recipe}`" if figure.recipe else "none"])
+            not_run.append(
+                f"- {figure.name}: {figure.compares or figure.paper}"
+                + (f" (`{figure.recipe}`)" if figure.recipe else "")
+            )
     parts = [
         _INTRODUCTION,
         "\n".join(pages),
@@ -87,7 +88,7 @@ def index(folder: Path, results: Mapping[str, Found]) -> str:
         grid(_HEADER, compared),
         _ABOUT_THE_COMMANDS,
         _NOT_REPRODUCED,
-        grid(["source", "experiment or claim", "recipe"], not_run),
+        "\n".join(not_run),
     ]
     return "\n\n".join(filter(None, parts)) + "\n"
 

@@ -230,7 +230,7 @@ def test_the_index_has_every_recipe_of_a_paper_and_our_means_beside_its_values(t
     ]
     index = result_index.index(tmp_path, {"table_5_1": {"scale": "paper", "rows": rows}})
     assert "| 15.62, 13.92 | [21.0, 19.5](table_5_1.md) | full, 2 seeds |  |" in index
-    assert "7.68, 6.55 | `table_5_2` |" in index.partition("## Not reproduced")[2]
+    assert "with REVE (`table_5_2`)" in index.partition("## Not reproduced")[2]
 
 
 def test_a_derived_recipe_inherits_the_runs_but_not_the_text():
