@@ -193,7 +193,7 @@ def _measured(found: Found) -> str:
 
 
 def table(recipe: Recipe, found: Found) -> str:
-    """Table of rows and arms: mean ± standard deviation over seeds, figure of the paper, gain over the control."""
+    """Table of rows and arms: mean ± standard deviation, figure of the paper, gain over the control paired by seed."""
     measured = values(found["rows"])
     names, arms = (list(dict.fromkeys(key[at] for key in measured)) for at in (0, 1))
 
@@ -257,13 +257,7 @@ def curves(recipe: Recipe, found: Found) -> str:
 def comparison(recipe: Recipe, found: Found) -> str:
     """A table for each arm: result and duration of each row, compared with the control at the same seed."""
     digits = {"accuracy": 1, "loss": 3}[recipe.final]
-    header = [
-        f"held-out {recipe.final}",
-        f"minus {recipe.control}",
-        "seconds",
-        f"relative to {recipe.control}",
-        "seeds",
-    ]
+    header = [f"held-out {recipe.final}", f"minus {recipe.control}", "seconds", "seeds"]
 
     def result(run: Found) -> float:
         return float(run["figures"][recipe.final])
@@ -283,7 +277,6 @@ def comparison(recipe: Recipe, found: Found) -> str:
                     spread([result(run) for run in own], digits),
                     spread([result(run) - result(other) for run, other in pairs], digits, "+"),
                     spread([duration(run) for run in own], 0),
-                    spread([duration(run) / duration(other) for run, other in pairs], 2),
                     str(len(own)),
                 ]
             )

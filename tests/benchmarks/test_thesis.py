@@ -266,7 +266,7 @@ def test_methods_are_compared_at_each_length_or_at_their_best_rate():
 
     found = {("fully_sync", "1500"): {0: 60.0, 1: 62.0}, ("gossip", "1500"): {1: 61.0}, ("gossip", "4000"): {0: 70.0}}
     page = result_pages.comparison(recipe.read("comparison_cifar10"), {"rows": rows("accuracy", found)})
-    assert "| fully_sync | 61.0 ± 1.4 |  | 9 ± 0 |  | 2 |\n| gossip | 61.0 | -1.0 | 9 | 1.00 | 1 |" in page
+    assert "| fully_sync | 61.0 ± 1.4 |  | 9 ± 0 | 2 |\n| gossip | 61.0 | -1.0 | 9 | 1 |" in page
     assert "| 4000 steps |" in page
     wanted = recipe.read("comparison_cifar10").model_copy(update={"tuned": True, "better": "low", "across": "rate"})
     found = {("fully_sync", "0.1"): {0: 2.0}, ("fully_sync", "0.2"): {0: 1.5}, ("gossip", "0.1"): {0: 1.75}}
