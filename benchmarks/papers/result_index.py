@@ -30,7 +30,7 @@ paper. It can show the ranking of methods early in training, but it cannot confi
 _ABOUT_THE_COMMANDS = """## Run the experiments
 
 Run the command above a table in a checkout, with the data sets in `DIR`. It writes to `runs/thesis`, and
-`--scale paper` selects the paper's size. `python -m benchmarks.papers --help` explains how to update these pages."""
+`--scale paper` selects the paper's size. `--help` explains how to update these pages."""
 
 _NOT_REPRODUCED = """## Not reproduced
 
