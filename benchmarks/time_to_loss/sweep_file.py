@@ -93,10 +93,12 @@ def read_study(args: Namespace) -> Settings:
     return study
 
 
-def variant_of(study: Settings, name: str, scenario: str, optimizer: str, workers: int) -> Settings:
+def variant_of(study: Settings, name: str, scenario: str, optimizer: str | None, workers: int) -> Settings:
     """Return a variant of the study on the cluster of a scenario."""
     variant = study["variants"].get(name, {"exchange": {"method": name}})
     variant = merge_settings({"run": {"workers": workers}, "tune": study["tune"]}, variant)
+    if scenario != STUDY_SCENARIO:  # a sweep rejects equal configurations, as one worker has in two scenarios
+        variant["name"] = scenario
     if optimizer == "adamw":
         rates = [_ADAMW_LR_FACTOR * lr for lr in variant["tune"]["optimizer.lr"]]
         variant = merge_settings(variant, {"optimizer.name": optimizer, "tune": {"optimizer.lr": rates}})

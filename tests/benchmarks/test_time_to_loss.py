@@ -56,6 +56,10 @@ def test_options_reach_the_configuration():
     assert linked.target.value == 3
 
 
+def test_a_variant_may_be_the_same_in_two_scenarios():
+    assert len(planned("--engines one_worker,balanced_sync --scenarios equal,unequal --seeds 0")) == 4
+
+
 @pytest.mark.slow
 def test_an_earlier_comparisons_file_trains_and_is_reported_again(capfd):
     Path("text").write_text("to be or not to be, that is the question " * 100)
