@@ -344,6 +344,7 @@ class Worker:
             self._simultaneous_evaluation.before_step()
         self.job.clock.begin_step(exchange.steps)
         self.local.step(self._position)
+        self.local.averaged_steps += 1
         self.job.clock.wait_for_turn()
         self._checkpoints.consensus_error = self._evaluation.before_exchange()
         exchange_start = time.perf_counter()
@@ -388,11 +389,14 @@ class Worker:
 
     def _write_metrics(self, step: int, **local_metrics: float) -> None:
         now = time.monotonic()
+        averaged_steps = self.local.averaged_steps
         metrics: dict[str, Any] = self.local.figures()
         # With `balanced_sync`, a very slow worker may be assigned no samples but still takes steps.
         has_new_steps = metrics["samples"] or (step != self._last_logged_step and self._worker_hooks.divides_batches)
         if not has_new_steps and not local_metrics:
             return
+        if metrics["samples"] and self._last_logged_step == self._first_step:
+            metrics["averaged_steps"] = averaged_steps  # the previous line, if any, is from another process
         self._last_logged_step = step
         num_samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
@@ -440,6 +444,8 @@ class Worker:
             self._monitor is not None and self._monitor.stops_together
         )
         self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
+        if not interrupted:
+            self._evaluation.request_final_snapshots(lambda: self._interrupted)
         is_last_worker = exchange.evaluate_and_leave(
             self._evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted
         )
@@ -457,5 +463,7 @@ class Worker:
             except Exception:  # an error in the user's task or test data, or out of memory
                 self._worker_hooks.final_model_failed()
                 raise
+        else:
+            self._evaluation.serve_final_snapshot()
         self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
         exchange.release(is_last_worker)

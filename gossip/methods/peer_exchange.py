@@ -31,11 +31,13 @@ class PeerExchange(Exchange):
 
     Attributes:
         queue: this worker's peers and its message channels to them.
+        after_late_answer: called whenever this worker has finished training and has served the peers that have not.
     """
 
     kind = GossipTraits(shards=True)
     options: Any
     queue: Peers[Any]
+    after_late_answer: Callable[[], None] | None = None
 
     @abstractmethod
     def _maintain(self) -> None:
@@ -167,6 +169,8 @@ class PeerExchange(Exchange):
         deadline = 0.0
         while not self._interrupted():
             self.answer()
+            if self.after_late_answer is not None:
+                self.after_late_answer()
             training_peers = [
                 peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
             ]

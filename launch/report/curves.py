@@ -62,10 +62,10 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
     weighted_values = defaultdict(list)
     last_lines: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
-        for previous, line in itertools.pairwise([{"step": 0}, *lines]):
+        for previous, line in itertools.pairwise([{"step": 0}, *_without_repeated_steps(lines)]):
             if key in line:
                 interval = -(-global_step(line) // log_every)
-                num_steps = min(log_every, max(1, line["step"] - previous["step"]))
+                num_steps = line.get("averaged_steps") or min(log_every, max(1, line["step"] - previous["step"]))
                 weighted_values[interval].append((line[key], num_steps))
                 last_lines[interval][rank] = line
     time_key = SIMULATED_TIME_KEY if run.is_simulated else "time"
@@ -82,6 +82,18 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
             }
         )
     return metric_curve(run, mean_records, key)
+
+
+def _without_repeated_steps(worker_lines: Sequence[MetricsLine]) -> list[MetricsLine]:
+    """Drop the lines whose steps were logged again after a restart from a checkpoint."""
+    kept: list[MetricsLine] = []
+    for line in worker_lines:
+        if num_steps := line.get("averaged_steps"):
+            # A worker that rejoins takes over a peer's step count, which may be lower, but the global step goes on.
+            while kept and all(kept[-1][key] > line[key] - num_steps for key in ("step", "job_step")):
+                kept.pop()
+        kept.append(line)
+    return kept
 
 
 def _mean_sent_bytes(worker_lines: Sequence[MetricsLine]) -> float | None:

@@ -31,6 +31,7 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         yield f"bytes are estimated from the log lines of an earlier release: {name_list(estimated_runs)}"
     yield from _tuning_notes(groups)
     yield from _missing_worker_notes(runs)
+    yield from _evaluation_notes(runs)
     if monitors := list(dict.fromkeys(run.best["metric"] for run in runs if run.best)):
         yield f"best model: selected by {' or '.join(monitors)} and saved in best/; other metrics are the last model's"
     if subset_runs := [run.name for run in runs if run.best.get("eval_samples")]:
@@ -66,3 +67,27 @@ def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
             yield f"warning: the final results lack the {description} of some workers: {name_list(incomplete_runs)}"
     if skip_counts := [f"{run.local.num_incomplete} in {run.name}" for run in runs if run.local.num_incomplete]:
         yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(skip_counts)}"
+
+
+def _evaluation_notes(runs: Sequence[RunData]) -> Iterator[str]:
+    if counts := [f"{count} in {run.name}" for run in runs if (count := _count_missing_evaluations(run))]:
+        yield (
+            "evaluations are missing, for example because a worker was stalled, so a target may have been reached"
+            f" earlier than shown: {name_list(counts)}"
+        )
+    if counts := [f"{count} in {run.name}" for run in runs if (count := _count_partial_evaluations(run))]:
+        yield f"evaluations that lack the weights of some workers have no consensus error: {name_list(counts)}"
+
+
+def _count_missing_evaluations(run: RunData) -> int:
+    eval_every = run.config.get("run.eval_every")
+    steps = [line["step"] for line in run.evaluations if "weights_step" in line]
+    if not eval_every or not steps:
+        return 0
+    last_step = min(max(steps), run.environment.get("steps", max(steps)))
+    return len(set(range(eval_every, last_step, eval_every)) - {line["step"] for line in run.evaluations})
+
+
+def _count_partial_evaluations(run: RunData) -> int:
+    workers = run.environment.get("workers", 0)
+    return sum(line.get("workers", workers) < workers and line["consensus_error"] is None for line in run.evaluations)

@@ -34,6 +34,7 @@ FIGURES_DIR_SUFFIX = "-figures"
 _FAULT_EVENTS = ("failure", "restart", "restart_all", "leave")
 _MIN_PAUSE_S = 0.2
 """A gap in a resumed run's metrics log counts as downtime if it exceeds this. Shorter gaps are logging overhead."""
+_FIRST_VERSION_WITH_COMPLETE_ERRORS = 10
 
 
 @dataclass(frozen=True)
@@ -262,6 +263,11 @@ def _read_run(path: Path, name: str) -> RunData:
             if (timeline := read_json_object(directory.timeline(rank))).get("compute")
         },
     )
+    for line in run.evaluations:
+        if "weights_age_s" in line:
+            line["time"] -= line["weights_age_s"]
+    if format_version < _FIRST_VERSION_WITH_COMPLETE_ERRORS:
+        _hide_partial_consensus_errors(run)
     if run.is_simulated:
         _apply_simulated_time(run)
     if not workers:
@@ -278,11 +284,23 @@ def _read_run(path: Path, name: str) -> RunData:
     return replace(run, began=start_time, local=local_evals)
 
 
+def _hide_partial_consensus_errors(run: RunData) -> None:
+    """Remove the errors that an earlier release computed from only some workers, although none had failed or left."""
+    if run.events:
+        return
+    for line in run.evaluations:
+        if line.get("workers", math.inf) < run.environment.get("workers", 0):
+            line["consensus_error"] = None
+            if run.summary and line is run.evaluations[-1]:
+                run.summary["consensus_error"] = None
+
+
 def _move_late_evaluations(run: RunData) -> None:
-    """If an evaluation was so late that all its weights belong to a later one, show it at that step."""
+    """If an evaluation was so late that its weights belong to a later one, show it at that step."""
     if eval_every := run.config.get("run.eval_every"):
         for line in run.evaluations:
-            line["step"] = max(line["step"], line.get("oldest_step", 0) // eval_every * eval_every)
+            weights_step = line.get("weights_step", line.get("oldest_step", 0))
+            line["step"] = max(line["step"], weights_step // eval_every * eval_every)
 
 
 def _apply_simulated_time(run: RunData) -> None:

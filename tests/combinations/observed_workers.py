@@ -10,9 +10,11 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
+import gosgd
 from gosgd.gossip.communication.membership.mailboxes import MailboxWriter
 from gosgd.gossip.communication.parameter_server.client import CentralClient
 from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
+from gosgd.gossip.methods.p2p.exchange import PeerToPeer
 from gosgd.trainers.trainer import Worker
 
 NOT_TRAINING = {"before_exchange", "_evaluate_and_log", "_write_metrics", "average_buffers", "save"}
@@ -53,7 +55,9 @@ class Observer:
         self.note("start")
         _spy(MailboxWriter, "announce", before=self.count_message)
         _spy(CentralClient, "_move", after=self.count_request)
-        _spy(worker, "_train", before=self.watch_collectives, after=self.write)
+        _spy(worker, "_train", before=self.watch_collectives, after=self.end_training)
+        if isinstance(exchange, gosgd.GoSGD | PeerToPeer):
+            _spy(exchange, "answer", after=self.note_late_bytes)
         _spy(exchange, "count_step", after=lambda: self.note("before"))
         _spy(exchange, "step", after=self.end_step)
         if not exchange.job.clock.simulated:  # an evaluating worker merges messages between its steps
@@ -102,8 +106,18 @@ class Observer:
         time = 0.0 if moment == "start" else exchange.job.clock.now()
         self.states.append(State(moment, exchange.steps, time, weights, self.sent_bytes))
 
-    def write(self):
+    def end_training(self):
         self.note("end")
+        self.write()
+
+    def note_late_bytes(self):
+        """A finished worker is evaluated with the weights of its last step, but it still sends to the others."""
+        last = self.states[-1]
+        if last.moment == "end" and last.sent_bytes != self.sent_bytes:
+            self.states.append(last._replace(time=self.exchange.job.clock.now(), sent_bytes=self.sent_bytes))
+            self.write()
+
+    def write(self):
         Path(f"states-{self.exchange.me.rank}.pickle").write_bytes(pickle.dumps(self.states))
 
 

@@ -10,7 +10,9 @@ import torch
 from observed_workers import read_states
 from trainer_options import SYNCHRONOUS
 
+import gosgd
 from gosgd.launch.report import tables
+from gosgd.launch.report.curves import worker_curve
 from gosgd.launch.sweep.comparison import read_runs
 
 BYTES = "sent_bytes_per_worker"
@@ -59,10 +61,11 @@ def check_bytes(job):
 
 
 def check_consensus_error(job):
-    points = reported_points()
-    if job.row["streaming"] and not job.row["time"] and job.row["method"] not in SYNCHRONOUS:
-        points = points[-2:]  # in real time, a fast worker may publish again between the reads of two blocks
-    for point in points:
+    for line in gosgd.open_run("uninterrupted").metrics:  # in real time, a slow worker may have published nothing yet
+        assert (line["consensus_error"] is None) == (line["workers"] < len(job.ranks))
+    for point in reported_points():
+        if "step" in point and "consensus_error" not in point:
+            continue
         assert point["consensus_error"] in list(map(consensus_error, possible_states(job, point, "before"))), point
         if "consensus_error_after_exchange" in point:
             assert point["consensus_error_after_exchange"] in list(map(consensus_error, possible_states(job, point)))
@@ -83,6 +86,8 @@ def check_numbers_after_resume(job):
 def check_numbers_after_kill(job):
     job.train("restarted", "run.checkpoint_every=2", "run.restarts=1", KILLED_STEP="7")
     assert_same_numbers("restarted")
+    whole, killed = (worker_curve(run, "loss") for run in read_runs([Path("uninterrupted"), Path("restarted")]))
+    assert killed.values == pytest.approx(whole.values, rel=1e-4)
 
 
 def check_other_intervals(job):

@@ -447,11 +447,34 @@ def test_missing_master_or_busy_port_fails_all_hosts(job, cluster):
 
 @needs_nixl
 @pytest.mark.slow
-def test_the_summary_never_gives_the_consensus_error_of_a_single_host(job, cluster):
-    """Without evaluations during training, the other host's snapshot is not downloaded in time."""
+@pytest.mark.parametrize(("method", "eval_every"), [("gosgd", 0), ("async_diloco", 2)])
+@pytest.mark.in_ci("gosgd-*")
+def test_the_consensus_error_of_a_single_host_is_never_reported(job, cluster, method, eval_every):
+    """These jobs reserve no memory for the weights of other hosts."""
+    assert set(consensus_errors_on_two_hosts(job, cluster, f"{{method: {method}}}", eval_every)) == {None}
+
+
+@needs_nixl
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "exchange",
+    ["{method: gosgd, rho: 0.2, blocks: 3}", "{method: p2p}", "{method: easgd, mode: async, tau: 2}"],
+    ids=["gosgd", "p2p", "easgd"],
+)
+@pytest.mark.in_ci("gosgd")
+def test_the_final_consensus_error_has_the_last_weights_of_all_hosts(job, cluster, exchange):
+    errors = consensus_errors_on_two_hosts(job, cluster, exchange, eval_every=20)
+    one, other = (load_file(path)["vector"] for path in job.glob("run/checkpoints/worker-*/step-*5.safetensors"))
+    assert errors == pytest.approx([float((one - other).square().sum()) / 2] * 2, rel=1e-5)
+
+
+def consensus_errors_on_two_hosts(job, cluster, exchange, eval_every):
+    """Return the errors of all evaluations and of the summary."""
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     hosts = cluster(2)
-    hosts.start_all("hosts.yaml", "train.steps=5", "run.eval_every=0")
+    overrides = "train={steps: 5, stop: each}", f"exchange={exchange}", f"run.eval_every={eval_every}"
+    hosts.start_all("hosts.yaml", *overrides)
     assert hosts.ended() == [0, 0]
-    assert json.loads((job / "run/final/summary.json").read_text())["consensus_error"] != 0
+    records = [*lines(job / "run/metrics.jsonl"), json.loads((job / "run/final/summary.json").read_text())]
+    return [record["consensus_error"] for record in records]

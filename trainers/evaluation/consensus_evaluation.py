@@ -13,6 +13,8 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.transports.remote.final_snapshots import FinalSnapshots
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
@@ -79,6 +81,8 @@ class ConsensusEvaluation:
         self._stopping = stop_policy
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self._consensus_sent_bytes: float | None = None
+        self._consensus_step, self._consensus_time = 0, 0.0  # global step and Unix time of the evaluated weights
+        self._final_snapshots: FinalSnapshots | None = None
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
         self._exporter = ModelExporter(run, local.bare_model, data, writers)
@@ -127,6 +131,7 @@ class ConsensusEvaluation:
             return
         is_evaluator = self._initial_weights is not None
         self._consensus_sent_bytes = None if self._exchange.count_sent_bytes() is None else 0.0
+        self._consensus_time = time.time()
         if not self._evaluate_sharded(0, self._initial_consensus):
             self._exchange.coordination.evaluation_is_due(is_evaluator, self._evaluate_initial, self._stopping)
             self._evaluate_initial()
@@ -261,6 +266,8 @@ class ConsensusEvaluation:
         self._exchange.coordination.evaluation_begins()
         if (consensus := self._consensus()) is not None:
             self._evaluate(step, consensus)
+        else:
+            _log.warning("the evaluation of step %d is skipped, because the workers' weights could not be read", step)
 
     def _evaluate(self, step: int, consensus: Consensus) -> None:
         with self._exchange.flat.replaced(consensus.vector):
@@ -300,11 +307,25 @@ class ConsensusEvaluation:
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
-    def _consensus(self) -> Consensus | None:
-        """Return the workers' average weights and their squared distance from that average, or None if unavailable."""
-        consensus = self._exchange.consensus()
-        self._consensus_sent_bytes = self._sent_bytes.mean_at_evaluation()  # now, before peers publish again
-        num_missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
+    def _consensus(self, is_final: bool = False) -> Consensus | None:
+        """Return the workers' average weights and their squared distance from that average, or None if unavailable.
+
+        The distance is NaN if a worker is missing, because that of the others would be too low.
+        """
+        exchange = self._exchange
+        self._consensus_step, self._consensus_time = exchange.job_step, time.time()
+        consensus = exchange.consensus()
+        self._consensus_sent_bytes = self._sent_bytes.mean_at_evaluation()
+        sources = exchange.publishing.sources
+        if sources and not is_final and not exchange.publishing.used_central_weights:
+            steps = [source.job_step for source in sources]
+            # Independent workers know only their own steps, whose mean is the global step.
+            self._consensus_step = max(steps) if exchange.kind.rejoins else sum(steps) // len(steps)
+            self._consensus_time = max(source.time for source in sources)
+        error = 0.0 if consensus is None else consensus.error
+        if not exchange.kind.steps_together and exchange.publishing.lacks_workers(at_last_step=is_final):
+            error = math.nan
+        num_missing, error = self._shard.sum(consensus is None, error)
         return None if consensus is None or num_missing else consensus._replace(error=error)
 
     def _log_evaluation(
@@ -318,6 +339,9 @@ class ConsensusEvaluation:
             "newest_step": max(consensus.steps),
             **self._simulation.consensus_time_metrics(),
         }
+        if not self._exchange.job.clock.simulated:
+            metrics["weights_step"] = self._consensus_step
+            metrics["weights_age_s"] = time.time() - self._consensus_time
         if self._consensus_sent_bytes is not None:
             metrics["sent_bytes_per_worker"] = self._consensus_sent_bytes
         if mass_audit:
@@ -389,6 +413,19 @@ class ConsensusEvaluation:
         """Let a stop signal abort evaluation without a grace period. Resuming the run repeats the final evaluation."""
         self._deadline = -math.inf
 
+    def request_final_snapshots(self, interrupted: Callable[[], bool]) -> None:
+        """Before leaving, ask remote workers to keep their last weights available for the final consensus error."""
+        exchange, transport = self._exchange, self._exchange.transport
+        # With `eval_every=0`, the memory check has reserved no room for the weights of other hosts.
+        has_memory = exchange.options.evaluates_other_hosts and self._run.run.eval_every > 0
+        if has_memory and isinstance(transport, MultiHost) and transport.can_fetch_snapshots:
+            self._final_snapshots = FinalSnapshots(transport, interrupted)
+
+    def serve_final_snapshot(self) -> None:
+        """After leaving, wait until the last worker has read this worker's last weights."""
+        if self._final_snapshots is not None:
+            self._final_snapshots.serve()
+
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
         shard = self._sharded_evaluation.assign()
@@ -428,7 +465,10 @@ class ConsensusEvaluation:
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         self._exporter.write(self._directory.final, {})
-        consensus = self._consensus()
+        if self._final_snapshots is not None:
+            self._final_snapshots.download()
+        consensus = self._consensus(is_final=True)
+        self._consensus_time = start_time + summary["seconds"]  # the model existed before it was saved
         mass_audit = self._audit_mass()
         sums = [] if interrupted else self._final_model_metric_sums()
         test_metrics = mean_metrics(self._trainer.task, sums) if sums else None
@@ -445,8 +485,6 @@ class ConsensusEvaluation:
             summary["sent_bytes_per_worker"] = self._consensus_sent_bytes
         summary["mass_total"] = mass_audit.get("total")
         summary["mass_lost"] = mass_audit.get("lost")
-        if consensus and exchange.job.hosts is not None and len(consensus.steps) < exchange.job.workers:
-            consensus = None  # without the snapshots of the other hosts, the error would be too low
         summary["consensus_error"] = self._consensus_error_metrics(consensus)["consensus_error"] if consensus else None
         summary["interrupted"] = test_metrics is None
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"

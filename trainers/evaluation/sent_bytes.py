@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 
 
@@ -31,6 +32,8 @@ class SentBytesCounter:
                     status = exchange.view.status(worker_id)
                     if status.process_steps:
                         self._earlier_bytes = status.sent_bytes
+        if isinstance(exchange, PeerExchange):
+            exchange.after_late_answer = self.share
         self.share()
 
     def _shard_total(self) -> int | None:
@@ -53,14 +56,19 @@ class SentBytesCounter:
         self._gathered_counts = dict(pairs or ())
 
     def mean_at_evaluation(self) -> float | None:
-        """Return the mean bytes that a worker had sent when it provided the weights that are being evaluated."""
+        """Return the mean bytes that a worker had sent when it provided the weights that are being evaluated.
+
+        A finished worker has no newer weights, but still sends to the others, so its current count is used.
+        """
         exchange, view = self._exchange, self._exchange.view
         contributors = set(view.contributors())
+        snapshot_counts = {source.member: source.sent_bytes for source in exchange.publishing.sources}
         counts: dict[int, int | None] = {}
         for worker_id in view.all_members():  # a rank's newest process with a count overwrites the older ones
             status = view.status(worker_id)
-            if worker_id in contributors and status.published_sent_bytes is not None:
-                counts[worker_id.rank] = status.published_sent_bytes
+            published_count = snapshot_counts.get(worker_id, status.published_sent_bytes)
+            if worker_id in contributors and published_count is not None and not status.finished:
+                counts[worker_id.rank] = published_count
             elif status.sent_bytes is not None:
                 counts[worker_id.rank] = status.sent_bytes
         counts |= self._gathered_counts

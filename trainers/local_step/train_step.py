@@ -235,6 +235,7 @@ class LocalTrainer:
 
     def _reset_metrics(self) -> None:
         """Reset the running metric sums, which are kept on the device to avoid a GPU sync in every step."""
+        self.averaged_steps = 0  # steps in the sums, which the training loop counts
         self._sample_count = 0
         self._item_count: int | Tensor = 0
         self._metric_sums: defaultdict[str, int | Tensor] = defaultdict(int)
@@ -273,9 +274,25 @@ class LocalTrainer:
         } | self._process_state()
 
     def _process_state(self) -> dict[str, Any]:
-        """Return the regularizer and RNG states, which differ between a worker's DDP or FSDP2 processes."""
+        """Return the regularizer and RNG states and the metric sums, which differ between a worker's processes."""
         regularizers = [regularizer.state_dict() for regularizer in self.regularizers]
-        return {"regularizers": regularizers} | get_rng_states(self._device)
+        state: dict[str, Any] = {"regularizers": regularizers}
+        if self._metric_sums:
+            sums = [float(self._item_count), *map(float, self._metric_sums.values()), *self._penalty_sums.tolist()]
+            state["unlogged_metrics"] = {
+                "steps": self.averaged_steps,
+                "names": list(self._metric_sums),
+                "sums": torch.tensor(sums, dtype=torch.float64, device="cpu"),
+            }
+        return state | get_rng_states(self._device)
+
+    def _restore_metrics(self, steps: int, names: list[str], sums: Tensor) -> None:
+        """Continue the averages of the next log line. Its throughput counts only this process's samples."""
+        item_count, *totals = sums.tolist()
+        if len(totals) == len(names) + len(self.regularizers):  # a resumed run may have other regularizers
+            self.averaged_steps, self._item_count = steps, round(item_count)
+            self._metric_sums.update(zip(names, totals, strict=False))
+            self._penalty_sums.copy_(sums[1 + len(names) :])
 
     def gather_process_states(self) -> list[dict[str, Any]]:
         """Gather the regularizer and RNG states of this worker's other processes. This is a collective call."""
@@ -308,6 +325,8 @@ class LocalTrainer:
         self.batches.load_state_dict(state["batches"])
         if has_own_state:
             set_rng_states(process_state, self._device)
+        if len(process_states) == self._shard.count and "unlogged_metrics" in process_state:
+            self._restore_metrics(**process_state["unlogged_metrics"])
         self._precision.load_state_dict(state.get("scaler", {}))
 
     def _restore_regularizers(self, saved_states: list[dict[str, Any]]) -> None:

@@ -71,8 +71,10 @@ PUSH_INTERVAL_NS = 31  # shortest interval between the worker's pushes that its 
 PLANNED_PUSHES = 32  # running sum over steps of the push rate to the whole job, times `PUSH_SCALE`
 PLANNED_HOST_PUSHES = 33  # the same for the additional pushes within the worker's host
 PERIOD_NS = 34  # mean time from one step to the next, including communication and pauses
-SNAPSHOT_METADATA = 38  # start of each snapshot block's (step, push-sum weight)
-HEADER_SIZE = SNAPSHOT_METADATA + 2 * (MAX_BLOCKS + 1)
+WANTS_SNAPSHOTS = 35  # 1 while remote workers should delay their exit, so that this worker can read their last weights
+SNAPSHOT_METADATA = 36  # start of the metadata of each entry in the ring buffer of published weights
+SNAPSHOT_METADATA_SIZE = 6
+HEADER_SIZE = (SNAPSHOT_METADATA + SNAPSHOT_METADATA_SIZE * (MAX_BLOCKS + 1) + 7) // 8 * 8  # whole cache lines
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16

@@ -133,12 +133,16 @@ class JobView:
         ]
         return not any(self.trains(other) for other in lower_ranked_ids)
 
-    def contributors(self) -> list[WorkerId]:
+    def contributors(self, on_all_hosts: bool = False) -> list[WorkerId]:
         """Return the workers whose weights are averaged into the consensus model: all live or finished workers.
 
         Workers that left early on a signal are included only if all workers did.
+
+        Args:
+            on_all_hosts: whether to include the other hosts of an elastic job, whose weights this host does not read.
         """
-        members = [member for member in self._evaluated_workers() if self.status(member).gone or not self.dead(member)]
+        candidates = self.members() if on_all_hosts else self._evaluated_workers()
+        members = [member for member in candidates if self.status(member).gone or not self.dead(member)]
         remaining_ids = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
         return remaining_ids or members
 

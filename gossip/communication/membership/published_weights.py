@@ -1,12 +1,14 @@
 """Weight snapshots that workers publish in shared memory for evaluation. Readers never block the writer.
 
 Weights are published block by block into a ring buffer with one spare entry, so a complete version of every block
-always exists. As with a seqlock, a reader checks afterwards that the writer has not overwritten the entry.
+always exists. As with a seqlock, a reader checks afterwards that the writer has not overwritten the entry. While a
+snapshot is written or downloaded, the latest blocks belong to two snapshots, so each entry has its snapshot's number.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
@@ -31,6 +33,56 @@ class PublishedWeights(NamedTuple):
     step: int
     mass: int  # push-sum weight in integer units, or 0 for methods without push-sum
     intact: Callable[[], bool] = lambda: True  # call after reading `vector`, to check that it was not overwritten
+
+
+class BlockMetadata(NamedTuple):
+    """The control words that describe one entry of the ring buffer."""
+
+    number: int  # counts the worker's snapshots from 1
+    step: int
+    mass: int
+    job_step: int
+    sent_bytes_word: int  # the value of `SENT_BYTES`
+    time_ns: int  # Unix time of the snapshot, or of its download, since the clocks of two hosts may differ
+
+    @staticmethod
+    def _indices(ring_index: int) -> range:
+        start = control_block.SNAPSHOT_METADATA + control_block.SNAPSHOT_METADATA_SIZE * ring_index
+        return range(start, start + control_block.SNAPSHOT_METADATA_SIZE)
+
+    @classmethod
+    def read(cls, words: ControlBlock, ring_index: int) -> BlockMetadata:
+        return cls(*(words[index] for index in cls._indices(ring_index)))
+
+    def write(self, words: ControlBlock, ring_index: int) -> None:
+        for index, value in zip(self._indices(ring_index), self, strict=True):
+            words[index] = value
+
+
+class SnapshotSource(NamedTuple):
+    """A worker's progress when it took a snapshot."""
+
+    member: WorkerId
+    step: int
+    job_step: int
+    sent_bytes: int | None
+    time: float
+
+
+class Snapshot(NamedTuple):
+    """All blocks that a worker published at one moment."""
+
+    source: SnapshotSource
+    blocks: list[PublishedWeights]
+
+    def copy(self) -> Snapshot | None:
+        """Return a copy that the worker cannot overwrite, or None if it has already done so."""
+        copies = []
+        for block in self.blocks:
+            copies.append(PublishedWeights(block.member, block.vector.clone(), block.step, block.mass))
+            if not block.intact():
+                return None
+        return Snapshot(self.source, copies)
 
 
 class SnapshotStorage(Protocol):
@@ -60,33 +112,54 @@ class PublicationReader:
 
     def newest(self, member: WorkerId, block: int = 0) -> PublishedWeights | None:
         """Return a zero-copy view of the latest published version of a weight block, or None if there is none."""
-        control_words = self._transport.open(member)
+        ring_buffer = self._ring_buffer_of(member)
+        entry = None if ring_buffer is None else self._newest_entry(member, ring_buffer, block)
+        return None if entry is None else entry[0]
+
+    def snapshot(self, member: WorkerId) -> Snapshot | None:
+        """Return zero-copy views of a worker's latest snapshot, or None if it has none or is replacing it."""
+        ring_buffer = self._ring_buffer_of(member)
+        if ring_buffer is None:
+            return None
+        entries = [self._newest_entry(member, ring_buffer, block) for block in range(len(ring_buffer) - 1)]
+        blocks = [entry[0] for entry in entries if entry is not None]
+        metadata = [entry[1] for entry in entries if entry is not None]
+        if len(blocks) < len(entries) or len({entry.number for entry in metadata}) > 1:
+            return None
+        first = min(metadata, key=lambda entry: entry.time_ns)
+        sent_bytes = first.sent_bytes_word - 1 if first.sent_bytes_word else None
+        return Snapshot(SnapshotSource(member, first.step, first.job_step, sent_bytes, first.time_ns / 1e9), blocks)
+
+    def _ring_buffer_of(self, member: WorkerId) -> Tensor | None:
         try:
-            ring_buffer = self._transport.publication(member)  # for a remote worker, this also starts the download
+            return self._transport.publication(member)  # for a remote worker, this also starts the download
         except (FileNotFoundError, ValueError):  # nothing is published yet, or the model size differs
             return None
+
+    def _newest_entry(
+        self, member: WorkerId, ring_buffer: Tensor, block: int
+    ) -> tuple[PublishedWeights, BlockMetadata] | None:
+        control_words = self._transport.open(member)
         sequence = latest_sequence(control_words[control_block.PUBLISH_COUNT], block, len(ring_buffer) - 1)
         if sequence <= 0:
             return None
         self._fence()
         ring_index = sequence % len(ring_buffer)
-        metadata_index = control_block.SNAPSHOT_METADATA + 2 * ring_index
+        metadata = BlockMetadata.read(control_words, ring_index)
 
         def intact() -> bool:
             self._fence()
             return control_words[control_block.PUBLISH_STARTED] < sequence + len(ring_buffer)
 
         length = max(0, self._transport.words[control_block.NUMEL] - block * ring_buffer.shape[1])
-        return PublishedWeights(
-            member,
-            ring_buffer[ring_index, :length],
-            control_words[metadata_index],
-            control_words[metadata_index + 1],
-            intact,
-        )
+        weights = PublishedWeights(member, ring_buffer[ring_index, :length], metadata.step, metadata.mass, intact)
+        return weights, metadata
 
     def read(self, worker_id: WorkerId, attempts: int = 3) -> PublishedWeights | None:
-        """Copy a worker's published weights. Returns None if there are none, or if they keep being overwritten."""
+        """Copy a worker's published weights. Returns None if there are none, or if they keep being overwritten.
+
+        The blocks may belong to two snapshots, so that training can restart from a worker that failed while publishing.
+        """
         snapshot = self.newest(worker_id)
         if snapshot is None:
             return None
@@ -114,9 +187,15 @@ class Publisher(PublicationReader):
         self.blocks = len(self._ring_buffer) - 1
         self._block_size = self._ring_buffer.shape[1]
 
-    def publish(self, vector: Tensor, step: int, masses: Sequence[int] = ()) -> None:
-        """Copy the flat weights `vector` to shared memory, along with `step` and each block's push-sum weight."""
+    def publish(self, vector: Tensor, step: int, masses: Sequence[int] = (), job_step: int | None = None) -> None:
+        """Copy the flat weights `vector` to shared memory, along with `step` and each block's push-sum weight.
+
+        `job_step` is the global step, which defaults to `step`.
+        """
         control_words = self._transport.words
+        number = control_words[control_block.PUBLISH_COUNT] // self.blocks + 1
+        job_step = step if job_step is None else job_step
+        sent_bytes_word, time_ns = control_words[control_block.SENT_BYTES], time.time_ns()
         for block, mass in enumerate(masses or [0] * self.blocks):
             start = block * self._block_size
             sequence = control_words[control_block.PUBLISH_COUNT] + 1
@@ -125,9 +204,7 @@ class Publisher(PublicationReader):
             ring_index = sequence % len(self._ring_buffer)
             block_weights = vector[start : start + self._block_size]
             self._ring_buffer[ring_index, : len(block_weights)].copy_(block_weights)
-            metadata_index = control_block.SNAPSHOT_METADATA + 2 * ring_index
-            control_words[metadata_index] = step
-            control_words[metadata_index + 1] = mass
+            BlockMetadata(number, step, mass, job_step, sent_bytes_word, time_ns).write(control_words, ring_index)
             self._fence()
             control_words[control_block.PUBLISH_COUNT] = sequence
 

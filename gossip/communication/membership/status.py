@@ -91,6 +91,11 @@ class WorkerStatus:
         return self._control_block[control_block.FINAL_MODEL]
 
     @property
+    def wants_snapshots(self) -> bool:
+        """Whether the worker may still have to download the last weight snapshots of other hosts."""
+        return bool(self._control_block[control_block.WANTS_SNAPSHOTS])
+
+    @property
     def bootstrap_peer(self) -> int | None:
         """Rank of the remote peer from which this joining worker has requested weights, if any."""
         word = self._control_block[control_block.BOOTSTRAP_PEER]
@@ -401,6 +406,9 @@ class OwnStatus(WorkerStatus):
 
     def set_sent_bytes(self, nbytes: int | None) -> None:
         self._control_block[control_block.SENT_BYTES] = 0 if nbytes is None else nbytes + 1
+
+    def set_wants_snapshots(self, wanted: bool) -> None:
+        self._control_block[control_block.WANTS_SNAPSHOTS] = wanted
 
     def set_published_at(self, job_step: int) -> None:
         """Record the global step of the published weights. Call this after they have been written."""

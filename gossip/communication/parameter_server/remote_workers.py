@@ -51,9 +51,9 @@ class RemoteWorker:
 
     def publish(self, vector: Tensor, step: int, job_step: int, sent_bytes: int | None = None) -> None:
         """Publish the worker's weights [D] for evaluation."""
-        if self._publisher is not None:
-            self._publisher.publish(vector, step)
         self._transport.status.set_sent_bytes(sent_bytes)
+        if self._publisher is not None:
+            self._publisher.publish(vector, step, job_step=job_step)
         self._transport.status.set_published_at(job_step)
 
     def leave(self, finished: bool) -> None:

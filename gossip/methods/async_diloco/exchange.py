@@ -261,6 +261,7 @@ class AsyncDiLoCo(PeerExchange):
         return self.status.state == State.JOINING and self._had_global_weights
 
     def _stay(self, timeout_s: float) -> None:
+        self.after_late_answer = None  # the last packets take the place of a final average, whose bytes do not count
         self._send_last_packets(final=True)
         super()._stay(timeout_s)
 

@@ -2,29 +2,44 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.published_weights import (
     PublicationReader,
     PublishedWeights,
     Publisher,
+    Snapshot,
+    SnapshotSource,
     consensus_of,
     try_create_publisher,
 )
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.utils.usable_memory import available_memory
 
 _MAX_READ_ATTEMPTS = 3
 """Maximum attempts to read another worker's weight snapshot, which that worker may overwrite during the read."""
+_MAX_COPY_FRACTION = 1 / 4
+"""Fraction of the available memory that copies of the snapshots may take after a read has failed."""
+_WRITE_TIMEOUT_S, _MIN_WRITE_BYTES_PER_S = 1.0, 5e8
+"""A reader waits this long, plus the model's size at this rate, for a local worker to finish writing its snapshot."""
+_POLL_INTERVAL_S = 0.001
 
 
 class Publishing:
-    """Shares snapshots of this worker's weights and reads the other workers' snapshots, without waiting for them."""
+    """Shares snapshots of this worker's weights and reads the other workers' snapshots, without delaying those workers.
+
+    Attributes:
+        sources: describes the snapshots in the last result of `mean` or `consensus`.
+        used_central_weights: whether the last `consensus` returned central weights, which are newer than the snapshots.
+    """
 
     def __init__(self, transport: Transport, view: JobView, flat: FlatParameters) -> None:
         self._transport = transport
@@ -33,6 +48,8 @@ class Publishing:
         self._publisher: Publisher | None = None
         self._reader = PublicationReader(transport)
         self._allocation_failed = False
+        self.sources: list[SnapshotSource] = []
+        self.used_central_weights = False
 
     @property
     def allocated(self) -> bool:
@@ -55,7 +72,7 @@ class Publishing:
             self._publisher = try_create_publisher(self._transport)
             self._allocation_failed = self._publisher is None
         if self._publisher is not None:
-            self._publisher.publish(self._flat.vector, step, masses)
+            self._publisher.publish(self._flat.vector, step, masses, job_step)
         self._transport.status.set_published_at(job_step)  # peers wait for this, so set it even without a snapshot
 
     def published(self, block: int) -> list[PublishedWeights]:
@@ -81,17 +98,11 @@ class Publishing:
         """Return the weighted mean of the workers' weight snapshots, or None if they cannot be read consistently."""
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu")
-        for block in range(spec.blocks):
-            for _ in range(_MAX_READ_ATTEMPTS):
-                versions = published(block)
-                if not versions:
-                    continue
-                vector[spec.part(block)] = consensus_of(versions)
-                if all(snapshot.intact() for snapshot in versions):
-                    break
-            else:
-                return None
-        return vector
+
+        def average(block: int, versions: list[PublishedWeights]) -> None:
+            vector[spec.part(block)] = consensus_of(versions)
+
+        return vector if self._read_blocks(published, average) else None
 
     def consensus(self, published: Callable[[int], list[PublishedWeights]], central: Tensor | None) -> Consensus | None:
         """Compute the workers' mean weights and their spread (consensus error), slice by slice to save memory.
@@ -104,25 +115,75 @@ class Publishing:
         """
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu") if central is None else central
-        error = 0.0
+        self.used_central_weights = central is not None
+        errors = [0.0] * spec.blocks
         padding = self._flat.padding_indices()  # compressed updates leave noise there
-        versions: list[PublishedWeights] = []
-        for block in range(spec.blocks):
+
+        def average(block: int, versions: list[PublishedWeights]) -> None:
             part = spec.part(block)
             parameters = max(0, self._flat.parameter_size - part.start)  # the consensus error excludes buffers
             gaps = padding[(part.start <= padding) & (padding < part.stop)] - part.start
-            for _ in range(_MAX_READ_ATTEMPTS):
-                versions = published(block)
-                if not versions:
-                    continue
-                if central is None:
-                    vector[part] = consensus_of(versions)
-                distance = consensus_error([snapshot.vector[:parameters] for snapshot in versions])
-                distance -= consensus_error([snapshot.vector[gaps] for snapshot in versions])
-                if all(snapshot.intact() for snapshot in versions):
-                    error += max(distance, 0.0)
+            if central is None:
+                vector[part] = consensus_of(versions)
+            distance = consensus_error([snapshot.vector[:parameters] for snapshot in versions])
+            distance -= consensus_error([snapshot.vector[gaps] for snapshot in versions])
+            errors[block] = max(distance, 0.0)
+
+        if not self._read_blocks(published, average):
+            return None
+        return Consensus(vector, sum(errors), [source.job_step for source in self.sources])
+
+    def lacks_workers(self, at_last_step: bool = False) -> bool:
+        """Return whether the last average left out a live or finished worker, on this host or another.
+
+        Args:
+            at_last_step: whether a worker also counts as left out if it has taken steps since its snapshot.
+        """
+        steps = {source.member: source.step for source in self.sources}
+        for worker_id in self._view.contributors(on_all_hosts=True):
+            status = self._view.status(worker_id)
+            if status.state != State.ACTIVE and not status.process_steps:  # it has no weights yet
+                continue
+            if worker_id not in steps or (at_last_step and steps[worker_id] < status.step):
+                return True
+        return False
+
+    def _read_blocks(
+        self,
+        published: Callable[[int], list[PublishedWeights]],
+        visit: Callable[[int, list[PublishedWeights]], None],
+    ) -> bool:
+        """Call `visit` for every block of one snapshot per worker, and return whether that has succeeded.
+
+        The snapshots are read in place. If a worker overwrites its own, all blocks are visited again. That attempt uses
+        copies if they fit in memory, because among many workers, one may be publishing at any time.
+        """
+        self.sources = []
+        nbytes = self._flat.vector.nbytes
+        for attempt in range(_MAX_READ_ATTEMPTS):
+            worker_ids = [first_block.member for first_block in published(0)]
+            copies = attempt > 0 and len(worker_ids) * nbytes <= _MAX_COPY_FRACTION * available_memory()
+            snapshots = [snapshot for worker_id in worker_ids if (snapshot := self._snapshot(worker_id, copies))]
+            if not snapshots:
+                return False
+            for block in range(self._transport.spec.blocks):
+                versions = [snapshot.blocks[block] for snapshot in snapshots]
+                visit(block, versions)
+                if not all(version.intact() for version in versions):
                     break
             else:
-                return None
-        steps = [self._view.status(snapshot.member).published_at for snapshot in versions]
-        return Consensus(vector, error, steps)
+                self.sources = [snapshot.source for snapshot in snapshots]
+                return True
+        return False
+
+    def _snapshot(self, worker_id: WorkerId, copies: bool) -> Snapshot | None:
+        """Return a worker's snapshot, or None if it is still being downloaded, or its writer has stalled."""
+        is_local = self._transport.same_host(self._transport.me, worker_id)
+        deadline = time.monotonic() + _WRITE_TIMEOUT_S + self._flat.vector.nbytes / _MIN_WRITE_BYTES_PER_S
+        while True:
+            snapshot = self._reader.snapshot(worker_id)
+            if snapshot is not None and copies:
+                snapshot = snapshot.copy()
+            if snapshot is not None or not is_local or time.monotonic() > deadline:
+                return snapshot
+            time.sleep(_POLL_INTERVAL_S)

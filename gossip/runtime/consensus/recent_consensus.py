@@ -119,16 +119,13 @@ class RecentConsensus:
         if self._confirmed is not None:
             oldest = min(oldest, self._confirmed)
             self._confirmed = None
-        included: set[int] = set()
 
         def recent(block: int) -> list[PublishedWeights]:
             versions = self._publishing.published(block)
-            versions = [snapshot for snapshot in versions if self._view.status(snapshot.member).published_at >= oldest]
-            included.update(snapshot.member.rank for snapshot in versions)
-            return versions
+            return [snapshot for snapshot in versions if self._view.status(snapshot.member).published_at >= oldest]
 
         mean = self._publishing.mean(recent)
-        ranks = [self._job.rank] if mean is None else sorted(included)
+        ranks = [self._job.rank] if mean is None else sorted(source.member.rank for source in self._publishing.sources)
         self._warn_about_missing(ranks, job_step)
         return mean, ranks
 

@@ -1,6 +1,7 @@
 """Workers on two hosts: memory, sockets and control blocks when the peer stalls, exits or restarts."""
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -393,3 +394,27 @@ def test_training_without_weight_exchange_is_rejected_on_multiple_hosts(one_of_t
 def test_network_thread_polls_less_often_on_slow_link():
     unknown, fast, slow = (network_thread.polling_interval_s(0.0, rate) for rate in (None, 1e9, 1e6))
     assert unknown == fast < slow == network_thread.polling_interval_s(quiet_s=60.0, throughput=1e9)
+
+
+@pytest.mark.parametrize("disturbed_read", range(6))
+def test_a_downloaded_snapshot_is_whole_if_the_peer_publishes_meanwhile(hosts, monkeypatch, disturbed_read):
+    here, there = hosts(0, blocks=3), hosts(1, blocks=3)
+    reader, writer = Publisher(here), Publisher(there)
+    meet(here, there)
+    read, reads, complete_snapshots = Connection.read, itertools.count(), []
+
+    def disturbed(*arguments):
+        if next(reads) == disturbed_read:
+            writer.publish(torch.full((D,), 2.0), 2)
+        read(*arguments)
+
+    def observe(now):
+        if found := reader.snapshot(there.me):
+            values = torch.cat([block.vector for block in found.blocks]).unique().tolist()
+            complete_snapshots.append((found.source.step, *values))
+
+    monkeypatch.setattr(Connection, "read", disturbed)
+    here.poll_callbacks.append(observe)
+    writer.publish(torch.ones(D), 1)
+    until(lambda: (2, 2) in complete_snapshots)
+    assert set(complete_snapshots) <= {(1, 1), (2, 2)}

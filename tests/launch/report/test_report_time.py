@@ -116,3 +116,24 @@ def test_a_late_evaluation_is_shown_at_the_step_of_its_weights(tmp_path):
     first, *others = lines(tmp_path / "run/metrics.jsonl")
     write_lines(tmp_path / "run/metrics.jsonl", [first | {"oldest_step": 16}, *others])
     assert [line["step"] for line in read_runs([tmp_path])[0].evaluations] == [15, 20, 30]
+
+
+def test_a_point_has_the_step_and_time_of_its_newest_weights(tmp_path):
+    write_run(tmp_path / "run")
+    config = tmp_path / "run/config.resolved.yaml"
+    config.write_text(config.read_text().replace("log_every: 10", "eval_every: 5"))
+    first, *others = lines(tmp_path / "run/metrics.jsonl")
+    first |= {"oldest_step": 10, "weights_step": 16, "weights_age_s": 0.25}
+    write_lines(tmp_path / "run/metrics.jsonl", [first, *others])
+    curve = evaluation_curve(*read_runs([tmp_path]), "test_loss")
+    assert (curve.steps[0], curve.seconds[0]) == (15, 0.75)
+
+
+def test_the_partial_consensus_error_of_an_earlier_release_is_hidden(tmp_path):
+    write_run(tmp_path / "run", summary={"consensus_error": 0.5})
+    *others, last = lines(tmp_path / "run/metrics.jsonl")
+    write_lines(tmp_path / "run/metrics.jsonl", [*others, last | {"workers": 1}])
+    runs = read_runs([tmp_path])
+    assert [row["consensus_error"] for row in rows_of(tables.curves_csv(runs))] == ["0.5", "0.5", ""]
+    assert [row["consensus_error"] for row in rows_of(tables.runs_csv(runs))] == [""]
+    assert "have no consensus error: 1 in run" in tables.terminal_table(group_runs(runs))

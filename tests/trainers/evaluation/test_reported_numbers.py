@@ -1,14 +1,19 @@
 """The step, time, bytes and consensus error of an evaluation are those of the evaluated weights."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
+import torch
 from support.commands import main
+from support.remote_objects import until
 from support.run_files import lines
-from support.simulated_jobs import IRREGULAR, JOB, outcome, train
+from support.simulated_jobs import IRREGULAR, JOB, DisturbedSGD, outcome, train
 
-from gosgd.launch.report.curves import evaluation_curve
+from gosgd.launch.report.curves import evaluation_curve, worker_curve
+from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.notes import notes
 from gosgd.launch.sweep.comparison import read_runs
 
 pytestmark = pytest.mark.slow
@@ -72,6 +77,58 @@ def test_a_worker_that_rejoins_keeps_the_bytes_of_its_predecessor(monkeypatch):
     summary = train("run", exchange, "simulate=null", "train.stop=each", "run.log_every=7")
     assert lines(Path("run/workers/1/metrics.jsonl"))[-1]["total_sent_bytes"] == 20 * 2 * MODEL_BYTES
     assert summary["sent_bytes_per_worker"] == 20 * 2 * MODEL_BYTES
+
+
+def test_bytes_include_what_finished_workers_forward():
+    exchange = "exchange={method: gosgd, rho: 1, trace: events}"
+    summary = train("run", exchange, "run.workers=2", "train.stop=each", "simulate.step_time=[1, 4]")
+    pushes = sum(event["do"] == "push" for path in Path("run/trace").glob("*.jsonl") for event in lines(path))
+    assert 2 * summary["sent_bytes_per_worker"] == (pushes - 1) * MODEL_BYTES  # one is for the final average
+
+
+class CheckpointedSGD(DisturbedSGD):
+    def step(self):
+        if self.calls == 11 and "FAULT" in os.environ:  # checkpoints are written in the background
+            until(lambda: len(list(Path("killed/checkpoints").glob("*/step-*.safetensors"))) >= 2)
+        super().step()
+
+
+@pytest.mark.parametrize("checkpoint_every", [7, 11])
+@pytest.mark.in_ci("7")
+def test_a_kill_does_not_change_the_training_curve(monkeypatch, checkpoint_every):
+    optimizer = f"optimizer={{name: '{__name__}:CheckpointedSGD', lr: 0.05}}"
+    job = optimizer, "exchange={method: persyn, tau: 1}", "run.workers=2", "simulate=null"
+    train("whole", *job)
+    monkeypatch.setenv("FAULT", "SIGKILL")
+    train("killed", *job, f"run.checkpoint_every={checkpoint_every}")
+    for key in ("loss", "accuracy"):
+        whole, killed = (worker_curve(run, key) for run in read_runs([Path("whole"), Path("killed")]))
+        assert killed.steps.tolist() == whole.steps.tolist()
+        assert killed.values == pytest.approx(whole.values)
+
+
+class StallingSGD(torch.optim.SGD):
+    """Worker 0 makes the evaluation of step 5 due on its own, and then stalls until worker 1 has finished."""
+
+    calls = 0
+
+    def step(self):
+        self.calls += 1
+        if os.environ["RANK"] == "1":
+            until(Path("stalled").exists)
+        elif self.calls == 11:
+            Path("stalled").touch()
+            until(lambda: list(Path("run/checkpoints/worker-1").glob("step-*.safetensors")))
+        super().step()
+
+
+def test_a_real_stall_leaves_the_step_and_time_of_the_weights_and_a_note():
+    optimizer = f"optimizer={{name: '{__name__}:StallingSGD', lr: 0.05}}"
+    train("run", optimizer, "simulate=null", "run.workers=2", "train.stop=each")
+    (run,) = read_runs([Path("run")])
+    assert run.evaluations[0]["step"] == (10 + 20) // 2
+    assert run.evaluations[0]["time"] < lines(Path("run/metrics.jsonl"))[0]["time"]
+    assert any("stalled" in note and note.endswith("2 in run") for note in notes(group_runs([run])))
 
 
 def test_the_final_table_names_a_disturbed_trial(monkeypatch):

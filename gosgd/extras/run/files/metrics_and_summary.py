@@ -103,7 +103,8 @@ class ScriptRecords:
         summary["interrupted"] = interrupted
         if exchange.job.workers > 1:
             self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
-        if (consensus := exchange.consensus()) is not None:
+        consensus = exchange.consensus()
+        if consensus is not None and (exchange.kind.steps_together or not exchange.publishing.lacks_workers()):
             summary["consensus_error"] = consensus.error
         return summary
 

@@ -28,6 +28,10 @@ _MIN_BYTES_PER_S = 1e5
 """Worst-case bandwidth. Other hosts get `_SERVE_TIMEOUT_S` + model size / this rate to download the final model."""
 
 
+def download_timeout_s(nbytes: int) -> float:
+    return _SERVE_TIMEOUT_S + nbytes / _MIN_BYTES_PER_S
+
+
 class FinalModelSharing:
     """Serves or downloads the final model on behalf of one worker. Only the training thread may use this class.
 
@@ -142,6 +146,6 @@ class FinalModelSharing:
         """Wait until no other host needs this worker's copy of the final model."""
         if self._status.final_model != FinalModel.HELD:
             return
-        deadline = time.monotonic() + _SERVE_TIMEOUT_S + self._weights.nbytes / _MIN_BYTES_PER_S
+        deadline = time.monotonic() + download_timeout_s(self._weights.nbytes)
         while self._requested_by_other_host() and not self._interrupted() and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL_S)

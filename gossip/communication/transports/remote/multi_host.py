@@ -404,10 +404,18 @@ class MultiHost(SharedMemory):
             if create:
                 self._published_weights = ring_buffer
             return ring_buffer
-        self._fetcher.fetches_snapshots = self.reads_remote_publications and self.evaluated_here(member)
+        self.fetch_snapshots()
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots
+
+    @property
+    def can_fetch_snapshots(self) -> bool:
+        return self.reads_remote_publications and not self.hosts.elastic
+
+    def fetch_snapshots(self) -> None:
+        """From now on, download the weight snapshots of remote workers, if this job evaluates them."""
+        self._fetcher.fetches_snapshots = self.can_fetch_snapshots
 
     def offer_vector(self, weights: Tensor, final: bool = False) -> None:
         """Expose the job's initial weights to other hosts, or the final model if `final` is set."""

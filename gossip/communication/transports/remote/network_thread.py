@@ -62,6 +62,7 @@ _URGENT_FIELDS = (
     control_block.PUBLISH_COUNT,
     control_block.FINAL_MODEL,
     control_block.BOOTSTRAP_PEER,
+    control_block.WANTS_SNAPSHOTS,
 )
 """Status fields whose changes are sent to peers immediately instead of with the next periodic update."""
 _ERROR_BACKOFF_S = 1.0

@@ -51,7 +51,8 @@ class RemotePeer:
     steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
     published: int = 0  # number of blocks that the peer has written to its weight snapshot so far
-    fetched_sequence: int = 0  # value of `published` when the last downloaded block was written
+    fetched_sequence: int = 0  # value of `published` at the end of the last snapshot that was downloaded whole
+    fetched_numbers: dict[int, int] = field(default_factory=dict, kw_only=True)  # snapshot number of each local block
     snapshots: Tensor | None = None  # local buffer for the peer's published weights
     serial: int = 0  # sequence number of the latest update from the peer, or 0 before the first update
     confirmed: int = 0  # sequence number of our latest update that the peer has confirmed
@@ -67,6 +68,10 @@ class RemotePeer:
     @property
     def status(self) -> WorkerStatus:
         return WorkerStatus(self.words)
+
+    @property
+    def has_newer_snapshot(self) -> bool:
+        return self.published > self.fetched_sequence
 
     def apply(self, update: StateUpdate, me: WorkerId, mailboxes: MailboxLayout) -> bool:
         """Apply a status update to the replica. Returns False if the update is stale.

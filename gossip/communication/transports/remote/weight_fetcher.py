@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX_MASK, ControlBlock, MailboxLayout
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader, MailboxWriter
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.communication.membership.published_weights import latest_sequence
+from gosgd.gossip.communication.membership.published_weights import BlockMetadata, latest_sequence
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -76,7 +76,7 @@ class WeightFetcher:
                 if source is None or source.ended or not (source.reachable and source.connection.is_reading):
                     self._source_peer = remote
                     self._fetch_full_weights(remote, weights_ptr, *request)
-            elif self.fetches_snapshots and address.published and remote.published > remote.fetched_sequence:
+            elif self.fetches_snapshots and address.published and remote.has_newer_snapshot:
                 self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.is_reading
 
@@ -151,12 +151,20 @@ class WeightFetcher:
         remote.connection.read(vector, address, vector.nbytes, on_complete, HOST_DEVICE_INDEX)
 
     def _fetch_snapshot(self, remote: RemotePeer, snapshots_ptr: int, header_ptr: int) -> None:
-        """Download one block of a peer's weight snapshot, then the peer's write counter to detect a torn read."""
+        """Download one block of a peer's weight snapshot, then the peer's write counter to detect a torn read.
+
+        The blocks take turns until all of them belong to the peer's latest snapshot.
+        """
+        num_blocks = self._spec.blocks
+        if remote.published % num_blocks:  # the peer is still writing
+            return
         snapshots, header = self._snapshot_buffers(remote)
         ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISH_COUNT] + 1
-        remote_sequence = latest_sequence(remote.published, (local_sequence - 1) % (ring_size - 1), ring_size - 1)
+        block_index = (local_sequence - 1) % num_blocks
+        remote_sequence = latest_sequence(remote.published, block_index, num_blocks)
         block = snapshots[local_sequence % ring_size]
         remote.words[control_block.PUBLISH_STARTED] = local_sequence
+        start_time_ns = time.time_ns()
 
         def read_header() -> None:
             remote.connection.read(header, header_ptr, header.nbytes, on_complete, HOST_DEVICE_INDEX)
@@ -164,13 +172,13 @@ class WeightFetcher:
         def on_complete() -> None:
             header_values = header.tolist()
             if header_values[control_block.PUBLISH_STARTED] < remote_sequence + ring_size:
-                for word in (control_block.SNAPSHOT_METADATA, control_block.SNAPSHOT_METADATA + 1):
-                    remote.words[word + 2 * (local_sequence % ring_size)] = header_values[
-                        word + 2 * (remote_sequence % ring_size)
-                    ]
-                remote.words[control_block.PUBLISH_COUNT], remote.fetched_sequence = local_sequence, remote_sequence
-                if local_sequence % (ring_size - 1) == 0:  # the last block
-                    remote.words[control_block.PUBLISHED_STEP] = header_values[control_block.PUBLISHED_STEP]
+                metadata = BlockMetadata.read(header_values, remote_sequence % ring_size)
+                metadata._replace(time_ns=start_time_ns).write(remote.words, local_sequence % ring_size)
+                remote.words[control_block.PUBLISH_COUNT] = local_sequence
+                remote.fetched_numbers[block_index] = metadata.number
+                if list(remote.fetched_numbers.values()) == [metadata.number] * num_blocks:
+                    remote.words[control_block.PUBLISHED_STEP] = metadata.job_step
+                    remote.fetched_sequence = metadata.number * num_blocks
             else:
                 remote.published = max(remote.published, header_values[control_block.PUBLISH_COUNT])
 
