@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
-from gosgd.trainers.config import RunConfig
+from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.optim import optimizers
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
@@ -38,7 +38,8 @@ def memory_per_worker(
     """Estimate a worker's memory in bytes, by purpose (weights, gradients, ...), excluding activations and data.
 
     The `evaluation` entry is the copy of the weights that a worker shares for evaluating the averaged model, and
-    `checkpoint` is the staging copy for asynchronous checkpointing.
+    `checkpoint` is the staging copy for asynchronous checkpointing. `simulation` is the copy from before the current
+    step, on the model's device, with which a simulated asynchronous worker takes part in evaluations.
 
     Args:
         model: used to find the layers for which Muon keeps less state. If None, Muon's state is overestimated.
@@ -57,6 +58,7 @@ def memory_per_worker(
     publishes_snapshot = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
     # If communication overlaps with compute, a checkpoint copies the in-flight weights twice (state_dict and writer).
     in_flight_bytes = 2 * weight_bytes if exchange.exchange_delay() else 0
+    keeps_earlier_weights = run.simulate and run.run.eval_every and not get_method_traits(run).steps_together
     return {
         "weights": weight_bytes,
         **({"frozen weights": frozen_bytes} if frozen_bytes else {}),
@@ -64,6 +66,7 @@ def memory_per_worker(
         "optimizer": optimizer_bytes,
         "exchange": round(exchange.copies(flat.dimension) * weight_bytes),
         "evaluation": weight_bytes + weight_bytes // num_blocks if publishes_snapshot else 0,
+        **({"simulation": weight_bytes} if keeps_earlier_weights else {}),
         "checkpoint": weight_bytes + optimizer_bytes + in_flight_bytes if run.run.checkpoint_every else 0,
     }
 

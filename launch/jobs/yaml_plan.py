@@ -516,6 +516,7 @@ def _check_host_and_gpu_memory(
         memory["messages of other hosts"] = num_buffers * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
         gpu_copy_bytes = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
+        gpu_copy_bytes += memory.get("simulation", 0)
         workers_on_gpus = 1 if may_use_virtual_local_rank() else local_workers
         check_gpu_memory(
             memory | {"weights": memory["weights"] + gpu_copy_bytes},

@@ -93,6 +93,7 @@ class ConsensusEvaluation:
             if monitor_options is None
             else BestModelMonitor(monitor_options, directory, exchange, self._exporter, held_out_sets)
         )
+        self._final_model_time: float | None = None
         self._final_metric_sums: list[MetricSums] | None = None
         self._final_subset_sums: list[MetricSums] | None = None
         self._local_results = LocalModelResults(directory, exchange) if evaluates_local_models(run) else None
@@ -428,6 +429,7 @@ class ConsensusEvaluation:
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
+        self._final_model_time = time.time()
         shard = self._sharded_evaluation.assign()
         source_index = None if shard is None else self._sharded_evaluation.find_consensus_owner(holds_consensus)
         if shard is None or source_index is None:
@@ -457,9 +459,10 @@ class ConsensusEvaluation:
             OSError: the files cannot be written, for example on a full disk.
         """
         exchange = self._exchange
+        end_time = self._final_model_time or time.time()  # the final evaluation counts as training for no method
         step_samples = self._trainer.samples_per_step
         summary = build_run_summary(
-            self._run.name, self._run.exchange.method, exchange, self._directory, step_samples, start_time
+            self._run.name, self._run.exchange.method, exchange, self._directory, step_samples, start_time, end_time
         )
         local_metrics: dict[str, float] = {}
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
@@ -468,7 +471,7 @@ class ConsensusEvaluation:
         if self._final_snapshots is not None:
             self._final_snapshots.download()
         consensus = self._consensus(is_final=True)
-        self._consensus_time = start_time + summary["seconds"]  # the model existed before it was saved
+        self._consensus_time = end_time
         mass_audit = self._audit_mass()
         sums = [] if interrupted else self._final_model_metric_sums()
         test_metrics = mean_metrics(self._trainer.task, sums) if sums else None

@@ -64,15 +64,22 @@ def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def build_run_summary(
-    name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, start_time: float
+    name: str,
+    method: str,
+    exchange: Exchange,
+    directory: RunDirectory,
+    samples_per_step: float,
+    start_time: float,
+    end_time: float | None = None,
 ) -> RunSummary:
     """Build a summary with step counts and throughput. The counts are in shared memory, so call before freeing it.
 
     Args:
         start_time: start time of the job as a Unix timestamp.
+        end_time: when the final model was ready; now by default.
     """
     summary = empty_summary(name, method, exchange.job.workers, directory)
-    summary["seconds"] = time.time() - start_time
+    summary["seconds"] = (end_time or time.time()) - start_time
     summary["steps"] = exchange.job_step
     summary["steps_total"] = exchange.total_steps(earlier=True)
     summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)

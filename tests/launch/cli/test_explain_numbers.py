@@ -118,3 +118,8 @@ def test_the_bytes_of_an_all_reduce_of_16_bit_weights_are_those_of_its_float32_s
     )
     found = explain("model={name: 'narrow:Net'}", "exchange={method: matrix, schedule: complete}")
     assert found["this"]["bytes"] == 1.5 * 4 * 640
+
+
+@pytest.mark.parametrize(("override", "copies"), [("seed=0", 1), ("run.eval_every=0", 0), ("simulate=null", 0)])
+def test_a_simulated_asynchronous_worker_keeps_its_weights_from_before_the_step(explain, override, copies):
+    assert explain("exchange={method: gosgd}", override)["memory"].get("simulation", 0) == copies * WEIGHTS

@@ -56,6 +56,7 @@ def local_sgd(seed):
         row["loss"], row["accuracy"] = scores(weights.mean(0), samples(9)).tolist()
         row["local_loss"], row["local_accuracy"] = (sum(scores(own, samples(9)) for own in weights) / 2).tolist()
         row["training_loss"], row["training_accuracy"] = (training / 2).tolist()
+        row["accuracy_of_workers"] = [scores(own, samples(9))[1].item() for own in weights]
         rows.append(row)
     return rows
 
@@ -66,7 +67,7 @@ def assert_cells(path, expected_rows):
 
 
 def check_tables(runs):
-    keys = [key for key in runs[0][0] if not key.startswith("training")]
+    keys = [key for key in runs[0][0] if not key.startswith("training") and key != "accuracy_of_workers"]
     assert_cells("curves.csv", [{key: rows[step - 1][key] for key in keys} for rows in runs for step in EVALUATED])
     results = []
     for rows in runs:
@@ -105,6 +106,29 @@ def check_plots(runs, groups):
                 assert axis.get_lines()[0].get_xydata() == pytest.approx(expected, rel=1e-4), (key, x_key)
 
 
+def bars(collection):
+    return np.array([(path.vertices[:, 0].min(), path.vertices[:, 0].max()) for path in collection.get_paths()])
+
+
+def check_worker_plots(rows, groups):
+    from gosgd.launch.report.charts import draw_chart
+
+    (models,), (shards,), (timeline,) = (draw_chart(name, groups) for name in ("own-models", "shards", "timeline"))
+    accuracies = np.array([[*row["accuracy_of_workers"], row["accuracy"]] for row in rows if row["step"] in EVALUATED])
+    for line, values in zip(models.axes[0].get_lines(), accuracies.T, strict=True):
+        assert line.get_xydata() == pytest.approx(np.array([EVALUATED, values]).T)
+
+    counts = [samples(rank).tensors[1].bincount(minlength=16).tolist() for rank in range(2)]
+    assert shards.axes[0].images[0].get_array().T.tolist() == counts
+    assert [bar.get_height() for bar in shards.axes[1].patches] == [0.5] * 4
+
+    starts = np.array([0, *(row[SECONDS] for row in rows[:-1])])[:, None]
+    for rank in range(2):
+        _, computing, sending = timeline.axes[0].collections[3 * rank : 3 * rank + 3]
+        assert bars(computing) == pytest.approx(starts + np.array([0, 1]))
+        assert bars(sending) == pytest.approx(starts[TAU - 1 :: TAU] + np.array([1, 3]))
+
+
 @pytest.mark.slow
 def test_every_number_of_a_report_over_two_seeds(tmp_path, monkeypatch):
     pytest.importorskip("matplotlib")
@@ -127,3 +151,4 @@ def test_every_number_of_a_report_over_two_seeds(tmp_path, monkeypatch):
     expected = [local_sgd(seed) for seed in range(2)]
     check_tables(expected)
     check_plots(expected, group_runs(reported))
+    check_worker_plots(expected[0], group_runs(reported[:1]))

@@ -125,8 +125,8 @@ def test_a_point_has_the_step_and_time_of_its_newest_weights(tmp_path):
     first, *others = lines(tmp_path / "run/metrics.jsonl")
     first |= {"oldest_step": 10, "weights_step": 16, "weights_age_s": 0.25}
     write_lines(tmp_path / "run/metrics.jsonl", [first, *others])
-    curve = evaluation_curve(*read_runs([tmp_path]), "test_loss")
-    assert (curve.steps[0], curve.seconds[0]) == (15, 0.75)
+    (run,) = read_runs([tmp_path])
+    assert (run.evaluations[0]["step"], run.seconds(run.evaluations)[0]) == (15, 0.75)
 
 
 def test_the_partial_consensus_error_of_an_earlier_release_is_hidden(tmp_path):

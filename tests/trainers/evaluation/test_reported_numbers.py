@@ -1,5 +1,6 @@
 """The step, time, bytes and consensus error of an evaluation are those of the evaluated weights."""
 
+import itertools
 import json
 import os
 from pathlib import Path
@@ -137,3 +138,23 @@ def test_the_final_table_names_a_disturbed_trial(monkeypatch):
     Path("job.yaml").write_text(json.dumps(JOB | {"tune": {"optimizer.lr": [0.1]}}))
     assert main(["sweep", "job.yaml", "--out", "sweep"]) == 0
     assert "may not be reproducible, because a trial failed or was resumed" in Path("sweep/table.tex").read_text()
+
+
+def test_the_plots_of_mass_and_staleness_follow_from_the_messages():
+    pytest.importorskip("matplotlib")
+    from gosgd.launch.report.charts import draw_chart
+
+    steps = 8
+    exchange = "exchange={method: gosgd, rho: 1, peers: uniform, compensate: false, trace: events}"
+    train("run", exchange, "run.workers=2", f"train={{steps: {steps}, stop: each}}", "run.log_every=1")
+    # In every second, worker 0 and then worker 1 pushes half its mass and merges what has arrived.
+    masses, inboxes, expected = [0.5, 0.5], [0.0, 0.0], [[], []]
+    for second, rank in itertools.product(range(1, steps + 1), range(2)):
+        inboxes[1 - rank] = masses[rank] / 2
+        masses[rank] = masses[rank] / 2 + inboxes[rank]
+        expected[rank].append([second, masses[rank]])
+    (mass,), (staleness,) = (draw_chart(name, group_runs(read_runs([Path("run")]))) for name in ("mass", "staleness"))
+    for rank in range(2):
+        assert mass.axes[0].get_lines()[rank].get_xydata().tolist() == expected[rank]
+        merges = [[second, 0] for second in range(2 - rank, steps + 1)]
+        assert staleness.axes[0].get_lines()[rank].get_xydata().tolist() == merges
