@@ -7,9 +7,11 @@ from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
-from gosgd.gossip.communication.membership.member import JobPhase, State
+from gosgd.gossip.communication.membership.member import JobPhase, State, StopReason
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
+from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods.base import Exchange, log
 from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
 from gosgd.gossip.runtime.traits.peers import GossipTraits
@@ -38,6 +40,7 @@ class PeerExchange(Exchange):
     options: Any
     queue: Peers[Any]
     after_late_answer: Callable[[], None] | None = None
+    _final_model_sharing: FinalModelSharing | None = None
 
     @abstractmethod
     def _maintain(self) -> None:
@@ -188,6 +191,21 @@ class PeerExchange(Exchange):
                 )
                 break
             self.job.clock.idle(_SHUTDOWN_POLL_S)
+
+    def _leave_and_share_final_model(self, leave: Callable[[float], bool], timeout_s: float) -> bool:
+        """Call `leave`, which returns True on the worker with the final model. In an elastic job, each host gets it."""
+        if not (isinstance(self.transport, MultiHost) and self.job.elastic):
+            return leave(timeout_s)
+        sharing = FinalModelSharing(self.transport, self.flat.vector, lambda: self._interrupted())
+        self._final_model_sharing = sharing
+        if self.status.finish == StopReason.ALL_STEPS_DONE:
+            sharing.request()
+        return sharing.share(leave(timeout_s), timeout_s)
+
+    def _close_transport(self) -> None:
+        if self._final_model_sharing is not None:
+            self._final_model_sharing.serve()
+        super()._close_transport()
 
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s

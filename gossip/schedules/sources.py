@@ -115,10 +115,10 @@ def load_topology(schedule: Any, options: Mapping[str, Any], workers: int, seed:
         )
     if options:
         key = next(iter(options))
+        known_keys = "schedule", "tau", "overlap_steps", "blocks", "rule", "timeout_s", "local", "trace"
         raise UserError(
-            f"got unknown key {key!r} for {name}, expected schedule, tau, overlap_steps, blocks, rule, timeout_s, local"
-            " or trace; only a custom function accepts additional keys"
-            + suggestion(key, ("schedule", "tau", "overlap_steps", "blocks", "rule", "timeout_s", "local", "trace"))
+            f"got unknown key {key!r} for {name}, expected {', '.join(known_keys[:-1])} or {known_keys[-1]};"
+            f" only a custom function accepts additional keys{suggestion(key, known_keys)}"
         )
     return FixedMatrices(name, topology, workers)
 

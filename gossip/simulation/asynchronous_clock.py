@@ -33,8 +33,7 @@ class AsynchronousClock(SimulatedClock):
         self._queue: EventQueue | None = None  # shared simulation state; None unless it is this worker's turn to run
         self._now = 0.0
         self._polling_seconds = 0.0
-        self._arrival_times: dict[Hashable, float] = {}
-        self._receptions: dict[Hashable, tuple[float, float]] = {}
+        self._transfers: dict[Hashable, tuple[float, float]] = {}  # start and arrival of sent and received messages
         self.on_interrupt: Callable[[], None] = lambda: None
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
@@ -64,10 +63,10 @@ class AsynchronousClock(SimulatedClock):
         while self._queue is None:
             self._queue = queue = self._scheduler.wait()
             self._now = queue.network.now
-            for message, start, end in queue.sent.pop(self._job.rank, ()):
-                self._arrival_times[message] = end
-                self._record_activity("send", start, end)
-            self._receptions |= queue.received.pop(self._job.rank, {})
+            for message, sender, start, end in queue.deliveries.pop(self._job.rank, ()):
+                self._transfers[message] = start, end
+                if sender == self._job.rank:
+                    self._record_activity("send", start, end)
             for (rank, _), step in queue.skipped.items():
                 self.first_missed_steps.setdefault(rank, step)
             if queue.interrupted:
@@ -131,11 +130,12 @@ class AsynchronousClock(SimulatedClock):
         return self._queue is not None and message in self._queue.network.in_flight
 
     def transfer_end(self, message: Hashable) -> float:
-        # A message has no arrival time if it was delivered instantly, after the end of training.
-        return self._arrival_times.pop(message, self._now) - self._cluster.latency_s
+        _, arrival = self.reception(message)
+        return arrival - self._cluster.latency_s
 
     def reception(self, message: Hashable) -> tuple[float, float]:
-        return self._receptions.pop(message, (self._now, self._now))
+        # A message has no times if it was delivered instantly, after the end of training.
+        return self._transfers.pop(message, (self._now, self._now))
 
     def send_to_server(self, nbytes: int) -> None:
         self._wait_for_message(self._job.rank, self._server_rank, nbytes)

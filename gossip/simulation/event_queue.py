@@ -49,16 +49,14 @@ class EventQueue:
     """Tracks the simulated network and what each worker is waiting for: a time, a message or another worker.
 
     Attributes:
-        sent: (key, start, end) of delivered messages by sender rank. Each sender removes its own entries.
-        received: (start, end) of the same messages by receiver rank and key. Each receiver removes its own entries.
+        deliveries: (key, sender, start, end) of the messages from or to each rank, which removes its own entries.
         skipped: failed or unresponsive workers, with the global step at which the simulation stopped waiting for each.
         interrupted: workers that get an extra turn before any event, and then the worker that has interrupted them.
     """
 
     def __init__(self, workers: int, network: Network) -> None:
         self.network = network
-        self.sent: defaultdict[int, list[tuple[Hashable, float, float]]] = defaultdict(list)
-        self.received: defaultdict[int, dict[Hashable, tuple[float, float]]] = defaultdict(dict)
+        self.deliveries: defaultdict[int, list[tuple[Hashable, int, float, float]]] = defaultdict(list)
         self.skipped: dict[WorkerKey, int] = {}
         self.interrupted: list[WorkerKey] = []
         # Schedule every worker at time -inf, so that all workers have started before the first step completes.
@@ -115,10 +113,10 @@ class EventQueue:
         """Advance to the next message arrival, but at most to `time`. Return whether any message arrived."""
         deliveries = self.network.advance(time)
         for delivery in deliveries:
-            if delivery.sender < self._workers:
-                self.sent[delivery.sender].append((delivery.key, delivery.began, delivery.arrived))
-            if delivery.receiver < self._workers:
-                self.received[delivery.receiver][delivery.key] = delivery.began, delivery.arrived
+            record = delivery.key, delivery.sender, delivery.began, delivery.arrived
+            for rank in {delivery.sender, delivery.receiver}:
+                if rank < self._workers:
+                    self.deliveries[rank].append(record)
         for worker in self._blocked_workers & {delivery.key for delivery in deliveries}:
             self._blocked_workers.remove(worker)
             self._scheduled_workers.add(worker, self.network.now)

@@ -11,11 +11,10 @@ from typing import Any
 from torch import Event, Tensor, nn
 from torch.optim import Optimizer
 
-from gosgd.gossip.communication.membership.member import State, StopReason
+from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
-from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -52,13 +51,8 @@ class GoSGD(VectorGossip):
         modules = [self._model, *self._other_modules]
         self._lr_scaling.search(parameter for module in modules for parameter in module.parameters())
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
-        self._final_model_sharing: FinalModelSharing | None = None
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport)
-            if self.job.elastic:
-                self._final_model_sharing = FinalModelSharing(
-                    self.transport, self.flat.vector, lambda: self._interrupted()
-                )
         self._tensor_groups = AddedTensorGroups(
             self.job,
             self.me,
@@ -247,11 +241,7 @@ class GoSGD(VectorGossip):
 
     def _leave(self, timeout_s: float) -> bool:
         self._join_new_groups()
-        if self._final_model_sharing is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
-            self._final_model_sharing.request()
-        is_last = super()._leave(timeout_s)
-        if self._final_model_sharing is not None:  # in an elastic job, every host receives the final consensus model
-            is_last = self._final_model_sharing.share(is_last, timeout_s)
+        is_last = self._leave_and_share_final_model(super()._leave, timeout_s)
         for group in self._tensor_groups.exchanges:
             group.leave_after_main_exchange(is_last, timeout_s)
         self._tensor_groups.warn_about_unbound()
@@ -264,11 +254,6 @@ class GoSGD(VectorGossip):
         if self._rule is not None:
             self._rule.runner.close()
         super().release(last)
-
-    def _close_transport(self) -> None:
-        if self._final_model_sharing is not None:
-            self._final_model_sharing.serve()
-        super()._close_transport()
 
     def abandon(self) -> None:
         for group in self._tensor_groups.exchanges:

@@ -14,11 +14,10 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from gosgd.gossip.communication.membership.member import State, StopReason
+from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.channels import Bytes, Channel, Channels
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -70,13 +69,8 @@ class PeerToPeer(PeerExchange):
         self._peers_without_weights: list[Channel] = []
         self._open_resets: Counter[Channel] = Counter()
         self._shutdown: Shutdown | None = None
-        self._final_model_sharing: FinalModelSharing | None = None
         if isinstance(self.transport, MultiHost):
             self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
-            if self.job.elastic:
-                self._final_model_sharing = FinalModelSharing(
-                    self.transport, self.flat.vector, lambda: self._interrupted()
-                )
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -261,20 +255,15 @@ class PeerToPeer(PeerExchange):
     # ---- shutdown
 
     def _leave(self, timeout_s: float) -> bool:
-        sharing = self._final_model_sharing
-        if sharing is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
-            sharing.request()
+        return self._leave_and_share_final_model(self._average_final_weights, timeout_s)
+
+    def _average_final_weights(self, timeout_s: float) -> bool:
         self._shutdown = Shutdown(self.queue, self.flat, self._communicate, timeout_s)
         holds_final_model = self._shutdown.run(self._interrupted)
         if not holds_final_model:
             self.status.become_gone()
-        return holds_final_model if sharing is None else sharing.share(holds_final_model, timeout_s)
+        return holds_final_model
 
     def release(self, last: bool) -> None:
         self.rule_runner.close()
         super().release(last)
-
-    def _close_transport(self) -> None:
-        if self._final_model_sharing is not None:
-            self._final_model_sharing.serve()
-        super()._close_transport()
