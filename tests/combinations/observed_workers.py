@@ -113,7 +113,7 @@ class Observer:
     def note_late_bytes(self):
         """A finished worker is evaluated with the weights of its last step, but it still sends to the others."""
         last = self.states[-1]
-        if last.moment == "end" and last.sent_bytes != self.sent_bytes:
+        if self.exchange.status.finished and last.sent_bytes != self.sent_bytes:
             self.states.append(last._replace(time=self.exchange.job.clock.now(), sent_bytes=self.sent_bytes))
             self.write()
 

@@ -105,8 +105,8 @@ def test_the_numbers_of_every_alternative(job, capsys):
     for row in rows:
         options = yaml.safe_load(f"{{{row['exchange']}}}")
         messages, error = messages_and_error(options)
-        # A packet has a header, one sign per weight, and a 16-bit scale per 512 weights.
-        nbytes = 8 + NUMEL / 8 + 2 * 3 if options["method"] == "async_diloco" else 4 * NUMEL
+        # A packet has a header, one sign per weight, and 16-bit scales for two groups of 512 and three of 64.
+        nbytes = 8 + NUMEL / 8 + 2 * 5 if options["method"] == "async_diloco" else 4 * NUMEL
         assert [row["messages"], row["bytes"]] == pytest.approx([messages, messages * nbytes]), row
         if error is not None:
             assert row["error"] == pytest.approx(error, abs=0.015 * error + 3 * (row["sem"] or 0)), row
