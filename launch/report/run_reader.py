@@ -288,7 +288,8 @@ def _hide_partial_consensus_errors(run: RunData) -> None:
     """Remove the errors that an earlier release computed from only some workers, although none had failed or left."""
     if run.events:
         return
-    for line in run.evaluations:
+    was_resumed = run.environment.get("job")  # its earlier jobs may have had fewer workers
+    for line in run.evaluations[-1:] if was_resumed else run.evaluations:
         if line.get("workers", math.inf) < run.environment.get("workers", 0):
             line["consensus_error"] = None
             if run.summary and line is run.evaluations[-1]:

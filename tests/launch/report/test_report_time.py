@@ -130,8 +130,9 @@ def test_a_point_has_the_step_and_time_of_its_newest_weights(tmp_path):
 
 
 def test_the_partial_consensus_error_of_an_earlier_release_is_hidden(tmp_path):
-    write_run(tmp_path / "run", summary={"consensus_error": 0.5})
+    write_run(tmp_path / "run", summary={"consensus_error": 0.5, "job": 1})
     *others, last = lines(tmp_path / "run/metrics.jsonl")
+    others[0]["workers"] = 1  # complete, if the run was resumed with more workers
     write_lines(tmp_path / "run/metrics.jsonl", [*others, last | {"workers": 1}])
     runs = read_runs([tmp_path])
     assert [row["consensus_error"] for row in rows_of(tables.curves_csv(runs))] == ["0.5", "0.5", ""]
