@@ -98,14 +98,12 @@ def fit(
     seed: int,
     regularizer: Regularizer | None = None,
     clip: float | None = None,
-    augment: Callable[[Tensor, torch.Generator], Tensor] | None = None,
     schedule: Callable[[int], float] | None = None,
 ) -> None:
     """Train a model; an epoch is a permutation of the samples without the last incomplete batch.
 
     Args:
         clip: maximum gradient norm per layer.
-        augment: function applied to each batch.
         schedule: factor on the learning rate by step.
     """
     generator = torch.Generator().manual_seed(seed)
@@ -119,11 +117,10 @@ def fit(
             if len(order) > 1 and len(order[-1]) < batch_size:
                 order.pop()
         at = order.pop().to(x.device)
-        batch = x[at] if augment is None else augment(x[at], generator)
         if schedule is not None:
             for group, rate in zip(optimizer.param_groups, rates, strict=True):
                 group["lr"] = rate * schedule(step)
-        loss = functional.cross_entropy(model(batch), y[at])
+        loss = functional.cross_entropy(model(x[at]), y[at])
         if regularizer is not None:
             loss = loss + regularizer(y[at])
         optimizer.zero_grad(set_to_none=True)

@@ -44,15 +44,13 @@ def test_small_samples_compare_every_regularizer_and_go_on_from_what_is_there(tm
 
 
 @pytest.mark.slow
-def test_maxmin_and_relu_have_as_many_parameters(capsys):
-    torch.manual_seed(0)
-    halves = {
-        half: (torch.randn(128, 3, 28, 28), torch.arange(128) % 10) for half in ("training", "validation", "test")
-    }
-    compared = maxmin.compare(halves, paired_training.Results(None), [0.1], seeds=1, epochs=1)
-    relu, doubled = (compared["parameters"][name] for name in maxmin.ACTIVATIONS)
+def test_maxmin_and_relu_have_as_many_parameters(tmp_path, capsys):
+    root, out = synthetic_files.write(tmp_path / "data"), tmp_path / "out.json"
+    maxmin.main(["--quick", "--data-root", str(root), "--json", str(out), "--results", str(tmp_path / "kept.jsonl")])
+    assert (tmp_path / "kept.sweep/runs.csv").exists()
+    compared = json.loads(out.read_text())["results"]
+    relu, doubled = compared["parameters"].values()
     assert abs(relu - doubled) < 0.02 * relu
-    maxmin.show(compared)
     assert f"maxmin less relu: {paired_training.points(compared['gain'])} points" in capsys.readouterr().out
 
 
