@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import copy
 import functools
-import time
 from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -22,7 +21,8 @@ from torch.optim import Optimizer
 import gosgd
 from benchmarks.accuracy import fine_tuning
 from benchmarks.common import command_line, report
-from benchmarks.common.simulated_clock import simulated_job
+from benchmarks.common.worker_threads import pass_time, run_workers, start
+from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data, models
 from gosgd.trainers.data.images.mnist import FashionMnistConfig
@@ -140,13 +140,16 @@ def _loss(model: nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
     return functional.cross_entropy(logits.flatten(0, -2), targets.flatten())
 
 
-def _train(model: nn.Module, optimizer: Optimizer, batches: Iterator[Batch], steps: int, step_s: float = 0.0) -> None:
+def _train(
+    model: nn.Module, optimizer: Optimizer, batches: Iterator[Batch], steps: int, exchange: Exchange | None = None
+) -> None:
     """Train with a warm-up and a linear decay to 0."""
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / (_WARM_UP * steps), 1 - step / steps)
     )
     for _ in range(steps):
-        time.sleep(step_s)
+        if exchange is not None:
+            pass_time(exchange)
         torch.autograd.backward(_loss(model, *next(batches)))
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=True)
         optimizer.step()
@@ -177,11 +180,11 @@ def loss_of_diloco(case: Case, problem: Problem, rate: float, seed: int, options
         with gosgd.attach(
             model, optimizer, method="async_diloco", job=job, seed=seed, **_ON_THE_LINK | options
         ) as exchange:
-            exchange.start()
-            _train(model, optimizer, problem.batches(job.rank, _WORKERS, seed), case.steps, step_s=0.01)
+            start(exchange)
+            _train(model, optimizer, problem.batches(job.rank, _WORKERS, seed), case.steps, exchange)
         return _held_out_loss(model, problem) if exchange.holds_consensus else None
 
-    return next(loss for loss in simulated_job(_WORKERS, work) if loss is not None)
+    return next(loss for loss in run_workers(_WORKERS, work) if loss is not None)
 
 
 def measure(case: Case, problem: Problem, seed: int) -> dict[str, Any]:

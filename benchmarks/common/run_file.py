@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import threading
 from collections.abc import Callable, Hashable
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -40,7 +39,6 @@ class RunFile(Generic[Outcome]):
         self._path = path
         self._key_of = key_of
         self._outcome_of = outcome_of
-        self._lock = threading.Lock()
         self._present = self.machine = machine
         self._has_timed = False
         self.outcomes: dict[Hashable, Outcome] = {}
@@ -57,12 +55,11 @@ class RunFile(Generic[Outcome]):
             self.outcomes[self._key_of(line["trial"])] = self._outcome_of(**line["outcome"])
 
     def add(self, trial: Fields, outcome: Fields, is_timed: bool) -> None:
-        """Save a run. Several threads may do so at once."""
-        with self._lock:
-            lines: list[Fields] = [{"machine": self._present}] if is_timed and not self._has_timed else []
-            self._has_timed |= is_timed
-            for line in (*lines, {"trial": trial, "outcome": outcome}):
-                self._take(line)
-                if self._path is not None:
-                    with self._path.open("a") as file:
-                        file.write(json.dumps(line) + "\n")
+        """Save a run."""
+        lines: list[Fields] = [{"machine": self._present}] if is_timed and not self._has_timed else []
+        self._has_timed |= is_timed
+        for line in (*lines, {"trial": trial, "outcome": outcome}):
+            self._take(line)
+            if self._path is not None:
+                with self._path.open("a") as file:
+                    file.write(json.dumps(line) + "\n")

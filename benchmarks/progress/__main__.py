@@ -1,7 +1,8 @@
 """How far the consensus moves per step of the job if the gradient is constant. With DDP it is 1.
 
-The loop runs with the timing of a CPU, and with three timings of a GPU: the host waits for it before the update, after
-the update, or never. The exit code is 1 if a move is below 0.95 or if two differ by more than 10 %.
+The loop runs with the timing of a CPU. With --device cuda, which also works on the CUDA emulator, it has three more
+timings: the host waits for the GPU before the update, after the update, or never. The exit code is 1 if a move is
+below 0.95 or if two differ by more than 10 %.
 """
 
 from __future__ import annotations
@@ -13,8 +14,7 @@ from typing import Any
 import torch
 
 from benchmarks.common import command_line, network_namespaces, report
-from benchmarks.common.simulated_gpu import BUSES
-from benchmarks.progress.constant_gradient import Case, Result, on_real_gpus, on_simulated_devices, over_a_link
+from benchmarks.progress.constant_gradient import Case, Result, in_simulated_time, on_gpus, over_a_link
 from benchmarks.progress.timings import CPU, TIMINGS
 from gosgd.launch.argument_parser import Parser
 
@@ -29,15 +29,20 @@ def measure(given: argparse.Namespace, timing: str, options: dict[str, Any]) -> 
     """Run one job."""
     step_s = [given.step] * given.workers
     if given.link is not None:
-        return over_a_link(Case(timing, options, given.steps, step_s, _LINK_ELEMENTS, given.bus), given.link)
-    case = Case(timing, options, given.steps, step_s, bus=given.bus)
-    return on_real_gpus(case) if given.device == "cuda" else on_simulated_devices(case)
+        return over_a_link(Case(timing, options, given.steps, step_s, _LINK_ELEMENTS), given.link)
+    case = Case(timing, options, given.steps, step_s)
+    return on_gpus(case) if given.device == "cuda" else in_simulated_time(case)
 
 
 def _parser() -> Parser:
     parser = command_line.parser("progress", __doc__)
-    parser.add_argument("--device", choices=("simulated", "cuda"), default="simulated", help="the GPU")
-    parser.add_argument("--bus", choices=BUSES, default="pcie", help="where a simulated GPU reads 100 MB of weights")
+    parser.add_argument(
+        "--device",
+        choices=("simulated", "cuda"),
+        default="simulated",
+        help="simulated has no GPU, and uses simulated time unless --link is given",
+    )
+    command_line.ignore_options(parser, "--bus", reason="the bus of a GPU is no longer simulated")
     parser.add_argument(
         "--link",
         type=command_line.above_zero,
@@ -57,8 +62,12 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = _parser()
     given, found = command_line.begin(parser, arguments, rhos=["1"], blocks=[1], steps=100)
-    if given.device == "cuda" and given.link is not None:
-        parser.error("got --link with --device cuda, expected one of them: the hosts have simulated GPUs")
+    if given.device != "cuda" and (skipped := [timing for timing in given.timings if timing != CPU]):
+        report.progress(
+            f"measuring only the timing {CPU}; for {', '.join(skipped)}, pass --device cuda with a GPU or the CUDA"
+            " emulator (see docs/development/contributing.md)"
+        )
+        given.timings = [CPU]
     if given.device == "cuda" and not torch.cuda.is_available():
         parser.error("got --device cuda on a machine without a GPU that torch can use, expected one")
     if given.link is not None and (reason := network_namespaces.why_none()):

@@ -1,4 +1,4 @@
-"""Gossip with the timing of a busy GPU, for any job of `gosgd train` on a CPU."""
+"""Gossip with the timing of a busy GPU, for any job of `gosgd train` on a GPU or the CUDA emulator."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Any
 from pydantic import Field
 from torch import nn
 
-from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
+from benchmarks.progress.timings import CudaGpu
 from gosgd import GoSGD
+from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 
 _JITTER = 0.03
 
 
 class BusyGpuConfig(GoSGDConfig):
-    """Options of `gosgd`, and of the simulated GPU.
+    """Options of `gosgd`, and the load on the GPU.
 
     Attributes:
-        kernels_s: time that the GPU needs for a forward and a backward pass. The host runs ahead only if the processor
-            computes them in less.
+        kernels_s: GPU time that is added to each forward pass. The host runs ahead only if its step takes less.
     """
 
     kernels_s: float = Field(default=1.0, gt=0)
@@ -33,9 +33,11 @@ class GossipOnBusyGpu(GoSGD):
     options: BusyGpuConfig
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._gpu = SimulatedGpu(BUSES["pcie"])
-        with self._gpu.in_use():
-            super().__init__(*arguments, **options)
+        super().__init__(*arguments, **options)
+        if not self.flat.vector.is_cuda:
+            log.warning("exchange.kernels_s has no effect on a CPU; run this job on a GPU or the CUDA emulator")
+            return
+        self._gpu = CudaGpu(self.flat.vector.device)
         self._jitter = random.Random(repr((self.seed, self.me)))
         self._hooks.append(self._model.register_forward_pre_hook(self._launch))
 

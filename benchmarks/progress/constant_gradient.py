@@ -18,9 +18,8 @@ from torch._C._distributed_c10d import TCPStore
 import gosgd
 from benchmarks.common import network_namespaces
 from benchmarks.common.shared_memory import job_directories
-from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
-from benchmarks.progress.timings import CPU, TIMINGS, CudaGpu, Gpu
+from benchmarks.common.worker_threads import pass_time, run_workers, start_clock
+from benchmarks.progress.timings import CPU, GPU_TIMINGS, CudaGpu
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
@@ -36,13 +35,11 @@ class Case:
     """One job.
 
     Attributes:
-        timing: a key of `TIMINGS`.
+        timing: one of `TIMINGS`.
         options: of the method `gosgd`.
         steps: steps of the job.
         step_s: duration of a step of each worker.
         elements: number of weights, which are float64.
-        bus: a key of `BUSES`, for a simulated GPU.
-        simulated_bytes: size of the weights that a simulated GPU assumes for the time of copies.
     """
 
     timing: str
@@ -50,8 +47,6 @@ class Case:
     steps: int = 400
     step_s: Sequence[float] = (0.1, 0.1, 0.1, 0.1)
     elements: int = 8192
-    bus: str = "nvlink"
-    simulated_bytes: float = 100e6
 
     @property
     def workers(self) -> int:
@@ -65,18 +60,12 @@ class WorkerResult(NamedTuple):
     Attributes:
         consensus: mean of the final weights, on the worker that holds the consensus.
         idle: part of the time in which its GPU had no work.
-        step_s, message_s: the times that `rho: auto` has measured.
-        lines: what the exchange had to say to the user.
     """
 
     consensus: float | None
     steps: int
-    stats: dict[str, Any]
-    slots: int
+    sent: float
     idle: float
-    step_s: float
-    message_s: float
-    lines: list[str]
 
 
 class Result(NamedTuple):
@@ -96,7 +85,7 @@ class Result(NamedTuple):
         """Combine the reports of all workers."""
         (consensus,) = [one.consensus for one in workers if one.consensus is not None]
         job_steps = fmean(one.steps for one in workers)
-        return cls(consensus / job_steps, fmean(one.stats["sent"] for one in workers) / job_steps, workers)
+        return cls(consensus / job_steps, fmean(one.sent for one in workers) / job_steps, workers)
 
     @property
     def idle(self) -> float:
@@ -104,50 +93,51 @@ class Result(NamedTuple):
         return max(one.idle for one in self.workers)
 
 
-def train(job: Job, case: Case, device: torch.device | None = None) -> WorkerResult:
-    """Train as one worker, on a real GPU if `device` is one and otherwise on a simulated one."""
-    simulated = SimulatedGpu(BUSES[case.bus], case.simulated_bytes / (8 * case.elements))
-    gpu: Gpu = simulated if device is None else CudaGpu(device)
-    on_gpu = case.timing != CPU
-    model = torch.nn.Linear(case.elements, 1, bias=False, device=device if on_gpu else None, dtype=torch.float64)
+def train(job: Job, case: Case) -> WorkerResult:
+    """Train as one worker."""
+    device = torch.device("cpu") if case.timing == CPU else job.device()
+    gpu = None if case.timing == CPU else CudaGpu(device)
+    model = torch.nn.Linear(case.elements, 1, bias=False, device=device, dtype=torch.float64)
     torch.nn.init.zeros_(model.weight)
     gradient = -torch.ones_like(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    with simulated.in_use(on_gpu and device is None):
-        exchange = gosgd.attach(model, optimizer, job=job, **case.options)
-    lines: list[str] = []
-    exchange.report_to(lines.append)
-    jitter = random.Random(job.rank)
-    with exchange:
+    step_s, jitter = case.step_s[job.rank], random.Random(job.rank)
+    compute = time.sleep if gpu is None else partial(GPU_TIMINGS[case.timing], gpu)
+    with gosgd.attach(model, optimizer, job=job, **case.options) as exchange:
+        exchange.report_to(lambda line: None)
         exchange.start()
-        time.sleep(jitter.random() * case.step_s[job.rank])  # real workers do not stay in phase either
-        gpu.launch(0.0)
-        idle_before = gpu.idle_s
+        if job.clock.simulated:
+            start_clock(exchange)
+        else:
+            time.sleep(jitter.random() * step_s)  # real workers do not stay in phase either
         began = time.monotonic()
         while exchange.progress(case.steps * case.workers) < 1:
             model.weight.grad = gradient
-            TIMINGS[case.timing](gpu, case.step_s[job.rank] * jitter.uniform(1 - _JITTER, 1 + _JITTER))
+            if job.clock.simulated:
+                pass_time(exchange)
+            else:
+                compute(step_s * jitter.uniform(1 - _JITTER, 1 + _JITTER))
             optimizer.step()
-        idle = (gpu.idle_s - idle_before) / (time.monotonic() - began)
-        stats, slots = exchange.stats(), exchange.transport.slots()
+        idle = 0.0 if gpu is None else gpu.idle_s / (time.monotonic() - began)
+        sent = exchange.stats()["sent"] or 0
     consensus = model.weight.mean().item() if exchange.holds_consensus else None
-    status = exchange.status
-    return WorkerResult(consensus, status.process_steps, stats, slots, idle, status.step_s, status.message_s, lines)
+    return WorkerResult(consensus, exchange.status.process_steps, sent, idle)
 
 
-def on_simulated_devices(case: Case) -> Result:
-    """Run a job on one host in simulated time."""
-    return Result.of(simulated_job(case.workers, partial(train, case=case)))
+def in_simulated_time(case: Case, latency_s: float = 0.0) -> Result:
+    """Run a job with the timing `cpu` in simulated time."""
+    worker = partial(train, case=case)
+    return Result.of(run_workers(case.workers, worker, step_time=[*case.step_s], jitter=_JITTER, latency=latency_s))
 
 
 class _GpuWorker:
     def __init__(self, rank: int, case: Case, directory: ShmDirectory) -> None:
         job = Job(rank, case.workers, rank, directory, supervised=True)
-        self.train = partial(train, job, case, job.device())
+        self.train = partial(train, job, case)
 
 
-def on_real_gpus(case: Case) -> Result:
-    """Run a job on the GPUs of this host. Workers share them if there are too few."""
+def on_gpus(case: Case) -> Result:
+    """Run a job in real time on the GPUs of this host. Workers share them if there are too few."""
     with (
         job_directories(1, case.workers) as (directory,),
         WorkerPool(case.workers, _GpuWorker, case, directory) as pool,

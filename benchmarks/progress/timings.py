@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Protocol
 
 import torch
 
@@ -16,22 +15,8 @@ _UPDATE_PART = 0.1
 _CALIBRATION_CYCLES = 10**8
 
 
-class Gpu(Protocol):
-    """A real or a simulated GPU."""
-
-    @property
-    def idle_s(self) -> float:
-        """Time so far between the end of one launch and the start of the next."""
-
-    def launch(self, seconds: float) -> None:
-        """Request kernels that take this long."""
-
-    def synchronize(self) -> None:
-        """Wait until the kernels are complete."""
-
-
 class CudaGpu:
-    """A real GPU, whose kernels spin for a given time."""
+    """A real or emulated GPU, whose kernels spin for a given time."""
 
     def __init__(self, device: torch.device) -> None:
         torch.cuda.set_device(device)
@@ -43,6 +28,7 @@ class CudaGpu:
 
     @property
     def idle_s(self) -> float:
+        """Time so far between the end of one launch and the start of the next."""
         self.synchronize()
         return sum(end.elapsed_time(start) for (_, end), (start, _) in pairwise(self._kernels)) / 1e3
 
@@ -60,35 +46,30 @@ class CudaGpu:
         torch.cuda.current_stream().synchronize()
 
 
-def on_cpu(gpu: Gpu, seconds: float) -> None:
-    """The processor computes the gradient."""
-    time.sleep(seconds)
-
-
-def never_waits(gpu: Gpu, seconds: float) -> None:
+def never_waits(gpu: CudaGpu, seconds: float) -> None:
     """The host launches the kernels and goes on, like `gosgd train`."""
     gpu.launch(seconds)
     time.sleep(_HOST_PART * seconds)
 
 
-def waits_before_update(gpu: Gpu, seconds: float) -> None:
+def waits_before_update(gpu: CudaGpu, seconds: float) -> None:
     """The host reads a result before the update, like a GradScaler or a check of the gradient's norm."""
     never_waits(gpu, (1 - _UPDATE_PART) * seconds)
     gpu.synchronize()
     gpu.launch(_UPDATE_PART * seconds)
 
 
-def waits_after_update(gpu: Gpu, seconds: float) -> None:
+def waits_after_update(gpu: CudaGpu, seconds: float) -> None:
     """The host has read a result after the last update, like `loss.item()` at the end of the loop."""
     gpu.synchronize()
     never_waits(gpu, seconds)
 
 
 CPU = "cpu"
-TIMINGS: dict[str, Callable[[Gpu, float], None]] = {
-    CPU: on_cpu,
+GPU_TIMINGS: dict[str, Callable[[CudaGpu, float], None]] = {
     "waits-before": waits_before_update,
     "waits-after": waits_after_update,
     "never-waits": never_waits,
 }
 """What a loop does between two updates, given the duration of a step."""
+TIMINGS = (CPU, *GPU_TIMINGS)

@@ -148,7 +148,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "--steps", type=command_line.COUNT, default=200, help="steps of worker 0 a round, a fifth for fully_sync"
     )
-    reason = "benchmarks.time_to_loss measures complete jobs with unequal workers"
+    reason = "benchmarks.simulation.time_to_accuracy measures complete jobs with unequal workers"
     command_line.ignore_options(parser, "--jobs", "--job-steps", reason=reason)
     given, found = command_line.begin(parser, arguments, rounds=2, steps=20)
     results = measure(given.rounds, given.steps)

@@ -76,7 +76,7 @@ def test_a_removed_command_says_so_in_one_line(name):
 def test_an_option_of_a_replaced_measurement_names_the_replacement(capsys):
     with pytest.raises(SystemExit):
         slow_worker.main(["--jobs", "3", "--help"])
-    assert "--jobs, --job-steps: ignored, because benchmarks.time_to_loss measures" in capsys.readouterr().err
+    assert "--jobs, --job-steps: ignored, because benchmarks.simulation.time_to_accuracy" in capsys.readouterr().err
 
 
 def test_the_optimizer_that_job_files_name_is_the_present_one():

@@ -76,8 +76,10 @@ def test_all_launchers_of_the_headline_reach_the_target(quick, results):
     assert [cell["reached"] for cell in row["cells"]] == [True] * 3
 
 
-def test_the_consensus_moves_as_far_as_with_ddp(quick, results):
-    progress.main([*quick, "--timings", "never-waits"])
+def test_the_consensus_moves_as_far_as_with_ddp(quick, results, capsys):
+    progress.main([*quick, "--timings", "cpu", "never-waits", "--bus", "host"])
+    notes = capsys.readouterr().err
+    assert "for never-waits, pass --device cuda" in notes and "--bus: ignored" in notes
     (row,) = results()
     assert row["move"] == pytest.approx(1, abs=0.1)
 

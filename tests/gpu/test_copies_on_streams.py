@@ -182,6 +182,18 @@ def test_overlap_lets_forward_pass_run_during_weight_snapshot(overlap):
     assert (here.slot.tolist(), here.flat.vector.tolist()) == ([0.0] * D, [1.0] * D)
 
 
+def test_cpu_waits_for_previous_gpu_step_and_weight_copy_but_not_current_step():
+    streams, compute = Streams(GPU), torch.accelerator.current_stream(GPU)
+    backend, slot, vector = GpuBackend(streams), torch.zeros(D, pin_memory=True), torch.ones(D, device=GPU)
+    with streams._side_streams[0]:
+        torch.cuda._sleep(10**8)
+    copied = backend.snapshot(slot, vector, D)
+    backend.end_step()
+    with blocked(compute):
+        backend.wait_for_last_step()
+        assert copied.query() and not compute.query()
+
+
 def test_model_buffers_are_copied_before_next_forward_modifies_them(stand_in_log):
     """Running averages of batch normalization change before the optimizer runs; only the weights wait for it."""
     slot, vector = torch.zeros(D, pin_memory=True), torch.ones(D, device=GPU)

@@ -1,34 +1,13 @@
-"""CPU copies and the timing of GPU copies. See tests/gpu/test_copies_on_streams.py for stream ordering."""
-
-import time
+"""Message copies without a GPU. See tests/gpu/test_copies_on_streams.py for stream ordering."""
 
 import pytest
 import torch
 
-from benchmarks.common.simulated_clock import in_simulated_time
-from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
-from gosgd.gossip.communication.queue.copy_backends import CopyBackend, GpuBackend, backend_for
+from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.weights.int8_format import Int8Layout
 
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
-
-
-def test_cpu_waits_for_previous_gpu_step_and_weight_copy_but_not_current_step():
-    def steps():
-        gpu = SimulatedGpu(BUSES["host"], magnification=0.25 * BUSES["host"].bytes_per_s / (4 * D))
-        backend = GpuBackend(gpu)
-        began = time.monotonic()
-        gpu.launch(1.0)
-        backend.wait_for_last_step()
-        first = time.monotonic() - began
-        backend.snapshot(torch.zeros(D), torch.ones(D), D)
-        backend.end_step()
-        gpu.launch(1.0)
-        backend.wait_for_last_step()
-        return first, time.monotonic() - began
-
-    assert in_simulated_time([steps]) == [pytest.approx((0.0, 1.25), abs=1e-3)]
 
 
 def test_copies_on_the_cpu_are_complete_when_the_call_returns():

@@ -1,23 +1,19 @@
 """`async_diloco` with workers in one process: in simulated time, over simulated links, and on emulated hosts."""
 
-import time
+import threading
 
 import pytest
 import torch
 from support.elastic_job import elastic_job
 from support.hosts import why_no_nixl
+from support.joining_thread import start_or_join
 from support.remote_objects import until
 from torch import nn
 
 import gosgd
-from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
-from benchmarks.common.simulated_link import SimulatedLinks
+from benchmarks.common.worker_threads import pass_time, run_workers, start
 from gosgd.gossip.communication.membership.host_members import enable_partition_simulation
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.queue import copying
-from gosgd.gossip.communication.queue.copy_backends import GpuBackend
-from gosgd.gossip.methods import peer_exchange
 from gosgd.gossip.methods.async_diloco import delivery, shared_base
 from gosgd.utils.errors import UserError
 
@@ -31,22 +27,27 @@ class Weights(nn.Module):
         self.weight = nn.Parameter(torch.zeros(size))
 
 
-def late_backend(vector):
-    """A copy of the weights takes three steps of 10 ms."""
-    return GpuBackend(SimulatedGpu(BUSES["host"], magnification=0.03 * BUSES["host"].bytes_per_s / COPY_BYTES))
+def bandwidth(bytes_per_s):
+    return f"{bytes_per_s}B/s"
 
 
-def started(job, size=SIZE, **options):
+def started(job, size=SIZE, joins_after=0, **options):
     exchange = gosgd.build("async_diloco", Weights(size), job=job, **options)
-    exchange.start()
+    start_or_join(exchange, joins_after)
     return exchange
 
 
-def drift(exchange, steps, step_s=0.01, update=1.0):
+def drift(exchange, steps, update=1.0):
     for _ in range(steps):
-        time.sleep(step_s)
+        pass_time(exchange)
         exchange.flat.vector.add_(update)
         exchange.step()
+
+
+def hang(exchange, until_set):
+    """Do nothing in real time, because the timeouts of `close` use the real clock."""
+    exchange.job.clock.close()
+    assert until_set.wait(60)
 
 
 def end(exchange, **options):
@@ -60,26 +61,15 @@ def assert_one_model(results):
         torch.testing.assert_close(vector, results[0][1])
 
 
-@pytest.fixture(autouse=True)
-def few_looks(monkeypatch):
-    """Every look of a waiting worker costs processor time, also in simulated time."""
-    monkeypatch.setattr(peer_exchange, "_SHUTDOWN_POLL_S", 0.05)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("late_events", [False, True])
-@pytest.mark.in_ci("False")
-def test_final_model_averages_all_updates_of_workers_with_unequal_speeds(monkeypatch, late_events):
-    if late_events:  # as on a GPU
-        monkeypatch.setattr(copying, "backend_for", late_backend)
-
+def test_final_model_averages_all_updates_of_workers_with_unequal_speeds():
     def train(job):
         exchange = started(job)
         while exchange.progress(240) < 1:
-            drift(exchange, 1, 0.01 * (1, 1, 2, 5)[job.rank])
+            drift(exchange, 1)
         return *end(exchange), exchange.steps
 
-    results = simulated_job(4, train)
+    results = run_workers(4, train, step_time=[1, 1, 2, 5])
     assert_one_model([result[:3] for result in results])
     steps = [result[3] for result in results]
     assert steps[0] > 4 * steps[3]
@@ -106,47 +96,44 @@ def test_sync_period_and_quantization_bits_adapt_to_bandwidth(copies_per_s, opti
 
     def train(job):
         exchange = started(job, **options)
-        drift(exchange, 50, step_s=1.0)
+        drift(exchange, 50)
         queued = sum(len(peer.unsent) for peer in exchange.queue.peers)
-        time.sleep(1)
+        pass_time(exchange)
         exchange.abandon()
         return exchange.period, exchange.stats()["bits"], queued
 
-    with SimulatedLinks(4, copies_per_s * COPY_BYTES).in_use():
-        assert simulated_job(4, train) == [(pytest.approx(period, rel=0.1), bits, 0)] * 4
+    results = run_workers(4, train, bandwidth=bandwidth(copies_per_s * COPY_BYTES))
+    assert results == [(pytest.approx(period, rel=0.1), bits, 0)] * 4
 
 
 @pytest.mark.slow
 def test_bytes_sent_by_many_workers_stay_close_to_estimate():
     """On a full link the packets become ever later, and the base swings."""
-    links = SimulatedLinks(12, COPY_BYTES)
 
     def train(job):
         exchange = started(job, bits=1, period=8)
-        drift(exchange, 26, step_s=1.0)
-        sent = links.sent_bytes[job.rank]
+        drift(exchange, 25)
+        sent = exchange.stats()["sent_bytes"]
         planned = exchange.options.message_bytes(SIZE, torch.float32) + exchange.delivery.overhead_bytes()
-        time.sleep(1)
+        pass_time(exchange)
         exchange.abandon()
         return sent / (3 * 11 * planned)
 
-    with links.in_use():
-        assert simulated_job(12, train) == [pytest.approx(1.05, abs=0.07)] * 12
+    assert run_workers(12, train, bandwidth=bandwidth(COPY_BYTES)) == [pytest.approx(1.05, abs=0.07)] * 12
 
 
 @pytest.mark.slow
 def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
     def train(job):
         exchange = started(job, 16 * SIZE)
-        drift(exchange, 100, step_s=1.0)
+        drift(exchange, 100)
         streams = [pair for log in exchange.delivery.logs for pair in log.streams.items()]
         packets = [sum(stream.added for origin, stream in streams if origin.member.rank == rank) for rank in range(4)]
-        time.sleep(1)
+        pass_time(exchange)
         exchange.abandon()
         return max(packets) - min(packets)
 
-    with SimulatedLinks(4, 0.002 * 16 * COPY_BYTES).in_use():
-        assert max(simulated_job(4, train)) <= 2, "packets on their way"
+    assert max(run_workers(4, train, bandwidth=bandwidth(0.002 * 16 * COPY_BYTES))) <= 2, "packets on their way"
 
 
 @pytest.mark.slow
@@ -155,50 +142,26 @@ def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monk
     size = 8 * SIZE
 
     def train(job):
-        time.sleep(30 * (job.rank == 3))
-        began = time.monotonic()
-        exchange = started(job, size)
-        waited_s = time.monotonic() - began
-        drift(exchange, 0 if job.rank == 3 else 130, step_s=1.0)
+        exchange = started(job, size, joins_after=30)
+        waited_s = job.clock.now() - 30
+        drift(exchange, 0 if job.rank == 3 else 115)
         exchange.abandon()
         return waited_s
 
-    with SimulatedLinks(4, 0.025 * 4 * size).in_use():
-        assert 40 < simulated_job(3, train, capacity=4)[3] < 80, "one copy alone takes 40 s"
-
-
-def test_auto_sync_period_is_based_on_gpu_step_time_without_stalling_gpu():
-    def train(job):
-        gpu = SimulatedGpu()
-        with gpu.in_use():
-            exchange = gosgd.build("async_diloco", Weights(), job=job)
-        exchange.start()
-        gpu.launch(0.0)
-        idle_s = gpu.idle_s
-        for _ in range(40):
-            gpu.launch(0.2)
-            drift(exchange, 1, step_s=0.002)
-        time.sleep(1)
-        exchange.abandon()
-        return exchange.period, gpu.idle_s - idle_s
-
-    with SimulatedLinks(2, 0.003 * COPY_BYTES / 0.2).in_use():
-        for period, idle_s in simulated_job(2, train):
-            assert period == pytest.approx(14.5, rel=0.1)
-            assert idle_s < 0.001
+    links = [bandwidth(0.025 * 4 * size)] * 3 + [None]  # only the senders' links are saturated
+    assert 40 < run_workers(3, train, joining=1, bandwidth=links)[3] < 80, "one copy alone takes 40 s"
 
 
 @pytest.mark.slow
 def test_sync_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
     def train(job):
         exchange = started(job, period=1)
-        drift(exchange, 60, step_s=1.0)
-        time.sleep(1)
+        drift(exchange, 60)
+        pass_time(exchange)
         exchange.abandon()
         return exchange.period
 
-    with SimulatedLinks(2, 0.005 * COPY_BYTES).in_use():
-        assert min(simulated_job(2, train)) > 6
+    assert min(run_workers(2, train, bandwidth=bandwidth(0.005 * COPY_BYTES))) > 6
     assert caplog.text.count("too slow for period=1,") == 2
 
 
@@ -211,7 +174,7 @@ def test_paused_worker_applies_missed_updates_or_refetches_global_weights(monkey
         exchange = started(job, period=5)
         drift(exchange, 10)
         if job.rank == 1:
-            time.sleep(0.01 * pause_steps)
+            pass_time(exchange, pause_steps)
         else:
             drift(exchange, pause_steps)
         kept = exchange.stats()["kept_bytes"]
@@ -219,7 +182,7 @@ def test_paused_worker_applies_missed_updates_or_refetches_global_weights(monkey
         assert kept <= COPY_BYTES
         return end(exchange)
 
-    results = simulated_job(3, train)
+    results = run_workers(3, train)
     assert_one_model(results)
     assert [stats["bases_received"] for *_, stats in results] == [0, pause_steps == 200, 0]
     assert ("fetching the current global weights" in caplog.text) == (pause_steps == 200)
@@ -231,15 +194,15 @@ def until_worker_1_asks_for_the_base(job):
     exchange = started(job, period=2)
     drift(exchange, 4)
     if job.rank == 1:
-        time.sleep(1.0)
+        pass_time(exchange, 100)
         while exchange.status.state != State.JOINING:
             exchange.answer()
-            time.sleep(0.1)
+            pass_time(exchange, 10)
     else:
         drift(exchange, 80)
         while exchange.queue.peers[0].state() != State.JOINING:
             exchange.answer()
-            time.sleep(0.1)
+            pass_time(exchange, 10)
     return exchange
 
 
@@ -249,10 +212,10 @@ def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypa
 
     def train(job):
         exchange = until_worker_1_asks_for_the_base(job)
-        time.sleep(1.0 if job.rank else 2.0)
+        pass_time(exchange, 100 if job.rank else 200)
         return end(exchange)
 
-    results = simulated_job(2, train)
+    results = run_workers(2, train, step_time=0.01)  # the pauses are shorter than the timeout of the request
     assert_one_model(results)
     assert results[1][1].mean() == pytest.approx((84 + 4) / 2, abs=1.5)
 
@@ -261,20 +224,27 @@ def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypa
 @pytest.mark.parametrize("wakes", [False, True])
 def test_worker_keeps_training_when_only_peer_that_can_send_it_weights_hangs(monkeypatch, wakes):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
-    monkeypatch.setattr(delivery, "_BOOTSTRAP_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(delivery, "_BOOTSTRAP_TIMEOUT_S", 100.0)
+    has_trained, has_ended = threading.Event(), threading.Event()
 
     def train(job):
         exchange = until_worker_1_asks_for_the_base(job)
         if job.rank == 0:
-            time.sleep(3 if wakes else 1000)
+            while not has_trained.is_set():
+                pass_time(exchange)
+            if not wakes:
+                hang(exchange, has_ended)
         else:
-            began = time.monotonic()
+            began = job.clock.now()
             drift(exchange, 1, update=0.0)
             drift(exchange, 20)
-            assert time.monotonic() - began < 1.5
-        return end(exchange, timeout_s=3.0)
+            has_trained.set()
+            assert job.clock.now() - began < 150
+        result = end(exchange, timeout_s=60 if wakes else 0.2)
+        has_ended.set()
+        return result
 
-    results = simulated_job(2, train)
+    results = run_workers(2, train)
     if wakes:
         assert_one_model(results)
         assert results[1][1].mean() == pytest.approx((84 + 24) / 2, abs=1.5)
@@ -290,11 +260,12 @@ def test_workers_agree_on_one_model_after_long_network_partition(monkeypatch, bo
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     if both_yield:
         monkeypatch.setattr(delivery, "_LOWER_RANK_YIELD_RATIO", 0.0)
-    sides = []
+    sides, creating_sides = [], threading.Lock()
 
     def train(job):
-        if not sides:
-            sides.append(enable_partition_simulation(job.directory))
+        with creating_sides:
+            if not sides:
+                sides.append(enable_partition_simulation(job.directory))
         exchange = started(job, period=2)
         drift(exchange, 5)
         sides[0][job.rank] = job.rank
@@ -303,7 +274,7 @@ def test_workers_agree_on_one_model_after_long_network_partition(monkeypatch, bo
         drift(exchange, 30, update=0.0)
         return end(exchange)
 
-    results = simulated_job(2, train)
+    results = run_workers(2, train)
     assert_one_model(results)
     assert round(float(results[0][1].mean()) / 50) in ((1, 2) if both_yield else (1,)), "the progress of one side"
 
@@ -312,9 +283,7 @@ def test_single_worker_applies_exact_updates_and_sends_weights_to_joining_worker
     update = torch.randn(SIZE, generator=torch.Generator().manual_seed(0))
 
     def train(job):
-        if job.rank == 1:
-            time.sleep(0.5)
-        exchange = started(job, outer_momentum=0.5)
+        exchange = started(job, joins_after=50, outer_momentum=0.5)
         if job.rank == 0:
             drift(exchange, 25, update=update)
             torch.testing.assert_close(exchange.flat.vector, 25 * update)
@@ -322,17 +291,13 @@ def test_single_worker_applies_exact_updates_and_sends_weights_to_joining_worker
             drift(exchange, 50, update=0.0)
         return end(exchange)
 
-    results = simulated_job(1, train, capacity=2)
+    results = run_workers(1, train, joining=1)
     assert_one_model(results)
     torch.testing.assert_close(results[1][1], 25 * update)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("late_events", [False, True])
-def test_nan_weights_are_not_sent_and_are_reset_to_global_weights(monkeypatch, late_events):
-    if late_events:
-        monkeypatch.setattr(copying, "backend_for", late_backend)
-
+def test_nan_weights_are_not_sent_and_are_reset_to_global_weights():
     def train(job):
         exchange = started(job, period=4, outer_momentum=0.5)
         drift(exchange, 12)
@@ -342,7 +307,7 @@ def test_nan_weights_are_not_sent_and_are_reset_to_global_weights(monkeypatch, l
         assert exchange.base.isfinite().all()
         return end(exchange)
 
-    results = simulated_job(2, train)
+    results = run_workers(2, train)
     assert_one_model(results)
     assert [stats["recoveries"] for *_, stats in results] == [0, 1]
 
@@ -354,21 +319,21 @@ def test_repeated_divergence_raises_diverged_error():
             drift(exchange, 5, update=torch.inf)
         return exchange.steps
 
-    assert simulated_job(2, train)[0] == 4
+    assert run_workers(2, train)[0] == 4
 
 
 def test_bfloat16_parameter_in_float32_model_is_synchronized():
     def train(job):
         model = nn.Sequential(Weights(4096), Weights(4096).bfloat16())
         with gosgd.build("async_diloco", model, job=job, period=2) as exchange:
-            exchange.start()
+            start(exchange)
             for _ in range(8):
-                time.sleep(0.01)
+                pass_time(exchange)
                 model[1].weight.data.add_(2.0 * job.rank)
                 exchange.step()
         return model[1].weight.detach()
 
-    for weight in simulated_job(2, train):
+    for weight in run_workers(2, train):
         assert torch.equal(weight, torch.full_like(weight, 8.0))
 
 
@@ -380,35 +345,40 @@ def test_final_model_includes_updates_of_workers_that_left_early(stays):
         drift(exchange, 7)
         return end(exchange, stay=stays[job.rank])
 
-    ((vector,),) = [[vector for holds, vector, _ in simulated_job(3, train) if holds]]
+    ((vector,),) = [[vector for holds, vector, _ in run_workers(3, train) if holds]]
     torch.testing.assert_close(vector, torch.full((SIZE,), 7.0))
 
 
 def test_early_close_returns_promptly_while_peers_keep_sending(caplog):
     def train(job):
         exchange = started(job, period=1)
-        drift(exchange, 30 if job.rank else 3, step_s=0.1)
-        began = time.monotonic()
-        exchange.close(timeout_s=2.0, stay=job.rank > 0)
-        return time.monotonic() - began
+        drift(exchange, 30 if job.rank else 3)
+        began = job.clock.now()
+        exchange.close(stay=job.rank > 0)
+        return job.clock.now() - began
 
-    assert simulated_job(2, train)[0] < 0.5
+    assert run_workers(2, train)[0] < 5
     assert "have not received" not in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hanging", [0, 2])
 def test_final_model_comes_from_healthy_worker_when_another_hangs(hanging):
+    has_final_model = threading.Event()
+
     def train(job):
         exchange = started(job, period=2)
         drift(exchange, 3)
         if job.rank == hanging:
-            time.sleep(10)
+            hang(exchange, has_final_model)
         else:
             drift(exchange, 30)
-        return end(exchange, timeout_s=0.3)
+        result = end(exchange, timeout_s=0.5)
+        if result[0]:
+            has_final_model.set()
+        return result
 
-    (vector,) = [vector for holds, vector, _ in simulated_job(3, train) if holds]
+    (vector,) = [vector for holds, vector, _ in run_workers(3, train) if holds]
     assert vector.mean() == pytest.approx(23, abs=1)
 
 
@@ -417,11 +387,11 @@ def test_resumed_workers_start_from_rank_0_weights():
         exchange = gosgd.build("async_diloco", Weights(), job=job)
         exchange.flat.vector.fill_(1.0 + job.rank)
         exchange.load_state_dict({"job_step": 40})
-        exchange.start(30 + 20 * job.rank)
+        start(exchange, 30 + 20 * job.rank)
         assert (exchange.job_step, float(exchange.base.max())) == (40, 1.0)
         return end(exchange)
 
-    assert_one_model(simulated_job(2, train))
+    assert_one_model(run_workers(2, train))
 
 
 @pytest.mark.slow
@@ -448,11 +418,11 @@ def test_updates_are_orthogonalized_unless_options_or_checkpoint_disable_it(opti
         with gosgd.build("async_diloco", model, job=job, **options) as exchange:
             if stored is not None:
                 exchange.load_state_dict(stored)
-            exchange.start()
+            start(exchange)
             drift(exchange, 30)
         return exchange.state_dict()["orthogonalize"], (model[0].weight.mean() / model[1].bias.mean()).item()
 
-    recorded, ratio = simulated_job(2, train)[0]
+    recorded, ratio = run_workers(2, train)[0]
     assert recorded == orthogonal
     assert (ratio != pytest.approx(1, rel=0.02)) == orthogonal
 

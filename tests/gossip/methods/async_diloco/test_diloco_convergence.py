@@ -1,24 +1,15 @@
 """`async_diloco` converges on quadratic problems whatever the scales of neighbouring weights, or warns."""
 
-import time
-
 import pytest
 import torch
 from torch import nn
 
 import gosgd
-from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.common.simulated_link import SimulatedLinks
-from gosgd.gossip.methods import peer_exchange
+from benchmarks.common.worker_threads import pass_time, run_workers, start
 from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 
 
-@pytest.fixture(autouse=True)
-def few_looks(monkeypatch):
-    monkeypatch.setattr(peer_exchange, "_SHUTDOWN_POLL_S", 0.5)
-
-
-def final_error(seed, workers, steps, **options):
+def final_error(seed, workers, steps, bandwidth=None, **options):
     """Return the distance from the minimum over the first distance, with gradient descent on a random problem.
 
     The distances of the weights differ by many orders of magnitude. Some reach the minimum in one step, others in many.
@@ -31,19 +22,19 @@ def final_error(seed, workers, steps, **options):
         for parameter in model.parameters():
             nn.init.zeros_(parameter)
         with gosgd.build("async_diloco", model, job=job, seed=seed, **options) as exchange:
-            exchange.start()
+            start(exchange)
             weights = exchange.flat.vector
             own = torch.Generator().manual_seed(seed)
             large = torch.rand(len(weights), generator=own) < (0.002, 0.02, 0.3)[seed % 3]
             minimum = torch.randn(len(weights), generator=own) * torch.where(large, 1.0, 1e-4)
             rates = 10 ** -(1.3 * torch.rand(len(weights), generator=own))
             for _ in range(steps):
-                time.sleep(1)
+                pass_time(exchange)
                 weights.lerp_(minimum, rates)
                 exchange.step()
         return float((weights - minimum).norm() / minimum.norm())
 
-    return simulated_job(workers, train)[0]
+    return run_workers(workers, train, bandwidth=bandwidth)[0]
 
 
 @pytest.mark.slow
@@ -64,8 +55,7 @@ def test_converges_with_higher_default_momentum_for_many_workers():
 
 @pytest.mark.slow
 def test_converges_on_slow_link_when_weights_are_sent_as_one_chunk():
-    with SimulatedLinks(4, bytes_per_s=200).in_use():
-        assert final_error(6, workers=4, steps=700) < 0.02
+    assert final_error(6, workers=4, steps=700, bandwidth="200B/s") < 0.02
 
 
 @pytest.mark.slow
@@ -78,15 +68,16 @@ def test_converges_on_linear_regression_with_large_bias():
         model = nn.Linear(512, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         own = torch.Generator().manual_seed(job.rank)
-        with gosgd.attach(model, optimizer, method="async_diloco", job=job, period=10, bits=1):
+        with gosgd.attach(model, optimizer, method="async_diloco", job=job, period=10, bits=1) as exchange:
+            start(exchange)
             for batch in torch.randint(4000, (800, 32), generator=own):
-                time.sleep(0.01)
+                pass_time(exchange)
                 optimizer.zero_grad()
                 nn.functional.mse_loss(model(inputs[batch]), targets[batch]).backward()
                 optimizer.step()
         return nn.functional.mse_loss(model(inputs), targets).item()
 
-    assert simulated_job(2, train)[0] < 1e-3
+    assert run_workers(2, train)[0] < 1e-3
 
 
 def test_unstable_outer_optimizer_warns_once_per_worker(caplog):

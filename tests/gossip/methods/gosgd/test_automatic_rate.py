@@ -1,15 +1,19 @@
 """`rho: auto` with real queues and injected timings: optimal rate, agreement, bandwidth and memory limits."""
 
 import math
-import time
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
 from support.in_process import InProcess, Meeting
 
 import gosgd
-from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.common.simulated_link import SimulatedLinks
+from benchmarks.common.worker_threads import pass_time, run_workers, start
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.queue import device_timer
+from gosgd.gossip.communication.queue.copy_backends import CopyBackend
+from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, RateBottleneck, best_rho
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
@@ -27,14 +31,14 @@ class OnHost(InProcess):
 
 
 class Worker:
-    def __init__(self, meeting, rank, hosts, slots=4, **options):
+    def __init__(self, meeting, rank, hosts, slots=4, device=None, **options):
         self.transport = OnHost(meeting, rank, 1, slots=slots)
         self.transport.hosts = hosts
         self.queue = MessageQueue(self.transport, TOTAL_MASS // len(hosts), lambda *_: None, lambda *_: None, **options)
         self.transport.status.become_active()
         self.transport.appear()
         self.pacer = LinkPacer(self.queue)
-        self.automatic = AutomaticRate(self.queue, self.pacer, highest=64)
+        self.automatic = AutomaticRate(self.queue, self.pacer, highest=64, device=device)
         self.now = 0.0
 
     def steps(self, count, step_s, message_s):
@@ -100,24 +104,62 @@ def test_message_rate_adapts_to_sustained_slowdown_but_ignores_one_pause():
     assert workers[0].automatic.rho == pytest.approx(2.0)
 
 
+def test_gpu_time_of_messages_is_measured_separately_from_step_time_and_sets_the_rate(monkeypatch):
+    """A step's kernels take 100 ms. Each of 8 blocks takes 0.5 ms to write, on a side stream, and 2 ms to merge."""
+
+    def event_after(seconds):
+        def synchronize():
+            worker.now += seconds
+
+        return SimpleNamespace(synchronize=synchronize)
+
+    timer = DeviceTimer(SimpleNamespace(record=lambda: event_after(max(0, began + 0.1 - worker.now))), blocks=8)
+    worker, *_ = job([0] * 4, device=timer)
+    monkeypatch.setattr(device_timer, "time", SimpleNamespace(perf_counter=lambda: worker.now))
+    steps_with_sync = []
+    for step in range(24):
+        began = worker.now
+        for operation, seconds in [(Operation.WRITE, 0.0005), (Operation.MERGE, 0.002)] * 8:
+            timer.run(operation, partial(event_after, seconds))
+        if worker.now > began:
+            steps_with_sync.append(step)
+        worker.automatic.meter.add_exchange_time(worker.now - began)
+        worker.now = max(worker.now, began + 0.1 + 8 * 0.002)
+        worker.steps(1, step_s=0, message_s=0)
+        if rate := worker.automatic.rate:
+            assert (rate.step_s, rate.message_s) == pytest.approx((0.1, 0.02))
+    assert worker.automatic.rho == pytest.approx(math.sqrt(0.1 * 0.1 / 0.02))
+    assert steps_with_sync == [0, 4, 20], "each measurement leaves the GPU idle"
+
+
+def test_reported_message_rate_matches_achieved_rate_when_pending_gpu_copies_skip_pushes():
+    worker, *_ = job([0] * 4, device=DeviceTimer(CopyBackend(), blocks=1))
+    for _ in range(28):
+        worker.queue.counters.skipped_unread += 2
+        worker.transport.words[control_block.PROCESS_STEPS] += 1
+        worker.steps(1, step_s=1.0, message_s=0.001)
+    assert worker.automatic.rho == 3 and worker.automatic.has_settled
+    assert "1 messages per step, limited by the delay of a message between GPUs" in worker.automatic.rate.describe()
+
+
 @pytest.mark.slow
 def test_auto_message_rate_uses_over_70_percent_of_slow_link_bandwidth():
     size = 8 * 4096
     bytes_per_s = 0.04 * 4 * size
-    links = SimulatedLinks(4, bytes_per_s)
 
     def train(job):
         model = torch.nn.ParameterList([torch.zeros(size)])
         exchange = gosgd.build("gosgd", model, job=job, rho="auto", blocks=8, compensate=False)
-        exchange.start()
+        start(exchange)
         for _ in range(500):
-            time.sleep(1)
+            pass_time(exchange)
             exchange.step()
+        sent_bytes = exchange.stats()["sent_bytes"]
         exchange.abandon()
-        return links.sent_bytes[job.rank] / (500 * bytes_per_s)
+        return sent_bytes / (500 * bytes_per_s)
 
-    with links.in_use():
-        assert min(simulated_job(4, train)) > 0.7
+    for utilization in run_workers(4, train, bandwidth=f"{bytes_per_s}B/s"):
+        assert 0.7 < utilization < 1.05
 
 
 def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():

@@ -1,17 +1,17 @@
 """Learning-rate compensation when workers stall, fail or join, with slow messages, and in custom training loops."""
 
-import time
+import copy
 from statistics import fmean
-from unittest import mock
 
 import pytest
 import torch
+from support.joining_thread import start_or_join
 
 import gosgd
 from benchmarks.common import network_namespaces
-from benchmarks.common.simulated_clock import simulated_job
-from benchmarks.progress.constant_gradient import Case, over_a_link
-from gosgd.gossip.methods import peer_exchange
+from benchmarks.common.worker_threads import pass_time, run_workers, start
+from benchmarks.progress.constant_gradient import Case, in_simulated_time, over_a_link
+from gosgd.gossip.communication.queue import peers
 
 
 def weight_and_optimizer():
@@ -21,7 +21,59 @@ def weight_and_optimizer():
     return model, torch.optim.SGD(model.parameters(), lr=1.0)
 
 
-def speed_of_first_worker(disturb, capacity=None):
+@pytest.mark.slow
+@pytest.mark.parametrize("blocks", [1, 8])
+@pytest.mark.parametrize("rho", [0.1, 1, "auto"])
+@pytest.mark.in_ci("auto-1", "0.1-8")
+def test_effective_learning_rate_matches_ddp(rho, blocks):
+    case = Case("cpu", {"rho": rho, "blocks": blocks}, steps=120)
+    assert in_simulated_time(case).move == pytest.approx(1, abs=0.045)
+
+
+@pytest.mark.slow
+def test_effective_learning_rate_is_too_high_without_compensation():
+    assert 1.4 < in_simulated_time(Case("cpu", {"rho": 3, "compensate": False}, steps=60)).move < 1.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("latency", [0, 0.15])
+@pytest.mark.parametrize("topology", ["exponential", "uniform"])
+def test_effective_learning_rate_matches_ddp_with_unequal_speeds(topology, latency):
+    case = Case("cpu", {"rho": 1, "peers": topology}, steps=150, step_s=(0.1, 0.1, 0.2, 0.5))
+    assert in_simulated_time(case, latency).move == pytest.approx(1, abs=0.045)
+
+
+@pytest.mark.nightly
+@pytest.mark.slow
+def test_final_loss_with_adamw_does_not_depend_on_message_delay():
+    """The labels come from a fixed network. Without compensation, the loss with delayed messages is far higher."""
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(4096, 16, generator=generator)
+    targets = (inputs @ torch.randn(16, 8, generator=generator)).tanh() @ torch.randn(8, 1, generator=generator)
+    torch.manual_seed(0)
+    initial = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Tanh(), torch.nn.Linear(32, 1))
+
+    def final_loss(latency, **options):
+        def train(job):
+            model = copy.deepcopy(initial)
+            optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+            batches = torch.Generator().manual_seed(job.rank)
+            with gosgd.attach(model, optimizer, job=job, rho=3, **options) as exchange:
+                start(exchange)
+                for rows in torch.randint(len(inputs), (160, 64), generator=batches):
+                    optimizer.zero_grad()
+                    (model(inputs[rows]) - targets[rows]).square().mean().backward()
+                    pass_time(exchange)
+                    optimizer.step()
+            return (model(inputs) - targets).square().mean().item() if exchange.holds_consensus else 0.0
+
+        return max(run_workers(4, train, latency=latency))
+
+    assert final_loss(1.5) == pytest.approx(final_loss(0), rel=0.1)
+    assert final_loss(1.5, compensate=False) > 1.2 * final_loss(0, compensate=False)
+
+
+def speed_of_first_worker(disturb, joining=0):
     """Return how far the weight of worker 0 moves per local step, long after `disturb` was called at step 20."""
 
     def train(job):
@@ -29,23 +81,21 @@ def speed_of_first_worker(disturb, capacity=None):
         exchange = gosgd.attach(model, optimizer, job=job, rho=1.0)
         weights = []
         with exchange:
-            time.sleep(3.0 if job.rank >= job.workers else 0.0)
-            exchange.start()
-            time.sleep(0.023 * job.rank)
+            start_or_join(exchange, joins_after=30)
             for step in range(240):
                 if step == 20 and disturb(exchange):
                     return None
-                time.sleep(0.1)
+                pass_time(exchange)
                 optimizer.step()
                 weights.append(model.weight.item())
         return (fmean(weights[-20:]) - fmean(weights[-120:-100])) / 100
 
-    # Finished workers look for messages until the last one ends, and each look is a switch of threads.
-    with mock.patch.object(peer_exchange, "_SHUTDOWN_POLL_S", 0.1):
-        return simulated_job(4, train, capacity)[0]
+    return run_workers(4, train, joining)[0]
 
 
-def test_dead_workers_do_not_inflate_effective_learning_rate():
+def test_dead_workers_do_not_inflate_effective_learning_rate(monkeypatch):
+    monkeypatch.setattr(peers, "_LIVENESS_CHECK_INTERVAL_S", 0)  # failure detection uses the real clock
+
     def die(exchange):
         if exchange.job.rank >= 2:
             exchange.abandon()
@@ -58,14 +108,14 @@ def test_dead_workers_do_not_inflate_effective_learning_rate():
 def test_stalled_worker_does_not_inflate_effective_learning_rate():
     def stop(exchange):
         if exchange.job.rank == 3:
-            time.sleep(25)
+            pass_time(exchange, 250)
 
     assert speed_of_first_worker(stop) == pytest.approx(1, abs=0.03)
 
 
 @pytest.mark.slow
 def test_workers_that_join_without_push_sum_mass_do_not_change_the_learning_rate():
-    assert speed_of_first_worker(lambda exchange: False, capacity=7) == pytest.approx(1, abs=0.03)
+    assert speed_of_first_worker(lambda exchange: False, joining=3) == pytest.approx(1, abs=0.03)
 
 
 def test_single_worker_learning_rate_is_not_scaled():
@@ -82,15 +132,14 @@ def own_loop(update, **options):
     def train(job):
         model, optimizer = weight_and_optimizer()
         with gosgd.build("gosgd", model, job=job, rho=3, **options) as exchange:
-            exchange.start()
-            time.sleep(0.023 * job.rank)
+            start(exchange)
             for _ in range(200):
-                time.sleep(0.1)
+                pass_time(exchange)
                 update(model, optimizer)
                 exchange.step()
         return model.weight.item() / 200 if exchange.holds_consensus else 0.0
 
-    return max(simulated_job(4, train))
+    return max(run_workers(4, train))
 
 
 @pytest.mark.slow
@@ -122,26 +171,27 @@ def test_scheduler_and_state_dict_see_unscaled_learning_rate():
         model, optimizer = weight_and_optimizer()
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
         with gosgd.attach(model, optimizer, job=job, rho=1.0) as exchange:
+            start(exchange)
             for _ in range(30):
-                time.sleep(0.1 + 0.001 * job.rank)
+                pass_time(exchange)
                 optimizer.step()
                 scheduler.step()
             return exchange.stats()["lr_factor"], optimizer.state_dict()["param_groups"][0]["lr"]
 
-    for factor, learning_rate in simulated_job(2, train):
+    for factor, learning_rate in run_workers(2, train):
         assert factor < 0.9
         assert learning_rate == 0.5**30
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("timing", "rho", "blocks"), [("cpu", 1, 1), ("never-waits", "auto", 8)])
-@pytest.mark.in_ci("never-waits-*")
-def test_effective_learning_rate_is_preserved_on_slow_link(timing, rho, blocks):
+@pytest.mark.parametrize(("rho", "blocks"), [(1, 1), ("auto", 8)])
+@pytest.mark.in_ci("auto-*")
+def test_effective_learning_rate_is_preserved_on_slow_link(rho, blocks):
     """Without compensation it moves about half as far. The margin is wide, because the clock is the real one."""
     pytest.importorskip("nixl", reason="nixl is not installed")
     if reason := network_namespaces.why_none():
         pytest.skip(reason)
-    case = Case(timing, {"rho": rho, "blocks": blocks}, steps=400, step_s=(0.03,) * 3, elements=1 << 16)
+    case = Case("cpu", {"rho": rho, "blocks": blocks}, steps=400, step_s=(0.03,) * 3, elements=1 << 16)
     assert over_a_link(case, copies_per_step=0.1).move == pytest.approx(1, abs=0.15)
 
 
