@@ -403,6 +403,7 @@ def make_plan(
         parameters=flat.dimension,
         steps=steps,
         samples=data.batch_size * run.train.grad_accum_steps,
+        held_out="validation" if run.data.held_out == "validation" else "test",
         shared_memory=shm_bytes,
         accelerators=uses_gpus,
     )

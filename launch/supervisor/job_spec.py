@@ -73,6 +73,7 @@ class JobSpec(ABC):
     parameters: int = 0  # number of elements in the flat weight vector
     shared_memory: int = 0  # bytes of shared memory needed on this host
     environment: Mapping[str, str] = field(default_factory=dict)  # extra environment variables for the job's processes
+    held_out: str = "test"  # name of the split that the job evaluates on
 
     def liveness_reports(self, directory: ShmDirectory) -> LivenessReports | None:
         """Return an object that tells other hosts which local processes are alive, or None if the job needs none."""

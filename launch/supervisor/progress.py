@@ -102,7 +102,7 @@ class ProgressBar:
         self._shown_notices = notices
         for record in self._metrics_tailer.evaluations():
             if record.get("step") == 0:  # print the untrained model's metrics above the bar, so they stay visible
-                self.print_line(f"before the first step: {format_evaluation(record)}")
+                self.print_line(f"before the first step: {format_evaluation(record, self._plan.held_out)}")
             else:
                 self._evaluation = record
 
@@ -148,7 +148,7 @@ class ProgressBar:
         eval_note = f"evaluated at step {evaluated_at:,}" if last_eval and evaluated_at < step else ""
         if self._bar is None:
             step_text = f"{step:,} of {steps:,}" if steps else f"{step:,}"
-            evaluation = format_evaluation(last_eval) if last_eval else ""
+            evaluation = format_evaluation(last_eval, self._plan.held_out) if last_eval else ""
             parts = [
                 f"{step_text} steps{self._host_suffix}",
                 loss and f"train {loss}",
@@ -158,7 +158,7 @@ class ProgressBar:
             ]
             self.print_line(", ".join(filter(None, parts)))
             return
-        test_texts = [f"test {metric}" for metric in _format_test_metrics(last_eval)]
+        test_texts = [f"{self._plan.held_out} {metric}" for metric in _format_test_metrics(last_eval)]
         job_label = f"{self._plan.method_traits.method} x{self._workers}{self._host_suffix}"
         parts = [
             self._describe_time(now, steps_done),
@@ -239,9 +239,9 @@ def _format_loss(loss: float | None) -> str:
     return f"loss {number(loss, '.4f')}" if math.isfinite(loss) else "loss not finite"
 
 
-def format_evaluation(record: dict[str, Any]) -> str:
+def format_evaluation(record: dict[str, Any], split: str = "test") -> str:
     """Format an evaluation result from `metrics.jsonl`, for example as `test loss 0.1234, accuracy 95.00%`."""
-    return f"test {', '.join(_format_test_metrics(record))}"
+    return f"{split} {', '.join(_format_test_metrics(record))}"
 
 
 def _format_test_metrics(record: dict[str, Any]) -> list[str]:

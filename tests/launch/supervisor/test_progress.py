@@ -100,10 +100,11 @@ def test_progress_bar_keeps_minimum_width_and_drops_overflowing_metrics(columns,
     assert bar.count("█") == len(bar) // 2
 
 
-def test_an_earlier_evaluation_is_not_shown_as_the_current_one(job, capsys, monkeypatch):
+@pytest.mark.parametrize("split", ["test", "validation"])
+def test_an_evaluation_is_shown_with_its_split_and_step(split, job, capsys, monkeypatch):
     monkeypatch.setattr(progress, "_STATUS_LINE_INTERVAL_S", 0.0)
     monkeypatch.setattr(progress, "_REFRESH_INTERVAL_S", 0.0)
-    plan = make_plan(read_run_config("small.yaml", []), "never")
+    plan = make_plan(read_run_config("small.yaml", [f"data.held_out={split}"]), "never")
     plan.directory.path.mkdir(parents=True)
 
     def line_at(step, evaluated_at):
@@ -118,8 +119,8 @@ def test_an_earlier_evaluation_is_not_shown_as_the_current_one(job, capsys, monk
     try:
         with progress.ProgressBar(plan, directory) as shown:
             assert line_at(10, evaluated_at=0) == "10 of 60 steps"
-            assert line_at(30, evaluated_at=20) == "30 of 60 steps, test accuracy 50.00%, evaluated at step 20"
+            assert line_at(30, evaluated_at=20) == f"30 of 60 steps, {split} accuracy 50.00%, evaluated at step 20"
             assert line_at(60, evaluated_at=40) == "60 of 60 steps"
-            assert line_at(60, evaluated_at=60) == "60 of 60 steps, test accuracy 50.00%"
+            assert line_at(60, evaluated_at=60) == f"60 of 60 steps, {split} accuracy 50.00%"
     finally:
         directory.remove()
