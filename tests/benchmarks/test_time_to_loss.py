@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import sweep_file
+from benchmarks.time_to_loss import results, sweep_file
 from gosgd.launch.sweep.combinations import combinations
 
 COMPARISONS = """
@@ -104,3 +104,8 @@ def test_a_mistake_or_an_option_without_effect_is_reported_before_any_run(words,
         benchmark.main(words.split())
     assert ended.value.code == 2
     assert why in capfd.readouterr().err
+
+
+def test_the_page_shows_the_stored_result():
+    stored = json.loads((sweep_file.STUDY.parents[1] / "results/time_to_loss.json").read_text())
+    assert results.filled_page(stored["results"]) == results.PAGE.read_text()
