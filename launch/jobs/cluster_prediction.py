@@ -200,9 +200,13 @@ class _CommunicationDryRun(SynchronousClock):
             self.exchange(*traffic.senders_and_receivers(), nbytes)
             sent_bytes += self._bytes_by_card(*traffic.senders_and_receivers(), nbytes).sum(1)
 
+    def _push_bytes(self, options: GoSGDConfig) -> int:
+        flat, is_scaled = self._flat_params, self.model_bytes is not None
+        return options.message_bytes(flat.dimension, flat.vector.dtype, flat.dimension - flat.parameter_size, is_scaled)
+
     def predict_gossip(self, options: GoSGDConfig) -> Prediction:
         """Predict traffic and step time for asynchronous gossip, which skips messages when the network is saturated."""
-        nbytes = options.message_bytes(self._flat_params.dimension, self._flat_params.vector.dtype)
+        nbytes = self._push_bytes(options)
         push_rate = min(options.first_rho, len(self._ranks) - 1)
         broadcast_s = push_rate * self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
         step_s = float(1 / (1 / (self._mean_step_seconds() + broadcast_s)).mean())
@@ -224,7 +228,7 @@ class _CommunicationDryRun(SynchronousClock):
         flat, cluster = self._flat_params, self._cluster
         message_s = simulated_message_s(self.simulated_bytes(flat.vector.nbytes), options.blocks_of(flat.dimension))
         rho = min(best_rho(self._mean_step_seconds().tolist(), [message_s]), options.highest_rate(cluster.workers))
-        nbytes = self.simulated_bytes(options.message_bytes(flat.dimension, flat.vector.dtype))
+        nbytes = self.simulated_bytes(self._push_bytes(options))
         node_bytes, step_s, _ = self.predict_gossip(options.model_copy(update={"rho": rho}))
         if options.peers == "exponential" and self.has_links:
             _, inter_host_rho = split_rate(rho, math.inf, cluster.workers_per_node - 1)

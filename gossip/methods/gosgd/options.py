@@ -200,10 +200,14 @@ class GoSGDConfig(MethodConfig):
         """Return the maximum push rate, normally one message to every peer per step."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MAX_RHO)
 
-    def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
-        """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers."""
+    def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0, for_scaling: bool = False) -> int:
+        """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers.
+
+        See `VectorSpec.int8_bytes` for `for_scaling`.
+        """
         wire_dtype, num_blocks = WIRE_DTYPES[self.wire_dtype], self.blocks_of(dimension)
-        return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=num_blocks, buffers=buffers).message_bytes()
+        spec = VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=num_blocks, buffers=buffers)
+        return spec.message_bytes(for_scaling)
 
     def exchanges(self, workers: int) -> Schedule:
         """Describe gossip for mixing-matrix analysis, assuming that all workers have equal push-sum weights."""

@@ -9,6 +9,7 @@ import torch
 from support.simulated_jobs import IRREGULAR, command, outcome, train
 
 from gosgd.configs import load
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.cluster_prediction import predict
 from gosgd.launch.tools import cluster_view
@@ -62,6 +63,17 @@ def test_predicted_traffic_and_step_time_match_closed_form(case):
     run = load("job.yaml", [LINKS, *workers, f"exchange={exchange}"], RunConfig).config
     node_bytes, step_s, _ = predict(run, run.exchange, run.simulate, None)
     assert [5 * node_bytes / 1e6, 5 * step_s] == pytest.approx([copies, seconds])
+
+
+@pytest.mark.parametrize("buffers", [0, 1024])
+def test_predicted_int8_traffic_is_that_of_the_simulated_model(buffers):
+    exchange = "exchange={method: gosgd, rho: 0.1, wire_dtype: int8, blocks: 7}"
+    run = load("job.yaml", [LINKS, "run.workers=2", exchange], RunConfig).config
+    model = torch.nn.Linear(1024, 1, bias=False)
+    if buffers:
+        model.register_buffer("statistics", torch.zeros(buffers))
+    node_bytes, *_ = predict(run, run.exchange, run.simulate, FlatParameters(model))
+    assert node_bytes == pytest.approx(0.1e6 * (1024 / 4 + buffers) / (1024 + buffers), rel=0.04), "plus the scales"
 
 
 @pytest.mark.slow
