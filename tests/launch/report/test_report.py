@@ -95,7 +95,9 @@ def test_report_writes_self_contained_html_and_png_plots(finished, capsys, monke
     assert all((run / f"report-{name}.pdf").read_bytes().startswith(b"%PDF") for name in names)
     counted = [read_lines(path)[-1]["exchange"]["sent_bytes"] for path in run.glob("workers/*/metrics.jsonl")]
     (row,) = csv.DictReader((run / "report-runs.csv").read_text().splitlines())
-    assert float(row["sent_bytes_per_worker"]) == sum(counted) / 2 > 0
+    assert float(row["sent_bytes_per_worker"]) >= sum(counted) / 2 > 0, "workers still send after their last line"
+    summary = json.loads((run / "final/summary.json").read_text())
+    assert float(row["sent_bytes_per_worker"]) == summary["sent_bytes_per_worker"]
     assert "default-src 'none'" in text
     assert "<script" not in text
     summary = json.loads((run / "final/summary.json").read_text())
