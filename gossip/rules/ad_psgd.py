@@ -9,7 +9,7 @@ from gosgd.gossip.rules.peer_rule import PeerLink, PeerMessage, PeerRule
 
 
 class AdPsgd(PeerRule):
-    """Worker i sends its weights s to a random neighbour j, which replies with its weights r.
+    """AD-PSGD: worker i sends its weights s to a random neighbour j, which replies with its weights r.
 
         on the request:  x_j <- x_j + (s - r) / 2
         on the reply:    x_i <- x_i + (r - s) / 2
