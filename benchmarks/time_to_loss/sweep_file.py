@@ -38,7 +38,7 @@ ENGINES = {
     "persyn": "streamed PerSyn",
     "ddp": "DDP",
     "ddp_float32": "DDP",
-    "balanced_sync": "balanced_sync",
+    **dict.fromkeys(["balanced_sync", "balanced", "rebalanced"], "balanced_sync"),
     "one_worker": "one worker",
     "none": "no communication",
 }
@@ -50,7 +50,6 @@ REMOVED_SCENARIOS = dict.fromkeys(
 REMOVED_ENGINES = {
     "averager": "persyn is the same algorithm",
     "torchft": "it cannot run in simulated time; see benchmarks.headline",
-    **dict.fromkeys(["balanced", "rebalanced"], "balanced_sync is DDP with load balancing"),
     **dict.fromkeys(["powersgd", "isoloco"], "gosgd has no such method"),
 }
 KEYS = {
