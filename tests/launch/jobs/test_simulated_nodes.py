@@ -73,7 +73,8 @@ def test_predicted_int8_traffic_is_that_of_the_simulated_model(buffers):
     if buffers:
         model.register_buffer("statistics", torch.zeros(buffers))
     node_bytes, *_ = predict(run, run.exchange, run.simulate, FlatParameters(model))
-    assert node_bytes == pytest.approx(0.1e6 * (1024 / 4 + buffers) / (1024 + buffers), rel=0.04), "plus the scales"
+    scales = 1024 / 64
+    assert node_bytes == pytest.approx(0.1e6 * (1024 / 4 + scales + buffers) / (1024 + buffers), rel=0.005)
 
 
 @pytest.mark.slow
