@@ -110,6 +110,5 @@ def test_after_a_restart_the_report_has_the_whole_time_and_the_last_throughput(m
     assert (summary["steps_total"], samples) == pytest.approx((2 * STEPS, 2 * last_steps * BATCH_SIZE))
     (figure,) = figures("faults", Path("run"))
     (failures,) = (line for line in figure.axes[0].get_lines() if line.get_label() == "failure")
-    seconds, rank = failures.get_xydata()[0]
-    assert rank == 1
+    (seconds,) = (seconds for seconds, rank in failures.get_xydata() if rank == 1)  # rank 0 may fail as a result
     assert recorded(1, "train")[11] < run.began + seconds < recorded(1, "built")[-1]
