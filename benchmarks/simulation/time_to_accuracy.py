@@ -1,6 +1,6 @@
-"""Run the tuned sweep time_to_accuracy.yaml, and show its results by cluster.
+"""Run a tuned sweep on CIFAR-10 or MNIST, and show its results by cluster.
 
-    python -m benchmarks.simulation.time_to_accuracy --data-root data --out runs/time_to_accuracy --plot curves.png
+    python -m benchmarks.simulation.time_to_accuracy --dataset cifar10 --data-root data --plot curves.png
 
 The same command continues after an interruption.
 """
@@ -22,20 +22,17 @@ from benchmarks.papers.result_pages import spread
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
-from gosgd.launch.report.colors import group_color
-from gosgd.launch.report.curves import average_curves, cost_to_target, evaluation_curve
+from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.report.run_reader import RunData
 from gosgd.launch.sweep.comparison import read_runs
 
 STUDY = Path(__file__).with_suffix(".yaml")
+STUDIES = {"mnist": STUDY, "cifar10": STUDY.with_name("time_to_accuracy_cifar10.yaml")}
 CONTROLS = "controls"
-_QUICK = (
-    'variant="equal workers, GoSGD","controls, one worker"',
-    "data={name: digits, batch_size: 16}",
-    "seed=0",
-)
-_HEADER = ["method", "seconds to target", "local models", "final accuracy, %", "local models", "tuned values"]
+_QUICK_CLUSTERS = {"mnist": "one slow worker", "cifar10": "equal workers"}
+_README_CLUSTERS = ("random stragglers", "slow link")
+_HEADER = ["method", "seconds", "final accuracy, %", "tuned"]
 
 Results = dict[str, dict[str, SeedGroup]]
 """The test runs by cluster and method."""
@@ -43,10 +40,13 @@ Results = dict[str, dict[str, SeedGroup]]
 
 def run_study(args: Namespace) -> Results:
     """Train the missing runs with `gosgd sweep`, and read all of them."""
-    overrides = [*_QUICK] if args.quick else [f"data.root={args.data_root.resolve()}"]
+    overrides = [f"data.root={args.data_root.resolve()}"]
+    if args.quick:
+        variants = f'variant="{_QUICK_CLUSTERS[args.dataset]}, GoSGD","{CONTROLS}, one worker"'
+        overrides = [variants, "data={name: digits, batch_size: 16}", "optimizer.schedule.warmup=0", "seed=0"]
     if args.steps:
         overrides.append(f"train.steps={args.steps}")
-    command = [sys.executable, "-m", "gosgd", "sweep", str(STUDY), *overrides, "--out", str(args.out)]
+    command = [sys.executable, "-m", "gosgd", "sweep", str(STUDIES[args.dataset]), *overrides, "--out", str(args.out)]
     if (code := subprocess.run(command, stdout=sys.stderr).returncode) not in (DONE, FAILED):
         raise SystemExit(code)
     return read_study(args.out)
@@ -78,9 +78,9 @@ def measurements(group: SeedGroup) -> dict[str, Any]:
     return {
         "seeds": len(group.runs),
         "tuned": tuning.values,
+        "learning_rate": group.runs[0].config["optimizer.lr"],
         "seconds_to_target": seconds_to_target(group.finished),
-        "local_seconds_to_target": seconds_to_target(group.finished, "local_accuracy"),
-        **{key: tables.metric_values(group, key) for key in ("accuracy", "local_accuracy")},
+        "accuracy": tables.metric_values(group, "accuracy"),
     }
 
 
@@ -93,50 +93,44 @@ def mean_and_deviation(values: Sequence[float], seeds: int, factor: float = 1.0)
 
 
 def table_row(method: str, group: SeedGroup) -> list[str]:
-    """Return the cells under `_HEADER`. Those of the local models are empty if they were not evaluated."""
-    measured = measurements(group)
-    cells = [method]
-    for key, factor in (("seconds_to_target", 1), ("accuracy", 100)):
-        local = mean_and_deviation(measured[f"local_{key}"], len(group.runs), factor)
-        cells += [
-            mean_and_deviation(measured[key], len(group.runs), factor),
-            local if measured["local_accuracy"] else "",
-        ]
-    return [*cells, ", ".join(f"{key.rpartition('.')[2]} {value:g}" for key, value in measured["tuned"].items())]
+    """Return the cells under `_HEADER`. A dagger marks a tuned value at the edge of its grid."""
+    seeds, tuning = len(group.runs), group.runs[0].tuning
+    values = {"optimizer.lr": group.runs[0].config["optimizer.lr"]} | tuning.values
+    tuned = [f"{key.rpartition('.')[2]} {value:g}{'†' * (key in tuning.edges)}" for key, value in values.items()]
+    return [
+        method,
+        mean_and_deviation(seconds_to_target(group.finished), seeds),
+        mean_and_deviation(tables.metric_values(group, "accuracy"), seeds, factor=100),
+        ", ".join(tuned),
+    ]
 
 
 def plot(results: Results, clusters: Sequence[str], path: Path) -> None:
-    """Draw the mean test accuracy over simulated time in each cluster, with the controls."""
-    columns = 2 if len(clusters) <= 2 else 3
-    rows = math.ceil(len(clusters) / columns)
-    figure = load_pyplot("--plot").figure(figsize=(5.4 * columns, 4 * rows), layout="constrained")
-    colors: dict[str, str] = {}
-    for index, cluster in enumerate(clusters):
-        axis = figure.add_subplot(rows, columns, index + 1)
-        for method, group in (results[cluster] | results[CONTROLS]).items():
-            curves = [curve for run in group.finished if (curve := evaluation_curve(run, "test_accuracy"))]
-            if not curves:
-                continue
-            if method in results[CONTROLS]:
-                style = {"color": "grey", "linestyle": ":" if method == "one worker" else "--"}
-            else:
-                style = {"color": colors.setdefault(method.removeprefix("hierarchical "), group_color(len(colors)))}
-            mean = average_curves(curves, are_complete=True).mean
+    """Draw the sweep's learning curves in one panel per cluster. A method has the same colour in all panels."""
+    pyplot = load_pyplot("--plot")
+    from gosgd.launch.report.group_charts import draw_over_time  # needs matplotlib
+
+    panels = {cluster: results[cluster] | results[CONTROLS] for cluster in clusters}
+    methods = list(dict.fromkeys(method for groups in panels.values() for method in groups))
+    rows = math.ceil(len(panels) / 2)
+    figure = pyplot.figure(figsize=(11, 5 * rows), layout="constrained")
+    for index, (cluster, groups) in enumerate(panels.items(), 1):
+        axis = figure.add_subplot(rows, 2, index, title=cluster, xscale="log")
+        labelled = []
+        for method, group in groups.items():
             seconds = mean_and_deviation(seconds_to_target(group.finished), len(group.runs))
-            axis.plot(mean.seconds, 100 * mean.values, label=f"{method}: {seconds}", **style)
-        target = group.runs[0].target
-        assert target is not None
-        axis.axhline(100 * target.value, color="black", linewidth=0.5)
-        axis.set(title=cluster, xlabel="simulated seconds", ylabel="test accuracy, %", xlim=(0, 55), ylim=(80, 96))
-        axis.spines[["top", "right"]].set_visible(False)
-        axis.legend(title=f"seconds to {target.value:.0%}", loc="lower right", fontsize=8.5)
+            labelled.append(replace(group, number=methods.index(method), label=f"{method}: {seconds}"))
+        draw_over_time(axis, labelled, "accuracy")
+        axis.get_legend().set_title("seconds to the target")
+        axis.xaxis.set_major_formatter("{x:g}")
     figure.savefig(path, dpi=100)
 
 
 def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("simulation.time_to_accuracy", __doc__)
     add = command.add_argument
-    add("--data-root", type=Path, default=Path("data"), help="folder with MNIST")
+    add("--dataset", choices=STUDIES, default="mnist", help="which study to run")
+    add("--data-root", type=Path, default=Path("data"), help="folder with the data set")
     add("--out", type=Path, default=Path("runs/time_to_accuracy"), help="folder of the sweep")
     add("--steps", type=command_line.COUNT, help="local steps of each worker, in place of the study's")
     add("--plot", type=command_line.output, metavar="FILE", help="draw the learning curves of all clusters")
@@ -147,10 +141,11 @@ def main(arguments: list[str] | None = None) -> None:
     for cluster, methods in results.items():
         print(f"\n{cluster}\n\n{report.grid(_HEADER, [table_row(*method) for method in methods.items()])}")
         records += [{"cluster": cluster, "method": name} | measurements(group) for name, group in methods.items()]
+    clusters = [cluster for cluster in results if cluster != CONTROLS]
     if args.plot:
-        plot(results, [cluster for cluster in results if cluster != CONTROLS], args.plot)
+        plot(results, clusters, args.plot)
     if args.readme_plot:
-        plot(results, ["random stragglers", "slower link and stragglers"], args.readme_plot)
+        plot(results, [cluster for cluster in clusters if cluster in _README_CLUSTERS] or clusters, args.readme_plot)
     report.finish(args, machine, records)
 
 

@@ -130,6 +130,16 @@ def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
                 yield f"{row.title} by {column.title}", figure
 
 
+def draw_over_time(axis: Axes, groups: Sequence[SeedGroup], metric: str) -> None:
+    """Draw a held-out metric over time and its legend, in one subplot of the caller's figure."""
+    row = _metric_row(groups, f"{evaluation_split(groups)} {metric}", evaluation_curve, f"test_{metric}")
+    (column,) = (column for column in _x_axis_columns(groups) if column.field == "seconds")
+    _draw_row([axis], [column], row, groups)
+    _label_column(axis, column, [row])
+    handles = [Line2D([], [], label=_legend_label(group), **_line_style(group.number)) for group in groups]
+    axis.legend(handles=handles, loc="upper center", bbox_to_anchor=(0.5, -0.15), ncols=2, fontsize=9, frameon=False)
+
+
 def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
     return tables.task_columns(groups, 2) if any(len(group.finished) > 1 for group in groups) else []
 

@@ -10,7 +10,7 @@ FAST_LINK = 1.5
 VERY_SLOW_LINK = 0.1
 """Model copies per step. It lies between the links on which gossip (0.125) and `async_diloco` (0.03) were studied."""
 MOST_DILOCO_HOSTS = 16
-"""The largest measured job. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks."""
+"""An estimate. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks with their number."""
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
 
@@ -57,26 +57,31 @@ RULES = [
         "a fast network and random stragglers",
         "`exchange: {method: gosgd, rho: auto}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[Ties with Downpour]({_STUDY}#random-stragglers), and needs no server",
+        f"[Twice as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
     ),
     Recommendation(
-        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
+        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step) and equally fast workers",
+        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`, with N = 2 / copies per step, rounded",
+        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
+        f"[Faster than GoSGD]({_STUDY}#slow-link)",
+    ),
+    Recommendation(
+        "a slow network and random stragglers",
         "`exchange: {method: gosgd, rho: auto}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Ties with streamed PerSyn]({_STUDY}#slow-link), and"
-        f" [wins with stragglers]({_STUDY}#slower-link-and-stragglers)",
+        f"[About as fast as streamed PerSyn]({_STUDY}#slow-link-and-stragglers), with no period or overlap to tune",
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
         lambda cluster: cluster.has_very_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
-        f"[Lower loss than GoSGD]({_LANGUAGE_MODEL}) on a language model, with one seed",
+        f"[Faster than GoSGD and blocking DiLoCo]({_LANGUAGE_MODEL}) on a language model with four workers",
     ),
     Recommendation(
         f"a very slow network and more than {MOST_DILOCO_HOSTS} hosts",
         "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
         lambda cluster: cluster.has_very_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
-        f"Not measured; extrapolated from [up to {MOST_DILOCO_HOSTS} workers]({_LANGUAGE_MODEL})",
+        "Not measured; the traffic of each host grows with the job for `async_diloco`, but not for GoSGD",
     ),
     Recommendation(
         "a slow or very slow network and N identical GPUs per host",

@@ -35,8 +35,11 @@ def test_repeats_in_simulated_time_have_one_result(tmp_path):
     assert results_of("repeats", tmp_path)["gosgd"][0] == 1
 
 
-def test_each_method_is_tuned_and_then_tested(tmp_path):
-    found = results_of("time_to_accuracy", tmp_path, "--out", tmp_path / "runs", "--plot", tmp_path / "curves.png")
+@pytest.mark.parametrize("options", [[], ["--dataset", "cifar10"]], ids=["mnist", "cifar10"])
+def test_each_method_is_tuned_and_then_tested(options, tmp_path):
+    plot = tmp_path / "curves.png"
+    found = results_of("time_to_accuracy", tmp_path, *options, "--out", tmp_path / "runs", "--plot", plot)
+    assert plot.read_bytes().startswith(b"\x89PNG")
     assert [(row["method"], len(row["accuracy"])) for row in found] == [("GoSGD", 1), ("one worker", 1)]
 
 

@@ -1,0 +1,90 @@
+# The CIFAR-10 study of docs/results/time_to_accuracy.md: gosgd sweep time_to_accuracy_cifar10.yaml data.root=DIR
+# A variant is named "cluster, method".
+name: cifar10
+data: {name: cifar10, batch_size: 16, balanced: true, augment: {crop: 28, flip: true}, eval_batch_size: 100}
+model: {name: cnn, filters: [16, 16, 32], hidden: [64], normalization: batch}
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, schedule: {name: cosine, warmup: 32}}
+train: {steps: 512, channels_last: true}
+run: {workers: 8, log_every: 64, eval_every: 16, eval_samples: 2000, tensorboard: false}
+simulate: {step_time: 100ms, model_size: 100MB, bandwidth: 400Gbit/s, latency: 50us}
+target: accuracy=0.55
+tune:
+  seed: [100]
+  optimizer.lr: [0.025, 0.05, 0.1]
+sweep:
+  seed: [0, 1, 2]
+
+variants:
+  # Sending is nearly free here, so every method exchanges after every step.
+  equal workers, GoSGD:
+    exchange: &gosgd {method: gosgd, rho: auto}
+    tune: &extended_up {optimizer.lr: [0.025, 0.05, 0.1, 0.2]}
+  equal workers, DDP:
+    exchange: &ddp {method: fully_sync}
+    tune: &high {optimizer.lr: [0.05, 0.1, 0.2]}
+  equal workers, PerSyn:
+    exchange: &persyn {method: persyn, tau: 1, blocks: "${exchange.tau}", overlap_steps: "${exchange.tau}"}
+    tune: *extended_up
+  equal workers, one-peer gossip:
+    exchange: &one_peer
+      {method: matrix, schedule: one_peer_exponential, tau: 1, blocks: "${exchange.tau}", overlap_steps: "${exchange.tau}"}
+  equal workers, AD-PSGD:
+    exchange: &ad_psgd {method: p2p}
+    tune: *high
+  equal workers, Downpour:
+    exchange: &downpour {method: downpour, n_push: 1, n_fetch: 1}
+    tune: {optimizer.lr: [0.00625, 0.0125, 0.025]}  # the server sums the updates of eight workers
+  equal workers, EASGD:
+    exchange: &easgd {method: easgd, mode: async, tau: 1}
+
+  # Each method keeps the learning rate that it has selected above.
+  random stragglers, GoSGD:
+    simulate: &stragglers {jitter: 0.7}
+    exchange: *gosgd
+    optimizer: {lr: 0.1}
+    tune: &fixed {optimizer.lr: null}
+  random stragglers, DDP: {simulate: *stragglers, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
+  random stragglers, PerSyn:
+    simulate: *stragglers
+    exchange: *persyn
+    optimizer: {lr: 0.1}
+    tune: &periods {optimizer.lr: null, exchange.tau: [1, 2, 4]}
+  random stragglers, one-peer gossip: {simulate: *stragglers, exchange: *one_peer, optimizer: {lr: 0.05}, tune: *periods}
+  random stragglers, AD-PSGD: {simulate: *stragglers, exchange: *ad_psgd, optimizer: {lr: 0.1}, tune: *fixed}
+  random stragglers, Downpour: {simulate: *stragglers, exchange: *downpour, optimizer: {lr: 0.0125}, tune: *fixed}
+  random stragglers, EASGD: {simulate: *stragglers, exchange: *easgd, optimizer: {lr: 0.05}, tune: *fixed}
+
+  slow link, GoSGD:
+    simulate: &slow {bandwidth: 1Gbit/s}
+    exchange: *gosgd
+    tune: &extended_down {optimizer.lr: [0.0125, 0.025, 0.05, 0.1]}
+  # DDP's weights do not depend on the cluster, so its best learning rate does not either.
+  slow link, DDP: {simulate: *slow, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
+  # These two periods fill the link: a copy takes 8 steps, and an all-reduce 14.
+  slow link, PerSyn:
+    simulate: *slow
+    exchange: &slow_persyn {method: persyn, tau: 14, blocks: 14, overlap_steps: 1}
+  slow link, one-peer gossip:
+    simulate: *slow
+    exchange: &slow_one_peer {method: matrix, schedule: one_peer_exponential, tau: 8, blocks: 8, overlap_steps: 1}
+    tune: *extended_down
+  slow link, AD-PSGD: {simulate: *slow, exchange: *ad_psgd, tune: *extended_down}
+
+  slow link and stragglers, GoSGD: {simulate: &both {bandwidth: 1Gbit/s, jitter: 0.7}, exchange: *gosgd}
+  slow link and stragglers, DDP: {simulate: *both, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
+  slow link and stragglers, PerSyn:
+    simulate: *both
+    exchange: *slow_persyn
+    tune: &overlaps {optimizer.lr: [0.025, 0.05], exchange.overlap_steps: [1, 2, 4, 8]}
+  slow link and stragglers, one-peer gossip: {simulate: *both, exchange: *slow_one_peer, tune: *overlaps}
+  slow link and stragglers, AD-PSGD: {simulate: *both, exchange: *ad_psgd, tune: *extended_down}
+
+  controls, one worker:
+    exchange: &none {method: none}
+    train: {steps: 2048}  # 512 steps end far below the target
+    run: {workers: 1, eval_every: 64}
+    tune: {optimizer.lr: [0.00625, 0.0125, 0.025, 0.05]}
+  controls, no communication:
+    exchange: *none
+    run: {eval_every: 64}
+    tune: {optimizer.lr: [0.0015625, 0.003125, 0.00625, 0.0125]}
