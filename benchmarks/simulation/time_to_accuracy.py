@@ -84,24 +84,32 @@ def measurements(group: SeedGroup) -> dict[str, Any]:
     }
 
 
-def mean_and_deviation(values: Sequence[float], seeds: int, factor: float = 1.0) -> str:
+def mean_and_deviation(values: Sequence[float], seeds: int, factor: float = 1.0, digits: int = 1) -> str:
     """Format the values of the seeds that have one."""
     if not values:
         return "not reached"
-    text = spread([factor * value for value in values], digits=1)
+    text = spread([factor * value for value in values], digits=digits)
     return text if len(values) == seeds else f"{text} ({len(values)} of {seeds} seeds)"
 
 
+def tuned_values(values: dict[str, float], at_grid_edge: Sequence[str]) -> str:
+    """Format hyperparameters by their short names, with a dagger for those at the edge of their grid."""
+    cells = []
+    for key, value in values.items():
+        mark = "†" if key in at_grid_edge else ""
+        cells.append(f"{key.rpartition('.')[2]} {value:g}{mark}")
+    return ", ".join(cells)
+
+
 def table_row(method: str, group: SeedGroup) -> list[str]:
-    """Return the cells under `_HEADER`. A dagger marks a tuned value at the edge of its grid."""
+    """Return the cells under `_HEADER`."""
     seeds, tuning = len(group.runs), group.runs[0].tuning
     values = {"optimizer.lr": group.runs[0].config["optimizer.lr"]} | tuning.values
-    tuned = [f"{key.rpartition('.')[2]} {value:g}{'†' * (key in tuning.edges)}" for key, value in values.items()]
     return [
         method,
         mean_and_deviation(seconds_to_target(group.finished), seeds),
         mean_and_deviation(tables.metric_values(group, "accuracy"), seeds, factor=100),
-        ", ".join(tuned),
+        tuned_values(values, tuning.edges),
     ]
 
 

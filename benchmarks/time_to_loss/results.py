@@ -9,6 +9,7 @@ from typing import Any
 
 from benchmarks.common import report
 from benchmarks.papers.result_pages import spread
+from benchmarks.simulation.time_to_accuracy import mean_and_deviation, tuned_values
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
 from gosgd.launch.report.groups import SeedGroup
@@ -46,16 +47,11 @@ def filled_page(records: Sequence[dict[str, Any]]) -> str:
 def _row(variant: dict[str, Any]) -> list[str]:
     runs = variant["runs"]
     times = [run[_TIME] for run in runs if isinstance(run[_TIME], float)]
-    seconds = spread(times, digits=0) or "not reached"
-    if 0 < len(times) < len(runs):
-        seconds += f" ({len(times)} of {len(runs)} seeds)"
-    tuned = [
-        f"{key.rpartition('.')[2]} {value:g}{'†' if key in variant['at_grid_edge'] else ''}"
-        for key, value in variant["tuned"].items()
-    ]
+    seconds = mean_and_deviation(times, len(runs), digits=0)
+    tuned = tuned_values(variant["tuned"], variant["at_grid_edge"])
     duration = statistics.fmean(run["simulated_seconds"] for run in runs)
     loss = spread([run["loss"] for run in runs], digits=3)
-    return [variant["method"], seconds, loss, f"{duration:.0f}", ", ".join(tuned)]
+    return [variant["method"], seconds, loss, f"{duration:.0f}", tuned]
 
 
 def save_plot(groups: Sequence[SeedGroup], path: Path) -> None:
