@@ -80,7 +80,8 @@ def measurements(group: SeedGroup) -> dict[str, Any]:
         "tuned": tuning.values,
         "learning_rate": group.runs[0].config["optimizer.lr"],
         "seconds_to_target": seconds_to_target(group.finished),
-        "accuracy": tables.metric_values(group, "accuracy"),
+        "local_seconds_to_target": seconds_to_target(group.finished, "local_accuracy"),
+        **{key: tables.metric_values(group, key) for key in ("accuracy", "local_accuracy")},
     }
 
 
