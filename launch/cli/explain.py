@@ -252,10 +252,16 @@ def _method_row(
 
 def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat: FlatParameters) -> float:
     from gosgd.gossip.communication_matrices import Mix, messages
+    from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
+    from gosgd.gossip.methods.gosgd.options import GoSGDConfig
     from gosgd.gossip.methods.matrix.options import MatrixConfig
     from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
 
-    nbytes = messages(schedule, workers) * config.message_bytes(flat.dimension, flat.vector.dtype)
+    if isinstance(config, GoSGDConfig | AsyncDiLoCoConfig):  # they quantize parameters, but not buffers
+        message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype, flat.dimension - flat.parameter_size)
+    else:
+        message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype)
+    nbytes = messages(schedule, workers) * message_bytes
     if isinstance(config, MatrixConfig):  # its all-reduce sums 16-bit weights in float32
         for rate, op in (move for rule in schedule for move in rule.moves()):
             if isinstance(op, Mix):

@@ -120,6 +120,20 @@ def test_the_bytes_of_an_all_reduce_of_16_bit_weights_are_those_of_its_float32_s
     assert found["this"]["bytes"] == 1.5 * 4 * 640
 
 
+@pytest.mark.parametrize("exchange", ["{method: gosgd, wire_dtype: int8}", "{method: async_diloco}"])
+def test_buffers_are_not_quantized(explain, job, exchange):
+    (job / "buffered.py").write_text(
+        "import torch\n\nclass Net(torch.nn.Linear):\n"
+        "    def __init__(self, size):\n        super().__init__(64, 10, bias=False)\n"
+        "        self.register_buffer('table', torch.zeros(size))\n"
+        "    def forward(self, x):\n        return super().forward(x.flatten(1))\n"
+    )
+    small, large = (
+        explain(f"model={{name: 'buffered:Net', size: {size}}}", f"exchange={exchange}")["this"] for size in (64, 8256)
+    )
+    assert large["bytes"] - small["bytes"] == pytest.approx(small["messages"] * 4 * 8192)
+
+
 @pytest.mark.parametrize(("override", "copies"), [("seed=0", 1), ("run.eval_every=0", 0), ("simulate=null", 0)])
 def test_a_simulated_asynchronous_worker_keeps_its_weights_from_before_the_step(explain, override, copies):
     assert explain("exchange={method: gosgd}", override)["memory"].get("simulation", 0) == copies * WEIGHTS
