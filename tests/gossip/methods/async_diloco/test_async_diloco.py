@@ -138,18 +138,20 @@ def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
 
 @pytest.mark.slow
 def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch):
+    # Both buffers get the proportions of a large model. A small model's slots would overflow a large model's log.
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
+    monkeypatch.setattr("gosgd.gossip.methods.async_diloco.options._SMALL_SLOT_BYTES", 0)
     size = 8 * SIZE
 
     def train(job):
         exchange = started(job, size, joins_after=30)
         waited_s = job.clock.now() - 30
-        drift(exchange, 0 if job.rank == 3 else 115)
+        drift(exchange, 0 if job.rank == 3 else 140)
         exchange.abandon()
         return waited_s
 
-    links = [bandwidth(0.025 * 4 * size)] * 3 + [None]  # only the senders' links are saturated
-    assert 40 < run_workers(3, train, joining=1, bandwidth=links)[3] < 80, "one copy alone takes 40 s"
+    waited_s = run_workers(3, train, joining=1, bandwidth=bandwidth(0.025 * 4 * size))[3]
+    assert 40 < waited_s < 100, "one copy takes 40 s alone, and about twice as long beside the updates"
 
 
 @pytest.mark.slow
