@@ -42,6 +42,8 @@ jobs:
       options: --privileged --init --shm-size=4g
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # two tests run a released benchmark
       - run: .ci/install-programs
       - run: make ci-packages
       - run: make ${{ matrix.target }}

@@ -2,6 +2,9 @@
 
 Options that you leave out keep the values of that file. The same command continues after an interruption.
 docs/results/language_model.md has the results and the method.
+
+Commands of release 0.8.0 that a sweep cannot express, such as --engines torchft or --scenarios killed, run and measure
+that release. They need a clone with the git history.
 """
 
 from __future__ import annotations
@@ -17,8 +20,8 @@ import yaml
 
 from benchmarks.common import command_line, report
 from benchmarks.common.command_line import COUNT, above_zero, output, some_of
-from benchmarks.time_to_loss import earlier_files, results, sweep_file
-from benchmarks.time_to_loss.sweep_file import ENGINES, KEYS, REMOVED_ENGINES, REMOVED_SCENARIOS, SCENARIOS
+from benchmarks.time_to_loss import released_version, results, sweep_file
+from benchmarks.time_to_loss.sweep_file import ENGINES, KEYS, SCENARIOS
 from gosgd.launch.argument_parser import Parser
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
@@ -28,6 +31,7 @@ from gosgd.launch.sweep.folder import SweepFolder, is_sweep
 from gosgd.utils.errors import UserError
 
 _QUICK = {"layers": 1, "width": 16, "context": 8, "warmup": 2, "test_tokens": 256, "steps": 12, "seeds": "0"}
+_DEFAULT_FOLDER = Path("runs/language_model-sweep")
 _REPORT_OPTIONS = ("phase", "out", "results", "json", "plot", "page")
 
 
@@ -41,15 +45,14 @@ def _options(text: str) -> dict[str, Any]:
 def _parser() -> Parser:
     parser = command_line.parser("time_to_loss", __doc__)
     folder = parser.add_mutually_exclusive_group()
-    folder.add_argument("--out", type=Path, default=Path("runs/language_model-sweep"), help="folder of the sweep")
+    folder.add_argument("--out", type=Path, help=f"folder of the sweep; by default {_DEFAULT_FOLDER}")
     folder.add_argument("--results", type=output, metavar="FILE.jsonl", help="short for --out FILE-sweep")
     add = parser.add_argument
     add("--plot", type=output, metavar="FILE.png", help="plot the test loss over time")
     add("--page", action="store_true", help="update the table of docs/results/language_model.md; needs --json")
     add("--phase", choices=["tune", "measure", "report"], help="report: only read a finished sweep")
-    add("--comparisons", type=Path, metavar="FILE.yaml", help="settings in the format of 0.8.0; prefer a sweep file")
-    add("--scenarios", type=some_of([*SCENARIOS, *REMOVED_SCENARIOS]), help=f"some of {', '.join(SCENARIOS)}")
-    add("--engines", type=some_of([*ENGINES, *REMOVED_ENGINES]), help=f"some of {', '.join(ENGINES)}")
+    add("--scenarios", type=some_of([*SCENARIOS, *released_version.SCENARIOS]), help=f"some of {', '.join(SCENARIOS)}")
+    add("--engines", type=some_of([*ENGINES, *released_version.ENGINES]), help=f"some of {', '.join(ENGINES)}")
     add("--optimizer", choices=["muon", "adamw"], help="the inner optimizer")
     add("--seeds", type=command_line.wholes(0), help="seeds of the test runs")
     add("--target", type=above_zero, metavar="LOSS", help="the study's target suits only its own text and sizes")
@@ -60,7 +63,8 @@ def _parser() -> Parser:
     add("--gosgd-options", type=_options, metavar="JSON", help="additional options of GoSGD")
     grids = "--lrs", "--periods", "--rates", "--link-rates", "--wire-dtype"
     command_line.ignore_options(parser, *grids, reason=f"{sweep_file.STUDY.name} lists the settings")
-    command_line.ignore_options(parser, "--longest", "--attempts", reason="--steps fixes the training duration")
+    for option, kind in {"--comparisons": Path, "--longest": above_zero, "--attempts": COUNT}.items():
+        add(option, type=kind, help=argparse.SUPPRESS)  # see released_version.py
     return parser
 
 
@@ -68,10 +72,7 @@ def write_sweep(args: argparse.Namespace) -> Path:
     """Write the sweep file that the options describe, next to the sweep's folder."""
     if args.quick:
         vars(args).update({name: value for name, value in _QUICK.items() if getattr(args, name) is None})
-    with_variants = earlier_files.listed_variants if args.comparisons else sweep_file.select_variants
-    study = with_variants(sweep_file.read_study(args), args)
-    if not study["variants"]:
-        raise UserError("got nothing to run, expected one of the --engines and --scenarios that --help lists")
+    study = sweep_file.select_variants(sweep_file.read_study(args), args)
     path = Path(f"{args.out.resolve()}.generated.yaml")
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(yaml.safe_dump(study, sort_keys=False))
@@ -79,8 +80,6 @@ def write_sweep(args: argparse.Namespace) -> Path:
 
 
 def _train(args: argparse.Namespace) -> None:
-    if args.phase == "measure":
-        report.progress("--phase measure: all runs are simulated; benchmarks.simulation.fidelity has real ones")
     if args.results:
         report.progress(f"--results: the runs are kept in {args.out}, and {args.results} is neither read nor written")
     parallel = [f"--parallel={args.side_by_side}"] if args.side_by_side else []
@@ -91,12 +90,7 @@ def _train(args: argparse.Namespace) -> None:
 
 def _report(args: argparse.Namespace, machine: dict[str, Any]) -> None:
     if not is_sweep(args.out):
-        if not (args.results and args.results.exists()):
-            raise UserError(f"found no measured run in {args.out}; give the --out or --results of the measurement")
-        print(earlier_files.stored_runs_table(args.results))
-        if args.json or args.plot:
-            raise UserError("got runs of an earlier release, expected a sweep for --json and --plot; omit --phase")
-        return
+        raise UserError(f"found no measured run in {args.out}; give the --out or --results of the measurement")
     runs = read_runs([args.out])
     problems = [f"{run.name} is {run.state}" for run in runs if run.state != "finished"]
     problems += SweepFolder(args.out).tuning_failures
@@ -117,9 +111,13 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the benchmark and report its results."""
     parser = _parser()
     args, machine = command_line.begin(parser, arguments)
-    if args.results:
-        args.out = args.results.with_name(f"{args.results.stem}-sweep")
+    folder = args.results.with_name(f"{args.results.stem}-sweep") if args.results else args.out or _DEFAULT_FOLDER
     with command_line.mistakes(parser):
+        if parts := released_version.needed_by(args, folder):
+            print(f"Measuring gosgd {released_version.RELEASE}, not this version, for {', '.join(parts)}", flush=True)
+            released_version.run(args)
+            return
+        args.out = folder
         if args.page and args.json is None:
             raise UserError("got --page without --json, expected both: the table of the page is that of the file")
         if args.plot:

@@ -38,20 +38,11 @@ ENGINES = {
     "persyn": "streamed PerSyn",
     "ddp": "DDP",
     "ddp_float32": "DDP",
-    **dict.fromkeys(["balanced_sync", "balanced", "rebalanced"], "balanced_sync"),
+    "balanced_sync": "balanced_sync",
     "one_worker": "one worker",
     "none": "no communication",
 }
 """The variant that each name of --engines selects."""
-REMOVED_SCENARIOS = dict.fromkeys(
-    ["changing", "killed", "far_apart", "changing_killed"],
-    "simulated time has no timed kills or speed changes; benchmarks.headline runs real jobs with kills",
-)
-REMOVED_ENGINES = {
-    "averager": "persyn is the same algorithm",
-    "torchft": "it cannot run in simulated time; see benchmarks.headline",
-    **dict.fromkeys(["powersgd", "isoloco"], "gosgd has no such method"),
-}
 KEYS = {
     "text": "data.path",
     "layers": "model.layers",
@@ -65,13 +56,6 @@ KEYS = {
 """The configuration key that each option sets."""
 _ADAMW_LR_FACTOR = 0.25
 """The study's learning rates are for Muon, which needs higher ones."""
-
-
-def is_available(name: str) -> bool:
-    """Return whether a scenario or an engine can run. If not, print why."""
-    if reason := (REMOVED_SCENARIOS | REMOVED_ENGINES).get(name):
-        report.progress(f"{name}: ignored, because {reason}")
-    return reason is None
 
 
 def read_study(args: Namespace) -> Settings:
@@ -92,10 +76,10 @@ def read_study(args: Namespace) -> Settings:
     return study
 
 
-def variant_of(study: Settings, name: str, scenario: str, optimizer: str | None, workers: int) -> Settings:
+def _variant(study: Settings, name: str, scenario: str, optimizer: str | None) -> Settings:
     """Return a variant of the study on the cluster of a scenario."""
     variant = study["variants"].get(name, {"exchange": {"method": name}})
-    variant = merge_settings({"run": {"workers": workers}, "tune": study["tune"]}, variant)
+    variant = merge_settings({"run": {"workers": study["run"]["workers"]}, "tune": study["tune"]}, variant)
     if scenario != STUDY_SCENARIO:  # a sweep rejects equal configurations, as one worker has in two scenarios
         variant["name"] = scenario
     if optimizer == "adamw":
@@ -118,13 +102,13 @@ def select_variants(study: Settings, args: Namespace) -> Settings:
     """Return the sweep with a variant for each selected scenario and engine."""
     names = list(study["variants"])
     if args.engines:
-        names = [ENGINES[engine] for engine in args.engines.split(",") if is_available(engine)]
+        names = [ENGINES[engine] for engine in args.engines.split(",")]
     variants = {}
-    for scenario in filter(is_available, (args.scenarios or STUDY_SCENARIO).split(",")):
+    for scenario in (args.scenarios or STUDY_SCENARIO).split(","):
         prefix = ""
         if scenario != STUDY_SCENARIO:
             prefix = f"{scenario}, "
             report.progress(f"{scenario}: DiLoCo and PerSyn keep the periods that suit {STUDY_SCENARIO}")
         for name in names:
-            variants[prefix + name] = variant_of(study, name, scenario, args.optimizer, study["run"]["workers"])
+            variants[prefix + name] = _variant(study, name, scenario, args.optimizer)
     return study | {"variants": variants}

@@ -2,23 +2,18 @@
 
 import json
 import math
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import results, sweep_file
+from benchmarks.time_to_loss import released_version, results, sweep_file
 from gosgd.launch.sweep.combinations import combinations
 
 COMPARISONS = """
-- table: times
-  optimizer: adamw
-  scenario: slow_link
-  workers: 2
-  engines:
-    powersgd: [{lr: 0.004, rank: 1, accumulation: 2}]
-    diloco: [{lr: 0.004, period: 4, fragments: 2, outer_lr: 0.8, outer_momentum: 0.5, length: 2}]
-  real: [diloco]
+- {table: target, optimizer: adamw, engines: {ddp: [{lr: 0.004}]}}
+- {table: times, optimizer: adamw, scenario: killed, engines: {torchft: [{lr: 0.004, time_limit_steps: 2}]}}
 """
 
 
@@ -27,8 +22,14 @@ def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture
+def git_history():
+    if subprocess.run(["git", "cat-file", "-e", released_version.COMMIT], cwd=released_version.CHECKOUT).returncode:
+        pytest.skip("the checkout lacks the git history")
+
+
 def planned(words):
-    return combinations(str(benchmark.write_sweep(benchmark._parser().parse_args(words.split()))), [])
+    return combinations(str(benchmark.write_sweep(benchmark._parser().parse_args(["--out=runs", *words.split()]))), [])
 
 
 @pytest.mark.slow
@@ -61,28 +62,35 @@ def test_a_variant_may_be_the_same_in_two_scenarios():
 
 
 @pytest.mark.slow
-def test_an_earlier_comparisons_file_trains_and_is_reported_again(capfd):
+def test_a_sweep_trains_and_is_reported_again():
     Path("text").write_text("to be or not to be, that is the question " * 100)
-    Path("old.yaml").write_text(COMPARISONS)
-    benchmark.main(["--quick", "--text=text", "--comparisons=old.yaml", "--results=runs.jsonl", "--json=a.json"])
-    assert "powersgd: ignored, because" in capfd.readouterr().err
+    benchmark.main(["--quick", "--text=text", "--engines=one_worker", "--results=runs.jsonl", "--json=a.json"])
     (record,) = json.loads(Path("a.json").read_text())["results"]
     (run,) = record["runs"]
     assert run["loss"] < math.log(256) - 0.1
-    assert run["simulated_seconds"] == pytest.approx(24 + 6 * 0.25 / 0.03, rel=0.05), "six 8-bit all-reduces"
+    assert run["simulated_seconds"] == 12
 
     benchmark.main(["--phase=report", "--results=runs.jsonl", "--json=b.json", "--plot=loss.png"])
     assert json.loads(Path("b.json").read_text())["results"] == [record]
     assert Path("loss.png").stat().st_size > 0
 
 
-def test_saved_runs_of_an_earlier_release_are_listed(capsys):
-    trial = {"task": {"width": 64, "sequences": 32}, "scenario": "equal", "optimizer": "muon", "engine": "ddp"}
-    trial |= {"lr": 0.004, "options": {}, "steps": 1000, "workers": 4, "seed": 0, "real": False}
-    lines = [{"machine": {}}, {"trial": trial, "outcome": {"loss": 1.6678, "seconds": 200.0}}]
-    Path("runs.jsonl").write_text("\n".join(map(json.dumps, lines)))
-    benchmark.main(["--phase=report", "--results=runs.jsonl"])
-    assert capsys.readouterr().out.split()[-2:] == ["1.668", "200.0"]
+@pytest.mark.slow
+def test_a_released_command_that_no_sweep_can_express_runs_the_release(git_history, capfd):
+    Path("text").write_text("to be or not to be, that is the question " * 100)
+    Path("old.yaml").write_text(COMPARISONS)
+    benchmark.main(["--quick", "--text=text", "--comparisons=old.yaml", "--engines=torchft", "--json=a.json"])
+    assert "Measuring gosgd 0.8.0, not this version, for torchft" in capfd.readouterr().out
+    document = json.loads(Path("a.json").read_text())
+    assert document["release"] == "0.8.0"
+    assert [row["engine"] for row in document["results"]["rows"]] == ["ddp", "torchft"]
+
+
+@pytest.mark.slow
+def test_saved_runs_of_the_release_give_its_published_table(git_history, capfd):
+    Path("benchmarks/results").mkdir(parents=True)
+    benchmark.main(["--phase=report", "--results=benchmarks/results/time_to_loss.jsonl", "--json=a.json", "--page"])
+    assert "| a kill every 100 steps | torchft | 206 | 206 | 1.597 | 1.613 |" in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -91,15 +99,14 @@ def test_saved_runs_of_an_earlier_release_are_listed(capsys):
         pytest.param("--text none --engines ddp", "found no file or folder none", marks=pytest.mark.slow),
         ("--page", "got --page without --json"),
         ("--phase report", "found no measured run"),
-        ("--comparisons none.yaml", "got none.yaml, expected a YAML file"),
-        ("--scenarios killed", "killed: ignored, because"),
-        ("--engines torchft", "got nothing to run"),
+        ("--scenarios killed", "expected a full clone"),
+        ("--phase measure", "expected a full clone"),
         ("--phase report --rates 1", "--wire-dtype: ignored, because"),
-        ("--phase report --longest 2", "--attempts: ignored, because"),
         ("--phase report --warmup 0", "--warmup: ignored, because"),
     ],
 )
-def test_a_mistake_or_an_option_without_effect_is_reported_before_any_run(words, why, capfd):
+def test_a_mistake_or_an_option_without_effect_is_reported_before_any_run(words, why, capfd, monkeypatch):
+    monkeypatch.setattr(released_version, "CHECKOUT", Path.cwd())
     with pytest.raises(SystemExit) as ended:
         benchmark.main(words.split())
     assert ended.value.code == 2
