@@ -369,7 +369,7 @@ class BalancedSync(Exchange):
         clock = self.job.clock
         clock.divide_step(began, seconds)
         clock.all_reduce_gradients(self._reducer.buckets.parameters)
-        clock.all_reduce(self.flat.vector[self.flat.parameter_size :].nbytes)
+        clock.all_reduce(self._reducer.extra_bytes)
         clock.all_gather()
 
     # ---- DDP-style training loops, in which each worker loads its own batches

@@ -69,7 +69,8 @@ class GradientSum:
         outcome: all workers' sample counts, timings and used parameters in the last successful all-reduce.
         has_fresh_outcome: False if the process group was re-formed since then, so not all workers act on `outcome`.
         waited_s: total time spent waiting for all-reduces.
-        sent_bytes: gradient and buffer bytes sent in completed all-reduces.
+        sent_bytes: bytes sent in completed all-reduces.
+        extra_bytes: size of the buffers and totals in the last all-reduce.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class GradientSum:
         self.groups = 0  # number of process groups in which this worker has trained
         self.waited_s = 0.0
         self.sent_bytes = 0
+        self.extra_bytes = 0
 
     def start(self, name: str, steps: int, interrupted: Callable[[], bool]) -> None:
         """Join a process group, and load a peer's state if it is ahead. `name` is a unique ID for the local state."""
@@ -179,7 +181,8 @@ class GradientSum:
         self.buckets.wait()
         for wait in wait_fns:
             wait()
-        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + buffer_delta.nbytes, group.size)
+        self.extra_bytes = sum(tensor.nbytes for tensor in self._extra_reductions)
+        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + self.extra_bytes, group.size)
         self.commits.mark_pending()
 
     def _commit(self, group: QuorumGroup, local_report: Report) -> bool:

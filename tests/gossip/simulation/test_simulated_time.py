@@ -89,6 +89,15 @@ def test_int8_messages_take_the_time_of_the_simulated_model():
 
 
 @pytest.mark.slow
+def test_the_regularizer_statistics_of_balanced_sync_cost_bytes_and_time():
+    job = METHODS["balanced_sync"], "model={name: mlp, hidden: [8]}", "simulate.bandwidth=512B/s"
+    plain, shade = train("plain", *job), train("shade", *job, "regularizers=[{name: shade}]")
+    nbytes = 20 * (2 * 2 / 3) * 4 * (4 * 8 + 1)  # each step reduces four sums per unit, and a count
+    assert shade["sent_bytes_per_worker"] - plain["sent_bytes_per_worker"] == pytest.approx(nbytes)
+    assert shade["simulated_seconds"] - plain["simulated_seconds"] == pytest.approx(nbytes / 512)
+
+
+@pytest.mark.slow
 def test_load_balancing_follows_the_simulated_speeds():
     train("run", METHODS["balanced_sync"], "simulate.step_time=[1, 2, 2]")
     *_, before, last = lines(Path("run/workers/0/metrics.jsonl"))
