@@ -39,11 +39,11 @@ test: $(VENV)/.dev
 test-slow: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) -m 'slow $(IN_CI)' --durations 10 $(SELECTION)
 
-# The tests with the marker `gpu`, on three GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
+# The tests with the marker `gpu`, on four GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
 STAND_IN := $(CURDIR)/build/cuda_stand_in
 GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
 test-cuda: cuda-stand-in
-	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=3 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) -m 'gpu $(IN_CI)' $(GPU_TESTS) $(SELECTION)
+	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=4 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) -m 'gpu $(IN_CI)' $(GPU_TESTS) $(SELECTION)
 
 # The stand-in is written for the pinned version of torch.
 test-all: IN_CI :=

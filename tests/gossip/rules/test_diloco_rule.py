@@ -14,16 +14,18 @@ UPDATES[:, 128:256] = 0
 
 
 class OneUpdate:
-    def __init__(self, method, rank, options):
-        self.model = nn.ParameterList([torch.zeros(D)])
-        self.update = torch.tensor(UPDATES[rank]).float()
+    def __init__(self, method, rank, options, device="cpu"):
+        if device == "cuda":
+            torch.cuda.set_device(rank % torch.cuda.device_count())
+        self.model = nn.ParameterList([torch.zeros(D, device=device)])
+        self.update = torch.tensor(UPDATES[rank], device=device).float()
         self.optimizer = torch.optim.SGD(self.model.parameters(), 1.0)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
 
     def step(self):
         (-self.model[0] @ self.update).backward()
         self.optimizer.step()
-        return self.model[0].detach().numpy()
+        return self.model[0].detach().cpu().numpy()
 
     def close(self):
         self.exchange.close()
@@ -36,14 +38,18 @@ def rounded(values, levels):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bits", "levels"), [(4, 7), (8, 127)])
-def test_quantized_all_reduce_matches_numpy_and_sends_as_much_as_a_ring(team, bits, levels):
+@pytest.mark.parametrize(
+    ("bits", "levels", "device"),
+    [(4, 7, "cpu"), (8, 127, "cpu"), pytest.param(4, 7, "cuda", marks=pytest.mark.gpu(devices=M))],
+)
+def test_quantized_all_reduce_matches_numpy_and_sends_as_much_as_a_ring(team, bits, levels, device):
     expected = []
     for start in range(0, D, 128):
         owner, rows = start // 256, UPDATES[:, start : start + 128]
         terms = [row if rank == owner else rounded(row, levels) for rank, row in enumerate(rows)]
         expected.extend(rounded(np.mean(terms, 0), levels))
-    workers = team("matrix", M, {"schedule": "complete", "rule": gosgd.DiLoCo(1, 0, bits)}, worker=OneUpdate)
+    options = {"schedule": "complete", "rule": gosgd.DiLoCo(1, 0, bits)}
+    workers = team("matrix", M, options, worker=OneUpdate, device=device)
     weights = workers.ask("step")
     np.testing.assert_allclose(weights[0], expected, rtol=1e-5)
     np.testing.assert_array_equal(weights, [weights[0]] * M)
