@@ -69,15 +69,23 @@ variants:
     exchange: &slow_one_peer {method: matrix, schedule: one_peer_exponential, tau: 8, blocks: 8, overlap_steps: 1}
     tune: *extended_down
   slow link, AD-PSGD: {simulate: *slow, exchange: *ad_psgd, tune: *extended_down}
+  # Outside the ranking, because the other methods send float32.
+  slow link, GoSGD with int8:
+    simulate: *slow
+    exchange: &int8 {method: gosgd, rho: auto, wire_dtype: int8}
 
   slow link and stragglers, GoSGD: {simulate: &both {bandwidth: 1Gbit/s, jitter: 0.7}, exchange: *gosgd}
   slow link and stragglers, DDP: {simulate: *both, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
   slow link and stragglers, PerSyn:
     simulate: *both
     exchange: *slow_persyn
-    tune: &overlaps {optimizer.lr: [0.025, 0.05], exchange.overlap_steps: [1, 2, 4, 8]}
-  slow link and stragglers, one-peer gossip: {simulate: *both, exchange: *slow_one_peer, tune: *overlaps}
+    tune: {optimizer.lr: [0.025, 0.05, 0.1], exchange.overlap_steps: [1, 2, 4, 8]}
+  slow link and stragglers, one-peer gossip:
+    simulate: *both
+    exchange: *slow_one_peer
+    tune: {optimizer.lr: [0.0125, 0.025, 0.05], exchange.overlap_steps: [1, 2, 4, 8]}
   slow link and stragglers, AD-PSGD: {simulate: *both, exchange: *ad_psgd, tune: *extended_down}
+  slow link and stragglers, GoSGD with int8: {simulate: *both, exchange: *int8, tune: *extended_up}
 
   controls, one worker:
     exchange: &none {method: none}

@@ -60,16 +60,16 @@ RULES = [
         f"[Twice as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
     ),
     Recommendation(
-        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step) and equally fast workers",
-        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`, with N = 2 / copies per step, rounded",
+        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
+        "`exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Faster than GoSGD]({_STUDY}#slow-link)",
+        f"[Fastest]({_STUDY}#slow-link), also [with stragglers]({_STUDY}#slow-link-and-stragglers)",
     ),
     Recommendation(
-        "a slow network and random stragglers",
-        "`exchange: {method: gosgd, rho: auto}`",
+        "a slow network, equally fast workers and no quantization",
+        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`, with N = 2 / copies per step, rounded",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[About as fast as streamed PerSyn]({_STUDY}#slow-link-and-stragglers), with no period or overlap to tune",
+        f"[Faster than GoSGD in float32]({_STUDY}#slow-link)",
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_HOSTS} hosts",

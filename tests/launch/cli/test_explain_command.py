@@ -223,8 +223,8 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
     [
         (1.6, "--workers 4 --hosts 2", ["fully_sync", "balanced_sync", "gosgd"]),
         (0.01, "--workers 2 --hosts 1", ["fully_sync", "balanced_sync", "gosgd"]),
-        (1.4, "--workers 2", ["persyn", "rho: auto}"]),
-        (1.25, "--workers 4 --hosts 2", ["persyn", "rho: auto}", "train.replicate"]),
+        (1.4, "--workers 2", ["wire_dtype: int8", "persyn"]),
+        (1.25, "--workers 4 --hosts 2", ["wire_dtype: int8", "persyn", "train.replicate"]),
         (0.01, "--workers 16", ["async_diloco"]),
         (0.01, "--workers 17", ["wire_dtype: int8"]),
         (0.01, "--workers 4 --hosts 2", ["async_diloco", "train.replicate"]),
