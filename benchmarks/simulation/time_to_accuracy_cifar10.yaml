@@ -33,32 +33,27 @@ variants:
     tune: *high
   equal workers, Downpour:
     exchange: &downpour {method: downpour, n_push: 1, n_fetch: 1}
-    tune: {optimizer.lr: [0.00625, 0.0125, 0.025]}  # the server sums the updates of eight workers
+    tune: &low {optimizer.lr: [0.00625, 0.0125, 0.025]}  # the server sums the updates of eight workers
   equal workers, EASGD:
     exchange: &easgd {method: easgd, mode: async, tau: 1}
 
-  # Each method keeps the learning rate that it has selected above.
-  random stragglers, GoSGD:
-    simulate: &stragglers {jitter: 0.7}
-    exchange: *gosgd
-    optimizer: {lr: 0.1}
-    tune: &fixed {optimizer.lr: null}
-  random stragglers, DDP: {simulate: *stragglers, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
+  random stragglers, GoSGD: {simulate: &stragglers {jitter: 0.7}, exchange: *gosgd, tune: *extended_up}
+  # The weights of synchronous methods do not depend on the cluster, so they keep the learning rate from above.
+  random stragglers, DDP: {simulate: *stragglers, exchange: *ddp, optimizer: {lr: 0.1}, tune: &fixed {optimizer.lr: null}}
   random stragglers, PerSyn:
     simulate: *stragglers
     exchange: *persyn
     optimizer: {lr: 0.1}
     tune: &periods {optimizer.lr: null, exchange.tau: [1, 2, 4]}
   random stragglers, one-peer gossip: {simulate: *stragglers, exchange: *one_peer, optimizer: {lr: 0.05}, tune: *periods}
-  random stragglers, AD-PSGD: {simulate: *stragglers, exchange: *ad_psgd, optimizer: {lr: 0.1}, tune: *fixed}
-  random stragglers, Downpour: {simulate: *stragglers, exchange: *downpour, optimizer: {lr: 0.0125}, tune: *fixed}
-  random stragglers, EASGD: {simulate: *stragglers, exchange: *easgd, optimizer: {lr: 0.05}, tune: *fixed}
+  random stragglers, AD-PSGD: {simulate: *stragglers, exchange: *ad_psgd, tune: *high}
+  random stragglers, Downpour: {simulate: *stragglers, exchange: *downpour, tune: *low}
+  random stragglers, EASGD: {simulate: *stragglers, exchange: *easgd}
 
   slow link, GoSGD:
     simulate: &slow {bandwidth: 1Gbit/s}
     exchange: *gosgd
     tune: &extended_down {optimizer.lr: [0.0125, 0.025, 0.05, 0.1]}
-  # DDP's weights do not depend on the cluster, so its best learning rate does not either.
   slow link, DDP: {simulate: *slow, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
   # These two periods fill the link: a copy takes 8 steps, and an all-reduce 14.
   slow link, PerSyn:

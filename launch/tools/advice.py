@@ -57,7 +57,7 @@ RULES = [
         "a fast network and random stragglers",
         "`exchange: {method: gosgd, rho: auto}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[Twice as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
+        f"[1.9 times as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
     ),
     Recommendation(
         f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
