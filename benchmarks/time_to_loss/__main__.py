@@ -63,8 +63,10 @@ def _parser() -> Parser:
     add("--gosgd-options", type=_options, metavar="JSON", help="additional options of GoSGD")
     grids = "--lrs", "--periods", "--rates", "--link-rates", "--wire-dtype"
     command_line.ignore_options(parser, *grids, reason=f"{sweep_file.STUDY.name} lists the settings")
-    for option, kind in {"--comparisons": Path, "--longest": above_zero, "--attempts": COUNT}.items():
-        add(option, type=kind, help=argparse.SUPPRESS)  # see released_version.py
+    # These three only reach released_version.py.
+    add("--comparisons", type=Path, help=argparse.SUPPRESS)
+    add("--longest", type=above_zero, help=argparse.SUPPRESS)
+    add("--attempts", type=COUNT, help=argparse.SUPPRESS)
     return parser
 
 
