@@ -324,10 +324,19 @@ class ConsensusEvaluation:
             self._consensus_step = max(steps) if exchange.kind.rejoins else sum(steps) // len(steps)
             self._consensus_time = max(source.time for source in sources)
         error = 0.0 if consensus is None else consensus.error
-        if not exchange.kind.steps_together and exchange.publishing.lacks_workers(at_last_step=is_final):
+        if self._lacks_workers(is_final):
             error = math.nan
         num_missing, error = self._shard.sum(consensus is None, error)
         return None if consensus is None or num_missing else consensus._replace(error=error)
+
+    def _lacks_workers(self, is_final: bool) -> bool:
+        exchange = self._exchange
+        if exchange.kind.steps_together:
+            return False
+        # A worker that never takes over a peer's weights has its own even while its process starts or restarts.
+        if not exchange.kind.rejoins and len(exchange.publishing.sources) < exchange.job.workers:
+            return True
+        return exchange.publishing.lacks_workers(at_last_step=is_final)
 
     def _log_evaluation(
         self, step: int, test_metrics: dict[str, float], consensus: Consensus, mass_audit: dict[str, Any]

@@ -132,6 +132,32 @@ def test_a_real_stall_leaves_the_step_and_time_of_the_weights_and_a_note():
     assert any("stalled" in note and note.endswith("2 in run") for note in notes(group_runs([run])))
 
 
+class SlowStartSGD(DisturbedSGD):
+    """Worker 1 starts, or restarts after $FAULT, only when worker 0 has evaluated without it."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, lr=lr)
+        if os.environ.get("RANK") == "1" and ("FAULT" not in os.environ or Path("victim").exists()):
+            Path("absent").touch()
+            until(lambda: Path("run/metrics.jsonl").exists() and Path("run/metrics.jsonl").read_text())
+
+    def step(self):
+        if os.environ["RANK"] == "0":
+            until(Path("absent").exists)
+        super().step()
+
+
+@pytest.mark.parametrize("phase", ["start", "restart"])
+def test_the_consensus_error_is_null_while_an_independent_worker_is_absent(monkeypatch, phase):
+    if phase == "restart":
+        monkeypatch.setenv("FAULT", "SIGKILL")
+    optimizer = f"optimizer={{name: '{__name__}:SlowStartSGD', lr: 0.05}}"
+    summary = train("run", optimizer, ASYNCHRONOUS["none"], "simulate=null", "run.workers=2")
+    errors = [line["consensus_error"] for line in lines(Path("run/metrics.jsonl")) if line["workers"] == 1]
+    assert set(errors) == {None}
+    assert summary["consensus_error"] > 0
+
+
 def test_the_final_table_names_a_disturbed_trial(monkeypatch):
     monkeypatch.setenv("FAULT", "SIGKILL")
     Path("matplotlib.py").write_text("raise ImportError")  # plots would take longer than the sweep
