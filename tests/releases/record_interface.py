@@ -15,17 +15,18 @@ import tempfile
 from pathlib import Path
 
 from interface_description import describe, resolve
+from make_runs import extract
 
 HERE = Path(__file__).resolve().parent
 
 
 def record(commit):
     """Unpack the commit and describe it in an interpreter that imports gosgd from there."""
-    archive = subprocess.run(["git", "archive", commit], cwd=HERE.parent.parent, stdout=subprocess.PIPE, check=True)
-    with tempfile.TemporaryDirectory() as tree:
-        subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
+    with tempfile.TemporaryDirectory() as folder:
+        tree = Path(folder, "code")
+        import_path, _ = extract(commit, tree)
         program = f"import record_interface; record_interface.write({commit!r})"
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join([f"{tree}/src", str(HERE)])}
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(import_path), str(HERE)])}
         subprocess.run([sys.executable, "-c", program], cwd=tree, env=environment, check=True)
 
 
