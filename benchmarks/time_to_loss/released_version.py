@@ -77,6 +77,7 @@ def _arguments(args: Namespace, tree: Path) -> list[str]:
         if isinstance(value, dict):
             value = json.dumps(value)
         elif isinstance(value, Path) or name == "text":
+            # Released commands may name input files that only the release's tree still has.
             is_input = name == "comparisons" or (name == "results" and args.phase == "report")
             is_file_of_release = is_input and not Path(value).exists() and (tree / value).exists()
             value = value if is_file_of_release else Path(value).absolute()
