@@ -22,6 +22,7 @@ from benchmarks.papers.result_pages import spread
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
+from gosgd.launch.report.colors import PALETTE_SIZE
 from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.report.run_reader import RunData
@@ -32,6 +33,7 @@ STUDIES = {"mnist": STUDY, "cifar10": STUDY.with_name("time_to_accuracy_cifar10.
 CONTROLS = "controls"
 _QUICK_CLUSTERS = {"mnist": "one slow worker", "cifar10": "equal workers"}
 _README_CLUSTERS = ("random stragglers", "slow link")
+_UNCOMPRESSED = {"GoSGD with int8": "GoSGD", "ideal int8 PerSyn": "PerSyn"}
 _HEADER = ["method", "seconds", "final accuracy, %", "tuned"]
 
 Results = dict[str, dict[str, SeedGroup]]
@@ -128,7 +130,10 @@ def plot(results: Results, clusters: Sequence[str], path: Path) -> None:
         labelled = []
         for method, group in groups.items():
             seconds = mean_and_deviation(seconds_to_target(group.finished), len(group.runs))
-            labelled.append(replace(group, number=methods.index(method), label=f"{method}: {seconds}"))
+            number = methods.index(method)
+            if method in _UNCOMPRESSED:  # a darker shade of the same hue
+                number = PALETTE_SIZE + methods.index(_UNCOMPRESSED[method])
+            labelled.append(replace(group, number=number, label=f"{method}: {seconds}"))
         draw_over_time(axis, labelled, "accuracy")
         axis.get_legend().set_title("seconds to the target")
         axis.xaxis.set_major_formatter("{x:g}")

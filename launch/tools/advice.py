@@ -63,7 +63,8 @@ RULES = [
         f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
         "`exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Fastest]({_STUDY}#slow-link), also [with stragglers]({_STUDY}#slow-link-and-stragglers)",
+        f"[Ties with an ideal int8 PerSyn]({_STUDY}#slow-link),"
+        f" and is [fastest with stragglers]({_STUDY}#slow-link-and-stragglers)",
     ),
     Recommendation(
         "a slow network, equally fast workers and no quantization",
