@@ -24,7 +24,10 @@ def max_pushes_per_step(rho: float, choose: Chooser, others: int) -> int:
 
 
 class ByteBudget:
-    """Token bucket that limits bandwidth. Its capacity is one second of traffic or one message, whichever is larger.
+    """Token bucket that limits bandwidth.
+
+    It saves up one second of traffic or one message, whichever is larger. A worker can only send between steps, so the
+    bucket also holds the traffic of the latest step.
 
     Args:
         rate: bytes per second; None for no limit.
@@ -36,20 +39,25 @@ class ByteBudget:
         self._bytes_per_s = rate
         self._nbytes = message
         self._left = math.inf
-        self._last_refill_time = clock.now()
+        self._last_refill_time = self._step_ended_at = clock.now()
+        self._step: int | None = None
+        self._step_s = 0.0
 
     @property
     def _message_bytes(self) -> int:
         return self._clock.simulated_bytes(self._nbytes)
 
-    def messages(self, blocks: int = 1) -> float:
-        """Return the number of messages that may be sent now, if each carries 1 / `blocks` of the weights."""
+    def messages(self, blocks: int = 1, step: int = 0) -> float:
+        """Return the number of messages that may be sent after `step`, if each carries 1 / `blocks` of the weights."""
         if self._bytes_per_s is None:
             return math.inf
         now = self._clock.now()
-        self._left = min(
-            max(self._bytes_per_s, self._message_bytes), self._left + (now - self._last_refill_time) * self._bytes_per_s
-        )
+        if step != self._step:
+            if self._step is not None:
+                self._step_s = (now - self._step_ended_at) / max(1, step - self._step)
+            self._step, self._step_ended_at = step, now
+        capacity = max(self._bytes_per_s, self._message_bytes) + self._step_s * self._bytes_per_s
+        self._left = min(capacity, self._left + (now - self._last_refill_time) * self._bytes_per_s)
         self._last_refill_time = now
         return self._left * blocks // self._message_bytes
 
@@ -125,7 +133,7 @@ class PushPolicy(ABC):
             False if the send was skipped, in which case no later blocks are sent either.
         """
         queue = self._queue
-        if self._byte_budget.messages() < 1:
+        if self._byte_budget.messages(step=step) < 1:
             queue.counters.skipped_bandwidth += 1
             return False
         was_sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
@@ -183,7 +191,7 @@ class RandomPushes(PushPolicy):
             num_requested = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
             num_ready = min(num_requested, len(peers))
-            count = int(min(num_ready, max(1, self._byte_budget.messages())))
+            count = int(min(num_ready, max(1, self._byte_budget.messages(step=step))))
             counters.skipped_unread += num_requested - num_ready
             counters.skipped_bandwidth += num_ready - count
         reusable_sends: ReusableSends = {}

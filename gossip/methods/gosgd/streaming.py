@@ -101,7 +101,7 @@ class StreamingPushes(PushPolicy):
         if self._pacer is not None:
             peers = self._pacer.allowed(peers)
         ready_peers = [peer for peer in peers if queue.has_read(peer, block)]
-        count = int(min(len(ready_peers), self._byte_budget.messages(self._blocks)))
+        count = int(min(len(ready_peers), self._byte_budget.messages(self._blocks, step)))
         if block == 0:
             queue.counters.skipped_unread += len(peers) - len(ready_peers)
             queue.counters.skipped_bandwidth += len(ready_peers) - count

@@ -141,6 +141,20 @@ def test_byte_budget_supports_less_than_one_message_per_second(monkeypatch):
     assert [budget.messages() for _ in range(2)] == [False, True]
 
 
+@pytest.mark.parametrize(("step_s", "allowed"), [(5, 5), (5, 1.5), (5, 0.4), (0.9, 1.5), (0.1, 0.07)])
+def test_bandwidth_limit_is_reached_but_not_exceeded_at_any_step_time(step_s, allowed):
+    step = 0
+    clock = SimpleNamespace(now=lambda: step * step_s, simulated_bytes=int)
+    sender, *others = queues(3)
+    budget = ByteBudget(allowed * MESSAGE / step_s, MESSAGE, clock)
+    policy = RandomPushes(sender, 2.0, random.Random(0), budget, chooser("uniform"))
+    for step in range(1, 31):
+        policy.after_step(step)
+        for queue in (*others, sender):
+            queue.poll()
+    assert sender.counters.sent == pytest.approx(30 * min(2, allowed), abs=1)
+
+
 def test_hierarchical_selection_prefers_peers_on_same_host():
     choose = chooser("hierarchical", 0.1, lambda rank: rank < 4)
     generator = random.Random(0)
