@@ -39,6 +39,10 @@ _MAX_LINK_WAIT_WINDOWS = 25
 """Log the tuned rate after this many timing windows, even if the bandwidth between hosts is still unmeasured."""
 _PCIE_BYTES_PER_S, _BLOCK_OVERHEAD_S = 25e9, 2e-4
 _STEP_HISTORY_SIZE = 32
+_COUNTED_STEPS = 50
+"""The reported rates count the messages of this many steps."""
+_RATE_TOLERANCE = 0.1
+"""A counted rate has reached its target if they differ by at most this fraction."""
 
 
 class RateBottleneck(Enum):
@@ -48,6 +52,9 @@ class RateBottleneck(Enum):
     COST = "the cost of a message"
     DEVICE = "the delay of a message between GPUs"
     LINK = "the link between the hosts"
+    BANDWIDTH = "max_bandwidth"
+    BUFFERS = "the number of send buffers (slots)"
+    UNREAD = "peers that have not read the previous message"
 
 
 class Rate(NamedTuple):
@@ -56,7 +63,7 @@ class Rate(NamedTuple):
     rho: float  # messages per step
     inter_host_rho: float | None  # messages per step to other hosts; None in a single-host job
     limit: RateBottleneck
-    step_s: float  # step time, as the harmonic mean over the workers
+    step_s: float  # step time, as the harmonic mean over the workers; 0 until it is measured
     message_s: float  # mean time that a worker spends on a message
     transfer_s: float | None  # time for which a message occupies the link; None until it is measured
     is_cost_assumed: bool = False
@@ -75,9 +82,9 @@ class Rate(NamedTuple):
 
 
 class _PushCounts(NamedTuple):
-    steps: int
-    sent: int
-    skipped: int
+    blocks: int
+    remote_blocks: int
+    skipped: dict[RateBottleneck, int]
 
 
 def _format_duration(seconds: float) -> str:
@@ -118,7 +125,6 @@ class AutomaticRate:
         meter: measures this worker's time per step and per message.
         rho: the target messages per step.
         intra_host_rho: the part of `rho` that stays on this host with `separates_hosts`, and otherwise 0.
-        rate: the rate expected after all limits, and its bottleneck; None before the first measurement.
     """
 
     def __init__(
@@ -137,21 +143,49 @@ class AutomaticRate:
         self._on_device = device is not None
         self._separates_hosts = separates_hosts
         self._assumed_message_s = assumed_message_s
-        self._counter_history = deque([self._read_counters()], maxlen=_WINDOW_HISTORY_SIZE + 1)
+        self._counter_history = deque([self._read_counters()], maxlen=_COUNTED_STEPS + 1)
         self._step_ends: deque[float] = deque(maxlen=_STEP_HISTORY_SIZE + 1)
         self._step_count = 0
         self._window_count = 0
         self.rho = min(INITIAL_RHO, highest)
         self.intra_host_rho = self.rho if separates_hosts else 0.0
-        self.rate: Rate | None = None
+        self._target: Rate | None = None
+        self._tuned_steps = 0
+
+    @property
+    def rate(self) -> Rate | None:
+        """The messages per step that this worker has recently sent, and what limits them; None before a step."""
+        target = self._target
+        if target is None:
+            return None
+        oldest, newest = self._counter_history[0], self._counter_history[-1]
+        steps, blocks = len(self._counter_history) - 1, self._queue.transport.blocks
+        rate = target._replace(rho=(newest.blocks - oldest.blocks) / blocks / steps)
+        if target.inter_host_rho is not None:
+            rate = rate._replace(inter_host_rho=(newest.remote_blocks - oldest.remote_blocks) / blocks / steps)
+        skip_rates = {reason: (count - oldest.skipped[reason]) / steps for reason, count in newest.skipped.items()}
+        reason = max(skip_rates, key=skip_rates.__getitem__)
+        is_held_back = min(target.rho - rate.rho, skip_rates[reason]) > _RATE_TOLERANCE * target.rho
+        return rate._replace(limit=reason) if is_held_back else rate
 
     @property
     def has_settled(self) -> bool:
-        """Whether the rate is based on enough measurements to be logged."""
-        min_windows = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
-        if self.rate is None or not self.rate.rho or self._window_count < min_windows:
+        """Whether `rate` can be logged: it has reached the tuned rate, or no longer counts the steps before tuning."""
+        rate, target = self.rate, self._target
+        if rate is None or target is None or not self._tuned_steps:
             return False
-        link_unknown = self.rate.inter_host_rho is not None and self.rate.transfer_s is None
+        is_on_target = all(
+            math.isclose(counted or 0.0, planned or 0.0, rel_tol=_RATE_TOLERANCE)
+            for counted, planned in ((rate.rho, target.rho), (rate.inter_host_rho, target.inter_host_rho))
+        )
+        return is_on_target or self._tuned_steps >= _COUNTED_STEPS
+
+    @property
+    def _is_tuned(self) -> bool:
+        min_windows = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
+        if self._target is None or not self._target.rho or self._window_count < min_windows:
+            return False
+        link_unknown = self._target.inter_host_rho is not None and self._target.transfer_s is None
         return not link_unknown or self._window_count >= _MAX_LINK_WAIT_WINDOWS
 
     def end_step(self, now: float) -> bool:
@@ -159,10 +193,11 @@ class AutomaticRate:
         counters = self._queue.counters
         self._step_ends.append(now)
         self._step_count += 1
+        self._tuned_steps = self._tuned_steps + 1 if self._is_tuned else 0
+        self._counter_history.append(self._read_counters())
         has_new_costs = self.meter.end_step(now, counters.sent + counters.received)
         if has_new_costs:
             self._window_count += 1
-            self._counter_history.append(self._read_counters())
             self._queue.status.set_timings(self.meter.step_s, self._assumed_message_s or self.meter.message_s)
         # A slow link yields new costs only rarely, so it is measured on a schedule of its own.
         is_link_due = self._step_count <= WINDOW_STEPS or self._step_count % WINDOW_STEPS == 0
@@ -195,16 +230,12 @@ class AutomaticRate:
 
     def _read_counters(self) -> _PushCounts:
         counters = self._queue.counters
-        return _PushCounts(self._queue.status.process_steps, counters.sent, counters.skipped)
-
-    def _device_rate_limit(self) -> float:
-        """Return the achieved messages per step if pending GPU copies made many sends be skipped, or else infinity."""
-        oldest, newest = self._counter_history[0], self._counter_history[-1]
-        num_sent = newest.sent - oldest.sent
-        num_skipped = newest.skipped - oldest.skipped
-        if self._on_device and num_sent > 0 and num_skipped > num_sent / 2:
-            return num_sent / (newest.steps - oldest.steps)
-        return math.inf
+        skipped = {
+            RateBottleneck.BANDWIDTH: counters.skipped_bandwidth,
+            RateBottleneck.BUFFERS: counters.skipped_no_slot,
+            RateBottleneck.DEVICE if self._on_device else RateBottleneck.UNREAD: counters.skipped_unread,
+        }
+        return _PushCounts(self.pacer.blocks_sent, self.pacer.remote_blocks_sent, skipped)
 
     def _update_rate(self) -> None:
         peers = self._queue.reachable()
@@ -231,12 +262,5 @@ class AutomaticRate:
                 bottleneck = RateBottleneck.LINK
 
         rho = min(self.rho, len(peers))
-        device_limit = self._device_rate_limit()
-        if device_limit < rho:
-            if inter_host_rho is not None:
-                inter_host_rho = inter_host_rho * device_limit / rho
-            rho = device_limit
-            bottleneck = RateBottleneck.DEVICE
-        if timed:
-            timings = harmonic_mean(step_times), fmean(message_costs), self.pacer.push_s
-            self.rate = Rate(rho, inter_host_rho, bottleneck, *timings, is_cost_assumed=self._assumed_message_s > 0)
+        timings = (harmonic_mean(step_times), fmean(message_costs)) if timed else (0.0, 0.0)
+        self._target = Rate(rho, inter_host_rho, bottleneck, *timings, self.pacer.push_s, self._assumed_message_s > 0)

@@ -53,6 +53,7 @@ class LinkPacer:
 
     Attributes:
         push_s: time that a push of all blocks occupies this worker's link, or None until it is measured.
+        blocks_sent: number of blocks sent so far, of which `remote_blocks_sent` went to other hosts.
     """
 
     def __init__(self, queue: MessageQueue) -> None:
@@ -62,14 +63,14 @@ class LinkPacer:
         window = max(_MIN_MEASURED_BLOCKS, _MEASURED_PUSHES * queue.transport.blocks)
         self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=window)
         self._backlog_s = 0.0
-        self._blocks_sent = 0
-        self._remote_blocks_sent = 0
+        self.blocks_sent = 0
+        self.remote_blocks_sent = 0
         self.push_s: float | None = None
 
     @property
     def remote_fraction(self) -> float:
         """Fraction of this worker's messages that went to other hosts."""
-        return self._remote_blocks_sent / max(1, self._blocks_sent)
+        return self.remote_blocks_sent / max(1, self.blocks_sent)
 
     def is_remote(self, peer: Peer) -> bool:
         transport = self._queue.transport
@@ -90,10 +91,11 @@ class LinkPacer:
         return connection.busy_until <= self._clock.now() + self._backlog_s
 
     def sent(self, peer: Peer, blocks: int = 1) -> None:
-        self._blocks_sent += blocks
+        """Count a sent block, and reserve the peer's connection for the time that `blocks` blocks take."""
+        self.blocks_sent += 1
         if not self.is_remote(peer):
             return
-        self._remote_blocks_sent += blocks
+        self.remote_blocks_sent += 1
         connection = self._connections.setdefault(peer, _Connection())
         # A peer that receives faster than it can send would accumulate mass.
         block_s = max(connection.block_s, peer.status.link_interval_s)

@@ -162,7 +162,9 @@ class PushPolicy(ABC):
         reusable_sends: ReusableSends = {}
         for peer, block, mass_divisor in unsent_blocks:
             if peer in available_peers:
-                queue.push(peer, self._mass_to_send(block, mass_divisor), step, block, reusable_sends)
+                was_sent = queue.push(peer, self._mass_to_send(block, mass_divisor), step, block, reusable_sends)
+                if was_sent and self._pacer is not None:
+                    self._pacer.sent(peer, blocks=0)  # the first block has reserved the connection
                 self._send_later(peer, block + 1, mass_divisor)
 
 

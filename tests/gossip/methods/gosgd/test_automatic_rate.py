@@ -10,7 +10,6 @@ from support.in_process import InProcess, Meeting
 
 import gosgd
 from benchmarks.common.worker_threads import pass_time, run_workers, start
-from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.queue import device_timer
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
@@ -46,6 +45,8 @@ class Worker:
         for _ in range(count):
             self.queue.counters.sent += 1
             self.queue.counters.received += 1
+            self.pacer.blocks_sent += 1
+            self.pacer.remote_blocks_sent += any(map(self.pacer.is_remote, self.queue.peers))
             self.automatic.meter.add_exchange_time(message_s)
             self.now += step_s + message_s
             self.automatic.end_step(self.now)
@@ -81,7 +82,7 @@ def test_workers_of_different_speed_choose_same_message_rate():
     step_s = 4 / (100 + 100 + 50 + 20)
     assert [worker.automatic.rho for worker in workers] == pytest.approx([math.sqrt(0.1 * step_s / 0.002)] * 4)
     assert workers[0].automatic.rate.describe() == (
-        "rho auto: 0.86 messages per step, limited by the cost of a message; a step takes 14.8 ms, a message costs 2 ms"
+        "rho auto: 1 messages per step, limited by the cost of a message; a step takes 14.8 ms, a message costs 2 ms"
     )
 
 
@@ -126,7 +127,7 @@ def test_gpu_time_of_messages_is_measured_separately_from_step_time_and_sets_the
         worker.automatic.meter.add_exchange_time(worker.now - began)
         worker.now = max(worker.now, began + 0.1 + 8 * 0.002)
         worker.steps(1, step_s=0, message_s=0)
-        if rate := worker.automatic.rate:
+        if (rate := worker.automatic.rate).step_s:
             assert (rate.step_s, rate.message_s) == pytest.approx((0.1, 0.02))
     assert worker.automatic.rho == pytest.approx(math.sqrt(0.1 * 0.1 / 0.02))
     assert steps_with_sync == [0, 4, 20], "each measurement leaves the GPU idle"
@@ -134,9 +135,8 @@ def test_gpu_time_of_messages_is_measured_separately_from_step_time_and_sets_the
 
 def test_reported_message_rate_matches_achieved_rate_when_pending_gpu_copies_skip_pushes():
     worker, *_ = job([0] * 4, device=DeviceTimer(CopyBackend(), blocks=1))
-    for _ in range(28):
+    for _ in range(80):
         worker.queue.counters.skipped_unread += 2
-        worker.transport.words[control_block.PROCESS_STEPS] += 1
         worker.steps(1, step_s=1.0, message_s=0.001)
     assert worker.automatic.rho == 3 and worker.automatic.has_settled
     assert "1 messages per step, limited by the delay of a message between GPUs" in worker.automatic.rate.describe()
@@ -164,13 +164,14 @@ def test_auto_message_rate_uses_over_70_percent_of_slow_link_bandwidth():
 
 def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():
     workers = job([0, 1])
-    train(workers, [1.0] * 2, message_s=0.001)
+    train(workers, [1.0] * 2, message_s=0.001, steps=72)
     assert not workers[0].automatic.has_settled
     workers[0].pacer.sent(workers[0].peer(1))
     workers[0].pacer.delivered(workers[0].peer(1), start=1.0, end=5.0)
-    train(workers, [1.0] * 2, message_s=0.001, steps=4)
+    train(workers, [1.0] * 2, message_s=0.001, steps=56)
     assert workers[0].automatic.has_settled
-    assert "(0.24 to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
+    assert workers[0].automatic.rho == pytest.approx(0.95 / 4, rel=0.01)
+    assert "to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
 
 
 def test_send_buffer_pool_exceeds_its_limit_only_when_a_peer_stops_reading():

@@ -207,6 +207,17 @@ def test_the_automatic_rate_keeps_a_chosen_topology():
     assert [cluster.copies_per_s(rank) for rank in range(WORKERS)] == pytest.approx([0.95 / 4] * 4, rel=0.1)
 
 
+@pytest.mark.parametrize(
+    ("options", "bottleneck"),
+    [({"max_bandwidth": MODEL_BYTES / 8}, "max_bandwidth"), ({"slot_limit": 3}, "send buffers"), ({}, "link")],
+)
+def test_the_reported_rates_count_the_messages_of_the_last_50_steps(options, bottleneck):
+    cluster = Cluster("auto", 2, per_node=2, **options).train(21).train(50)
+    rate = cluster.tuners[0].rate
+    assert (rate.rho, rate.inter_host_rho) == pytest.approx((cluster.copies_per_s(0), cluster.copies_per_s(0, [2, 3])))
+    assert bottleneck in rate.limit.value
+
+
 def test_transfer_times_exclude_the_clock_offset_and_the_latency_but_not_queueing():
     offset, latency = 1000.0, 0.05
     sender, receiver = PeerClock(), PeerClock()
