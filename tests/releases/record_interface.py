@@ -1,6 +1,7 @@
 """Records the public interface of a released commit in interface_COMMIT.json, which test_interface.py then holds.
 
-It also lists the classes and functions of every module in modules_COMMIT.json, for test_moved_names.py.
+It also lists the classes and functions of every public module in modules_COMMIT.json, for test_moved_names.py. A module
+is public if an earlier release has recorded it, or if docs/reference/python.md lists it.
 
 python tests/releases/record_interface.py COMMIT
 """
@@ -16,6 +17,8 @@ from pathlib import Path
 
 from interface_description import describe, resolve
 from make_runs import extract
+
+from gosgd._compat import current_module
 
 HERE = Path(__file__).resolve().parent
 
@@ -38,9 +41,12 @@ def write(commit):
     examples = "\n".join(path.read_text() for path in sorted(tree.glob("examples/*.py")))
     code = "\n".join([examples, *re.findall(r"```(?:python|diff)\n(.*?)```", manual, re.DOTALL)])
 
-    modules = exporting_modules(tree)
+    defined = definitions(tree)
+    internal = defined.keys() - public_modules(tree, defined)
+    modules = [module for module in exporting_modules(tree) if module_of(module, defined) not in internal]
+    mentioned = [path for path in import_paths(manual + examples) if module_of(path, defined) not in internal]
     exported = [f"{module}.{name}" for module in modules for name in resolve(module).__all__]
-    description = describe(modules, sorted({*exported, *import_paths(manual + examples)}))
+    description = describe(modules, sorted({*exported, *mentioned}))
 
     python = public_entries(description["python"], code)
     public_classes = {path.rpartition(".")[2] for path, entry in python.items() if entry["kind"] == "class"}
@@ -49,7 +55,25 @@ def write(commit):
             entry["bases"] = [base for base in entry["bases"] if base in {*public_classes, "Module", "ValueError"}]
     description["python"] = python
     (HERE / f"interface_{commit}.json").write_text(one_entry_a_line(description))
-    (HERE / f"modules_{commit}.json").write_text(json.dumps(definitions(tree), indent=0, sort_keys=True) + "\n")
+    public = {module: names for module, names in defined.items() if module not in internal}
+    (HERE / f"modules_{commit}.json").write_text(json.dumps(public, indent=0, sort_keys=True) + "\n")
+
+
+def public_modules(tree, modules):
+    """Return those of `modules` that an earlier release had, or that the Python reference names or links to."""
+    records = [json.loads(path.read_text()) for path in tree.glob("tests/releases/modules_*.json")]
+    released = {current_module(f"gosgd.{module}") for record in records for module in record}
+    reference = (tree / "docs/reference/python.md").read_text()
+    linked = {path.replace("/", ".") for path in re.findall(r"\(\.\./\.\./([\w/]+)\.py\)", reference)}
+    return {module_of(path, modules) for path in released | linked | import_paths(reference)} - {""}
+
+
+def module_of(path, modules):
+    """Return the longest of `modules` with which a dotted name begins, or "" for a name of the top-level package."""
+    module = path.removeprefix("gosgd.")
+    while module and module not in modules:
+        module = module.rpartition(".")[0]
+    return module
 
 
 def definitions(tree):
