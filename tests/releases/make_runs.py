@@ -3,9 +3,9 @@
     python tests/releases/make_runs.py COMMIT [RUN ...] [--into NAME]
 
 The code of COMMIT comes from `git archive` and trains tiny models in a temporary folder, with relative paths. The runs
-are copied to tests/releases/stored/NAME, which is the commit by default. Logs and TensorBoard files are left out, and
-in `env.json` the path of the program and the description of the system are replaced. Absolute paths become relative.
-Everything else is as that code wrote it.
+are added to tests/releases/stored/NAME.tar.xz, where NAME is the commit by default. Logs and TensorBoard files are left
+out, and in `env.json` the path of the program and the description of the system are replaced. Absolute paths become
+relative. Everything else is as that code wrote it.
 """
 
 import argparse
@@ -15,6 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -32,6 +33,9 @@ PUSH_SUM = "{method: matrix, schedule: [[0.9, 0.2], [0.1, 0.8]], trace: updates}
 SIMULATED = ["simulate={step_time: [1, 2], bandwidth: 1kB/s}", "train.monitor={metric: loss, mode: min}"]
 RULE = "{method: matrix, schedule: ring, tau: 5, rule: 'gosgd:Scaffold', local: ['head.*']}"
 STREAMED = "{method: matrix, schedule: ring, tau: 4, overlap_steps: 3, blocks: 4, timeout_s: 600}"
+IN_FLIGHT = "{method: persyn, tau: 4, overlap_steps: 3, blocks: 4}"
+INT8 = "{method: gosgd, rho: 1, blocks: 4, wire_dtype: int8}"
+DILOCO = "{method: matrix, schedule: complete, tau: 3, rule: {name: 'gosgd:DiLoCo', bits: 4}}"
 TWO_CARDS = "{step_time: 1, bandwidth: 1kB/s, links_per_node: 2}"
 PERSONAL = ["data.partition={name: classes, per_worker: 5}", "exchange.local=['head.*']"]
 WORST = "{metric: loss, mode: max}"
@@ -60,6 +64,9 @@ RUNS = {
     "merge": ["digits", *DIGITS, "exchange.rho=0.5", "exchange.rule=stored_rule:Smoothed"],
     "p2p": ["digits", *DIGITS, "exchange={method: p2p, schedule: ring}"],
     "blocks": ["digits", *DIGITS, "exchange.rho=0.5", "exchange.blocks=3"],
+    "streamed_persyn": ["digits", *DIGITS, f"exchange={IN_FLIGHT}"],
+    "int8": ["digits", *DIGITS, f"exchange={INT8}", "simulate={step_time: 1, latency: 2s}"],
+    "diloco_4_bits": ["digits", *DIGITS, f"exchange={DILOCO}"],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
     "best": ["digits_persyn", *TRACED, "exchange.tau=3", "data.held_out=validation", f"train.monitor={WORST}"],
@@ -112,6 +119,16 @@ def keep(run, target):
         file.write_text(file.read_text().replace(f"{run.parent}/", ""))
 
 
+def pack(folder, archive):
+    """Write a folder's files to an archive without owners and dates, so that equal contents give equal archives."""
+    with tarfile.open(archive, "w:xz") as tar:
+        for path in sorted(filter(Path.is_file, folder.rglob("*"))):
+            member = tarfile.TarInfo(path.relative_to(folder.parent).as_posix())
+            member.size = path.stat().st_size
+            with path.open("rb") as file:
+                tar.addfile(member, file)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit")
@@ -126,10 +143,15 @@ def main():
             shutil.copy(file, folder)
         environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)
+        release = folder / (given.into or given.commit)
+        archive = STORED / f"{release.name}.tar.xz"
+        if archive.exists():
+            subprocess.run(["tar", "-xf", archive, "-C", folder], check=True)
         for name in names:
             done = subprocess.run([*WITH_PID, *program, *COMMANDS[name]], cwd=folder, env=environment)
             assert done.returncode == (128 + signal.SIGTERM if name == IN_OPERATION else 0), name
-            keep(folder / name, STORED / (given.into or given.commit) / name)
+            keep(folder / name, release / name)
+            pack(release, archive)
 
 
 if __name__ == "__main__":

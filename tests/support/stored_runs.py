@@ -2,14 +2,43 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import shutil
+import tarfile
+import tempfile
 from pathlib import Path
 
 import torch
 from safetensors.torch import load_file
 
-STORED = Path(__file__).parent.parent / "releases" / "stored"
+
+def _extract(archive: Path, folder: Path) -> None:
+    """`extractall` warns without its argument `filter`, which Debian's Python 3.11 lacks."""
+    with tarfile.open(archive) as tar:
+        for member in tar:
+            path = folder / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(tar.extractfile(member).read())
+
+
+def _unpack() -> Path:
+    """Unpack the archives beside the runs' data and code, once per test session, in the session's temporary folder."""
+    target = Path(os.environ["TMPDIR"], "stored-runs")
+    if not target.exists():
+        folder = Path(tempfile.mkdtemp(dir=target.parent))
+        for file in Path(__file__).parents[1].glob("releases/stored/*.*"):
+            if file.suffix == ".xz":
+                _extract(file, folder)
+            else:
+                shutil.copy(file, folder)
+        with contextlib.suppress(OSError):  # another pytest-xdist worker was faster
+            folder.rename(target)
+    return target
+
+
+STORED = _unpack()
 _ALL = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
 SCRIPT_RUNS = [name for name in _ALL if name.endswith("/script")]
 RUNS = [name for name in _ALL if "/script" not in name]

@@ -1,9 +1,0 @@
-# Digits with synchronous EASGD: all workers and a central variable move towards each other every 10 steps.
-name: digits_easgd
-seed: 0
-data: {name: digits, batch_size: 16}
-model: {name: cnn, normalization: batch}
-optimizer: {name: sgd, lr: 0.1, weight_decay: 1e-4, schedule: {name: cosine}}
-exchange: {method: easgd, tau: 10}
-train: {epochs: 8}
-run: {workers: 4, log_every: 50, eval_every: 100}
