@@ -22,15 +22,12 @@ from gosgd.trainers.local_step.train_step import LocalTrainer
 
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 STEPS = 16
-UNTRACED = [
-    name
-    for name in RUNS
-    if name.endswith(
-        ("/async_diloco", "/balanced_sync", "/rule", "/choco", "/overlap", "/merge", "/blocks", "/streamed", "/p2p")
-    )
-]
+WITH_RULES = ("/rule", "/choco", "/merge", "/p2p", "/diloco_4_bits")
+IN_FLIGHT = ("/overlap", "/blocks", "/streamed", "/streamed_persyn", "/int8")
+UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_sync", *WITH_RULES, *IN_FLIGHT))]
 """These methods cannot record a trace."""
 REPLICATED = "3425efa/replicated"
+STREAMED = ["directory_10/streamed", "61306f0/streamed", "61306f0/streamed_persyn"]
 
 
 @pytest.fixture(autouse=True)
@@ -140,9 +137,9 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["3425efa/overlap", "directory_10/streamed", REPLICATED])
+@pytest.mark.parametrize("name", ["3425efa/overlap", *STREAMED, "61306f0/diloco_4_bits", REPLICATED])
 def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name):
-    """The overlapped exchange that starts at step 8 is in flight in these checkpoints."""
+    """These checkpoints hold overlapped exchanges in flight, or lie between two exchanges."""
     run = copy_of(name)
     for file in run.glob("checkpoints/*/step-000000012*"):
         file.unlink()
