@@ -32,7 +32,7 @@ class DiLoCo(UpdateRule):
         if not 0 <= outer_momentum < 1:
             raise ValueError(f"got outer_momentum={outer_momentum}, expected at least 0 and below 1")
         if bits not in (None, 4, 8):
-            raise ValueError(f"got bits={bits}, expected 4, 8, or null for no quantization")
+            raise ValueError(f"got bits={bits!r}, expected 4, 8, or null for no quantization")
         self.outer_lr = outer_lr
         self.outer_momentum = outer_momentum
         self.bits = bits
@@ -41,11 +41,7 @@ class DiLoCo(UpdateRule):
         return {"x": weights, "momentum": torch.zeros_like(weights)}
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
-        if len(mix.peers) != self.workers - 1:  # only updates are averaged, so the copies of x would drift apart
-            raise ConfigError(
-                f"rule: got DiLoCo with {len(mix.peers)} of {self.workers - 1} other workers as neighbours, expected"
-                " all; set schedule: complete"
-            )
+        check_neighbours(len(mix.peers), self.workers)
         update = weights.sub_(state["x"])
         mean = mix(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
         state["momentum"].mul_(self.outer_momentum).add_(mean)
@@ -60,6 +56,15 @@ class DiLoCo(UpdateRule):
         total = parts[self.rank] + sum(_dequantize(message, bits) for message in received.values())
         means = mix.gather(_quantize(total / self.workers, bits))
         return _dequantize(torch.cat(list(means.values())), bits).flatten()[: len(update)].to(update.dtype)
+
+
+def check_neighbours(neighbours: int, workers: int) -> None:
+    """Reject an incomplete graph. Only updates are averaged, so the copies of x would drift apart on it."""
+    if neighbours != workers - 1:
+        raise ConfigError(
+            f"rule: got DiLoCo with {neighbours} of {workers - 1} other workers as neighbours, expected all; set"
+            " schedule: complete"
+        )
 
 
 def _quantize(groups: Tensor, bits: int) -> Tensor:

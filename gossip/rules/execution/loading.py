@@ -16,7 +16,7 @@ from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object, signature
 from gosgd.gossip import rules
 from gosgd.gossip.communication_matrices import Mix, PushSumMix
-from gosgd.gossip.rules import PeerRule, UpdateRule
+from gosgd.gossip.rules import PeerRule, UpdateRule, diloco
 from gosgd.utils.errors import UserError, describe
 
 _HOOK_PARAMETERS = {
@@ -191,6 +191,9 @@ def check_matrix(rule: UpdateRule, move: Mix, first: Mix) -> None:
             f"{name}: update rules do not support a matrix with a central variable; use schedule: complete, and keep"
             " the server's variables in the rule's state"
         )
+    if type(rule).exchange is diloco.DiLoCo.exchange:  # a subclass with its own `exchange` may support other graphs
+        neighbours = np.bincount(move.messages[1], minlength=len(move.rows))[1:]
+        diloco.check_neighbours(int(neighbours.min()), len(neighbours))
     if rule.needs_constant_matrix and not np.array_equal(move.matrix, first.matrix):
         raise UserError(
             f"{name}: got a mixing matrix that changes between rounds, expected a constant one such as ring or torus"

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 import torch
-from support.remote_objects import RemoteError
 from torch import nn
 
 import gosgd
+from gosgd.launch.cli.main import main
 
 M, D = 4, 1000
 UPDATES = np.random.default_rng(0).normal(size=(M, D)) * np.logspace(-3, 0, D)
@@ -56,11 +56,11 @@ def test_quantized_all_reduce_matches_numpy_and_sends_as_much_as_a_ring(team, bi
     assert workers.ask("close") == [2 * (M - 1) / M * 8 * (128 * bits / 8 + 4)] * M
 
 
-@pytest.mark.slow
-def test_diloco_rejects_an_incomplete_graph(team):
-    workers = team("matrix", M, {"schedule": "ring", "rule": gosgd.DiLoCo}, worker=OneUpdate)
-    with pytest.raises(RemoteError, match=r"2 of 3 other workers.*schedule: complete"):
-        workers.ask("step")
+@pytest.mark.parametrize("schedule", ["ring", "random_matching", "one_peer_exponential"])
+def test_validate_rejects_diloco_on_an_incomplete_graph(schedule, capsys):
+    exchange = f"exchange={{method: matrix, schedule: {schedule}, rule: 'gosgd:DiLoCo'}}"
+    assert main(["validate", "digits", exchange, "run.workers=4"]) == 2
+    assert "of 3 other workers as neighbours, expected all; set schedule: complete" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("option", "value"), [("outer_lr", 0), ("outer_momentum", 1), ("bits", 2)])
