@@ -185,9 +185,11 @@ def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
 
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return a compact results table: two header rows, then one row per configuration, averaged over its seeds."""
-    time_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
+    cost_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
+    if any(run.sent_bytes for group in groups for run in group.runs):
+        cost_columns.append(_BYTES_COLUMN)
     best_columns = _best_model_columns(groups, only_monitored=True)
-    columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or time_columns)]
+    columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or cost_columns)]
     tuned_keys = _tuned_keys(groups)
     leaf_names = [key.rpartition(".")[2] for key in tuned_keys]
     names = leaf_names if len(set(leaf_names)) == len(tuned_keys) else tuned_keys

@@ -213,7 +213,7 @@ def test_local_metrics_are_averaged_only_if_all_workers_have_evaluated(tmp_path)
 def test_the_latex_table_escapes_names(tmp_path):
     write_run(tmp_path / "[a]_b & 5% τ<1 \\x")
     text = latex_table(group_runs(read_all([tmp_path]))).decode()
-    assert r"{[}a{]}\_b \& 5\% $\tau$$<$1 \textbackslash{}x & 1 & 1.0000 & 2.5000 \\" in text
+    assert r"{[}a{]}\_b \& 5\% $\tau$$<$1 \textbackslash{}x & 1 & 1.0000 & 2.5000 & 600 B \\" in text
 
 
 @pytest.mark.slow
@@ -289,7 +289,7 @@ def test_a_run_that_stopped_early_is_ranked_by_its_best_model(tmp_path):
     write_run(tmp_path / "b", loss=1.0, exchange=PERSYN)
     runs = read_all([tmp_path])
     lines = tables.terminal_table(group_runs(runs)).splitlines()
-    assert [line.split()[-2:] for line in lines[2:4]] == [["0.2500", "10"], ["-", "-"]]
+    assert [line.split()[-4:-2] for line in lines[2:4]] == [["0.2500", "10"], ["-", "-"]]
     assert lines[-2] == "stopped early: a at step 30"
     assert lines[-1] == "lowest mean test loss: a (0.2500, best model), b (2.5000, local models)"
     assert [row["best_loss"] for row in rows_of(tables.runs_csv(runs))] == ["0.25", ""]

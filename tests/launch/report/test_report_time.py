@@ -8,6 +8,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.report import tables
 from gosgd.launch.report.curves import evaluation_curve
 from gosgd.launch.report.groups import group_runs
+from gosgd.launch.report.latex_table import latex_table
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.launch.sweep.comparison import read_runs
@@ -42,6 +43,13 @@ def test_the_table_tells_which_seeds_missed_the_target_or_were_disturbed(tmp_pat
     assert "200.00 (1 not reached)" in partly
     assert "a failure or a resume: bad" in partly
     assert never.count("not reached") == 2
+
+
+def test_tables_without_a_target_show_the_bytes(tmp_path):
+    write_simulated_run(tmp_path / "run")
+    groups = group_runs(read_runs([tmp_path]))
+    for text in tables.terminal_table(groups), latex_table(groups).decode():
+        assert "sent/worker" in text and "600 B" in text
 
 
 def test_steps_that_a_restart_has_repeated_count_once(tmp_path):
