@@ -21,10 +21,13 @@ from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.communication.transports.gpu_memory import GpuSlots, free_deferred_memory
 from gosgd.gossip.communication.transports.slot_storage import HostSlots, SlotStorage, map_tensor
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.utils import byte_sizes
 from gosgd.utils.atomic_files import write_shm_text
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
+_NOTABLE_EXCESS_BYTES = 50 * 10**6
+"""Unplanned message buffers cause a warning once they exceed one copy of the weights by this much."""
 
 
 class SharedMemory(JobMembers, Transport):
@@ -199,10 +202,11 @@ class SharedMemory(JobMembers, Transport):
                 )
 
         spec = self.spec
-        megabytes = (count - storage.count) * spec.slot_size * spec.slot_dtype.itemsize >> 20
-        exceeds_model_size = count > spec.blocks and not spec.slot_bytes
-        level = logging.WARNING if exceeds_model_size and not planned else logging.INFO
-        _log.log(level, "worker %d: %s; allocating %d MB for more message buffers", self.me.rank, reason, megabytes)
+        slot_bytes = spec.slot_size * spec.slot_dtype.itemsize
+        excess_bytes = 0 if spec.slot_bytes or planned else (count - spec.blocks) * slot_bytes
+        level = logging.WARNING if excess_bytes >= _NOTABLE_EXCESS_BYTES else logging.INFO
+        added = byte_sizes.size((count - storage.count) * slot_bytes)
+        _log.log(level, "worker %d: %s; allocating %s for more message buffers", self.me.rank, reason, added)
         self._allocator_thread = threading.Thread(target=allocate_slots, name="gosgd-slots", daemon=True)
         self._allocator_thread.start()
         if self.clock.simulated:
