@@ -90,10 +90,12 @@ def _to_problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: 
     if error_type == "missing":
         return Problem(path, MISSING_TEXT, "a value (the key is required)")
     if error_type == "extra_forbidden":
-        field_names = list(_resolve_loc(schema, details["loc"][:-1])[1].model_fields)
+        section, key = _resolve_loc(schema, details["loc"][:-1])[1], str(path[-1])
+        field_names = list(section.model_fields)
         hint = ""
         if with_hint:
-            hint = suggestion(str(path[-1]), field_names) or _suggest_section(path, schema)
+            hint = section.unknown_key_hint(key) if hasattr(section, "unknown_key_hint") else ""
+            hint = hint or suggestion(key, field_names) or _suggest_section(path, schema)
         return Problem(path, "got an unknown key", f"one of {', '.join(field_names)}", hint)
     if registry and error_type in ("union_tag_invalid", "union_tag_not_found"):
         return _component_problem(path, value, registry)

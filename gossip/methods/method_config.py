@@ -19,6 +19,14 @@ from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S
 from gosgd.gossip.schedules.delayed_mixing import extra_model_copies
 from gosgd.utils.errors import UserError
 
+_RATE_OPTIONS = {
+    "tau": "steps between exchanges",
+    "period": "steps between exchanges",
+    "rho": "exchanges per step",
+    "n_push": "steps between pushes",
+    "n_fetch": "steps between fetches",
+}
+
 
 class MethodConfig(Config):
     """Options shared by all exchange methods.
@@ -54,6 +62,16 @@ class MethodConfig(Config):
                 " exchanges weights, such as persyn with tau: 1"
             )
         return self
+
+    @classmethod
+    def unknown_key_hint(cls, key: str) -> str:
+        """Return the end of an error message that names the methods with this option, and this method's equivalent."""
+        owners = sorted(_methods_with_option(MethodConfig, key))
+        hint = f"; {key} is an option of {', '.join(owners)}" if owners else ""
+        equivalents = [f"{name} ({meaning})" for name, meaning in _RATE_OPTIONS.items() if name in cls.model_fields]
+        if key in _RATE_OPTIONS and equivalents:
+            hint += f"; this method has {' and '.join(equivalents)}"
+        return hint
 
     def local_patterns(self) -> list[str]:
         """Return the patterns of the tensors that are never exchanged."""
@@ -192,6 +210,14 @@ class MethodConfig(Config):
         Raises:
             UserError: the options are invalid for this number of workers.
         """
+
+
+def _methods_with_option(config: type[MethodConfig], key: str) -> set[str]:
+    """Return the names of the built-in methods whose options derive from `config` and include `key`."""
+    names = {name for subclass in config.__subclasses__() for name in _methods_with_option(subclass, key)}
+    if config.__module__.startswith("gosgd.") and {key, "method"} <= config.model_fields.keys():
+        names.add(config.model_fields["method"].default)
+    return names
 
 
 class CollectiveConfig(MethodConfig):

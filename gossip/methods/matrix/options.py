@@ -202,10 +202,14 @@ class MatrixConfig(CollectiveConfig):
         """Validate the topology and update rule, without calling a user's topology function, which may be stateful."""
         rule = self.update_rule()
         for key in self.model_extra or ():
-            if rule and sources.takes_option(type(rule), key) and not sources.takes_option(self.schedule, key):
+            if sources.takes_option(self.schedule, key):
+                continue
+            if rule and sources.takes_option(type(rule), key):
                 raise UserError(
                     f"got {key} directly under exchange, expected it among the rule's options: exchange.rule.{key}"
                 )
+            if hint := self.unknown_key_hint(key):
+                raise UserError(f"got unknown key {key!r}, expected an option of matrix or of its topology{hint}")
         source = self._load_matrix_source(workers)
         self.local_patterns()
         self.collective_timeout()
