@@ -16,6 +16,7 @@ from gosgd.configs import stored_objects
 from gosgd.configs.error_messages import Problem, collect_problems, component_registries
 from gosgd.configs.inheritance import merge_documents
 from gosgd.configs.overrides import apply_override
+from gosgd.configs.quoted_numbers import unquote_numbers
 from gosgd.configs.references import References, escape_references
 from gosgd.configs.schema_base import Config
 from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX, Document, parse
@@ -136,9 +137,10 @@ def validate(
     """Substitute `${a.b}` references and validate the result. Raises `ConfigError` if it does not match the schema."""
     references = References(document.data, schema, known or {})
     problems_by_path = {problem.path: problem for problem in references.problems}
+    data = unquote_numbers(references.data, schema)
     try:
         # pydantic's JSON mode is still strict, but accepts lists for tuples and strings for paths, as YAML requires.
-        config = schema.model_validate_json(json.dumps(references.data))
+        config = schema.model_validate_json(json.dumps(data))
     except ValidationError as error:
         problems_by_path = {problem.path: problem for problem in collect_problems(error, schema)} | problems_by_path
     if problems_by_path:
@@ -148,7 +150,7 @@ def validate(
     locations = {dotted(key): location for key, location in document.places.items() if location.startswith("override ")}
     locations |= {key: document.place(paths[key])[1] for key in paths}
     return LoadedConfig(
-        config, path, text, references.data, locations, warnings=_format_with_locations(document, references.warnings)
+        config, path, text, data, locations, warnings=_format_with_locations(document, references.warnings)
     )
 
 

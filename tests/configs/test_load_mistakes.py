@@ -177,7 +177,7 @@ MISTAKES = {
         MODEL + "train: {steps: abc}\n",
         "run.yaml:2: train.steps: got 'abc' (text), expected an integer",
     ),
-    "quoted integer": (MODEL + "train: {steps: '3'}\n", "run.yaml:2: train.steps: got '3' (text), expected an integer"),
+    "quoted fraction": (MODEL + "train: {steps: '3.5'}\n", "run.yaml:2: train.steps: got 3.5, expected an integer"),
     "boolean for an integer": (
         MODEL + "train: {steps: true}\n",
         "run.yaml:2: train.steps: got true, expected an integer",

@@ -117,3 +117,40 @@ def test_run_directory_containing_interpolation_syntax_can_be_resumed():
     Path("s${seed}").mkdir()
     Path("s${seed}/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
     assert read_run_config("digits", [], resume="s${seed}").config.run.dir == "s${seed}"
+
+
+@pytest.mark.parametrize(
+    "section",
+    [
+        "optimizer: {lr: '1e-3', schedule: {name: cosine, warmup: '5'}}",
+        "model: {name: mlp, hidden: ['16', '8']}",
+        "exchange: {rho: '0.5'}",
+        "exchange: {method: matrix, schedule: ring, tau: '8', blocks: '4', overlap_steps: '1'}",
+        "exchange: {method: balanced_sync, split: ['1', '2.5']}",
+        "regularizers: [{name: shade, weight: '0.01'}]",
+        "simulate: {step_time: '1', jitter: '0.5'}",
+    ],
+)
+def test_quoted_numbers_equal_plain_ones(section):
+    text = f"extends: digits\n{section}"
+    assert loaded(text).config == loaded(text.replace("'", "")).config
+
+
+def test_quoted_numbers_stay_text_for_keys_that_may_take_text():
+    run = loaded("extends: digits\ndata: {name: table, path: '1', target: '2'}\nmodel: {name: 'a:b', size: '3'}").config
+    assert (run.data.path, run.data.target, run.model.options()) == ("1", "2", {"size": "3"})
+
+
+@pytest.mark.parametrize(
+    ("keys", "hint"),
+    [
+        ("gosgd, tau: 8", "persyn; this method has rho (exchanges per step)"),
+        ("async_diloco, tau: 8", "persyn; this method has period (steps between exchanges)"),
+        ("matrix, schedule: ring, period: 8", "of async_diloco; this method has tau (steps between exchanges)"),
+        ("persyn, tau: 8, wire_dtype: int8", "wire_dtype is an option of gosgd"),
+        ("fully_sync, rho: 1", "rho is an option of gosgd, persyn"),
+    ],
+)
+def test_a_key_of_another_method_names_that_method_and_the_equivalent(keys, hint, capsys):
+    assert main(["validate", "digits", f"exchange={{method: {keys}}}"]) == 2
+    assert f"{hint}\n" in capsys.readouterr().err
