@@ -92,7 +92,7 @@ class WorkerStatus:
 
     @property
     def wants_snapshots(self) -> bool:
-        """Whether the worker may still have to download the last weight snapshots of other hosts."""
+        """Whether the worker may still have to download samples of the last weights of other hosts."""
         return bool(self._control_block[control_block.WANTS_SNAPSHOTS])
 
     @property
@@ -123,6 +123,31 @@ class WorkerStatus:
     def beat(self) -> int:
         """Heartbeat counter. It advances only if the exchange method uses the failure detector."""
         return self._control_block[control_block.HEARTBEAT]
+
+    # ---- long transfers between hosts
+
+    @property
+    def transferred_bytes(self) -> int:
+        """A counter that grows while the worker waits for a transfer that makes progress."""
+        return self._control_block[control_block.TRANSFERRED_BYTES]
+
+    @property
+    def chain_id(self) -> int:
+        """Hash of the workers with which this one is ready to compute the final average, or 0."""
+        return self._control_block[control_block.CHAIN_ID]
+
+    @property
+    def has_left_chain(self) -> bool:
+        return self.chain_id == UINT64_MASK
+
+    @property
+    def averaged_elements(self) -> int:
+        return self._control_block[control_block.AVERAGED_ELEMENTS]
+
+    @property
+    def is_in_final_average(self) -> bool:
+        """Whether the final model includes the worker's weights and mass, although no message has carried them."""
+        return bool(self._control_block[control_block.IN_FINAL_AVERAGE])
 
     # ---- steps
 
@@ -406,6 +431,21 @@ class OwnStatus(WorkerStatus):
 
     def set_sent_bytes(self, nbytes: int | None) -> None:
         self._control_block[control_block.SENT_BYTES] = 0 if nbytes is None else nbytes + 1
+
+    def set_transferred_bytes(self, nbytes: int) -> None:
+        self._control_block[control_block.TRANSFERRED_BYTES] = nbytes
+
+    def set_chain_id(self, chain_id: int) -> None:
+        self._control_block[control_block.CHAIN_ID] = chain_id
+
+    def withdraw_from_chain(self) -> None:
+        self.set_chain_id(UINT64_MASK)
+
+    def set_averaged_elements(self, count: int) -> None:
+        self._control_block[control_block.AVERAGED_ELEMENTS] = count
+
+    def commit_final_average(self) -> None:
+        self._control_block[control_block.IN_FINAL_AVERAGE] = 1
 
     def set_wants_snapshots(self, wanted: bool) -> None:
         self._control_block[control_block.WANTS_SNAPSHOTS] = wanted
