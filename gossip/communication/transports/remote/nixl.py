@@ -107,8 +107,8 @@ class Agent:
         self._server: Any = api.nixl_agent(name, config)
         # Two agents share one TCP connection, on which a read request waits behind the data that the other side is
         # reading. That halves the throughput, so requests and messages leave through a second agent. RDMA does not need
-        # it, and would pin the memory twice.
-        self._client: Any = self._server if has_rdma() else api.nixl_agent(f"{name}/client", config)
+        # it, but an active port does not mean that UCX can use it, or that the peer has one.
+        self._client: Any = api.nixl_agent(f"{name}/client", config)
 
     def bind_thread(self) -> None:
         """Bind the GPU's context to the calling thread, because the current CUDA context is thread-local."""
@@ -122,8 +122,7 @@ class Agent:
             raise LinkError(repr(error)) from error
 
     def _call_both(self, name: str, *arguments: Any) -> Any:
-        if self._client is not self._server:
-            self._call(name, *arguments)
+        self._call(name, *arguments)
         return self._call(name, *arguments, agent=self._server)
 
     def register(self, *tensors: Tensor) -> None:
