@@ -66,16 +66,20 @@ def await_each_other(*members: MultiHost) -> None:
         one.reserve()
 
 
-def announce(sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1, sequence: int = 1) -> int:
+def announce(
+    sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1, sequence: int = 1, block: int = 0
+) -> int:
     """Write a vector and announce it as a queue does; return the SLOT word."""
     # Another thread registers new slots.
     until(lambda: sender.slot_word(slot, False, receiver.me) is not None)
     word = sender.slot_word(slot, False, receiver.me)
     assert word is not None
     sender.slot(sender.me, word).fill_(value)
-    rank = receiver.me.rank
-    sender.words[control_block.details_index(rank, sequence) + control_block.SLOT] = word
-    sender.words[control_block.announcement_index(rank)] = control_block.pack_sequence(sequence, receiver.me.generation)
+    mailbox = control_block.MailboxLayout(sender.capacity, sender.blocks).of(receiver.me.rank, block)
+    sender.words[control_block.details_index(mailbox, sequence) + control_block.SLOT] = word
+    sender.words[control_block.announcement_index(mailbox)] = control_block.pack_sequence(
+        sequence, receiver.me.generation
+    )
     return word
 
 

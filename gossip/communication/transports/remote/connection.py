@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
+import time
+from collections import deque
 from collections.abc import Callable
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError
+from gosgd.gossip.communication.transports.remote.read_window import ReadWindow
 
 _log = logging.getLogger("gosgd")
 
@@ -21,13 +26,39 @@ _BACKOFF_FRACTION, _MAX_BACKOFF_S = 1 / 20, 20.0
 _FAILED_READ_TIMEOUT_S = 60.0
 """Timeout for abandoning a pending read on a failed connection."""
 _MAX_READ_BYTES = 8 << 20
-"""Maximum bytes per read. Over TCP, status updates queue behind a read, so a long read would look like an outage."""
+"""Maximum bytes per request. Longer reads are split."""
+_MAX_REQUESTS = 16
+"""Requests in flight. Polled every 2 ms, they can carry 67 GB/s, which is more than a 400 Gbit/s link."""
+_REQUESTS_PER_WINDOW = 4
+_PROBE_BYTES = 4096
+"""A long read on an idle connection starts with a request of this size, which measures the round trip."""
+
+
+@dataclass
+class _Read:
+    destination: Tensor  # bytes
+    address: int
+    device: int
+    on_done: Callable[[], None]
+    requested: int = 0  # bytes
+
+
+class _Request(NamedTuple):
+    """A part of a read that is in flight."""
+
+    handle: Any
+    nbytes: int
+    bytes_ahead: int
+    sent_at: float
+    on_done: Callable[[], None] | None  # only in the last request of a read
 
 
 class Connection:
     """Connects to a remote worker's NIXL agent and reads its memory. Only the network thread uses this class.
 
-    A failed connection stays open until its pending read ends, because a read cannot be cancelled and could still write
+    Reads are pipelined, so that the link does not idle for a round trip between them, and they complete in order.
+
+    A failed connection stays open until its requests end, because a request cannot be cancelled and could still write
     to its destination.
     """
 
@@ -36,7 +67,9 @@ class Connection:
         self.name = ""  # the remote agent's name, or empty while disconnected
         self.is_usable = False  # whether the connection is open and has not failed
         self.changed_at = self._retry_at = 0.0  # `changed_at` is the time of the last attempt or failure
-        self._pending_read: tuple[Any, Callable[[], None]] | None = None
+        self._reads: deque[_Read] = deque()  # those with bytes that have not been requested yet
+        self._requests: deque[_Request] = deque()
+        self._window = ReadWindow()
 
     def open(self, metadata: bytes, now: float) -> bool:
         """Try to connect. Returns False during the reconnect delay, or while the old connection is still open.
@@ -62,27 +95,33 @@ class Connection:
         self._retry_at = now + random.uniform(*_RETRY_RANGE_S) + min(_MAX_BACKOFF_S, _BACKOFF_FRACTION * silent_s)
 
     def close_when_idle(self, now: float) -> bool:
-        """Close a failed connection once its pending read ends or times out. Returns whether it is now closed."""
+        """Close a failed connection once its requests end or time out. Returns whether it is now closed."""
         if self.name and not self.is_usable:
-            try:
-                read_finished = self._pending_read is None or self._agent.finished(self._pending_read[0])
-            except LinkError:
-                read_finished = True
-            if read_finished or now - self.changed_at > _FAILED_READ_TIMEOUT_S:
+            is_overdue = now - self.changed_at > _FAILED_READ_TIMEOUT_S
+            if is_overdue or all(map(self._has_ended, self._requests)):
                 self.close()
                 self._retry_at = max(self._retry_at, now + _RETRY_RANGE_S[0])
         return not self.name
 
-    def close(self) -> None:
-        """Close the connection without waiting for a pending read."""
+    def _has_ended(self, request: _Request) -> bool:
         try:
-            if self._pending_read is not None:
-                self._agent.release(self._pending_read[0])
+            return self._agent.finished(request.handle)
+        except LinkError:
+            return True
+
+    def close(self) -> None:
+        """Close the connection without waiting for pending reads."""
+        for request in self._requests:
+            with contextlib.suppress(LinkError):
+                self._agent.release(request.handle)
+        try:
             if self.name:
                 self._agent.disconnect(self.name)
         except LinkError as error:
             _log.debug("%s: %s", self.name, error)
-        self._pending_read, self.name, self.is_usable = None, "", False
+        self._requests.clear()
+        self._reads.clear()
+        self.name, self.is_usable = "", False
 
     def send(self, message: bytes) -> None:
         """Send a message. Raises `LinkError` if the connection has failed."""
@@ -94,29 +133,49 @@ class Connection:
         Args:
             device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
         """
-        chunk_bytes = min(size, _MAX_READ_BYTES)
+        self._reads.append(_Read(destination.view(-1).view(torch.uint8)[:size], address, device, on_done))
+        self._send_requests()
 
-        def read_next_chunk() -> None:
-            self.read(
-                destination.view(torch.uint8)[chunk_bytes:], address + chunk_bytes, size - chunk_bytes, on_done, device
-            )
+    def _send_requests(self) -> None:
+        while self._reads and len(self._requests) < _MAX_REQUESTS:
+            read, bytes_ahead = self._reads[0], self._bytes_in_flight
+            size, start = read.destination.nbytes, read.requested
+            window = self._window.size(size)
+            if bytes_ahead >= window:
+                return
+            nbytes = min(size - start, window // _REQUESTS_PER_WINDOW, _MAX_READ_BYTES)
+            if not bytes_ahead and start + nbytes < size:
+                nbytes = min(nbytes, _PROBE_BYTES)
+            sent_at = time.monotonic()
+            handle = self._agent.read(self.name, read.destination[start:], read.address + start, nbytes, read.device)
+            read.requested += nbytes
+            on_done = self._reads.popleft().on_done if read.requested == size else None
+            self._requests.append(_Request(handle, nbytes, bytes_ahead, sent_at, on_done))
 
-        handle = self._agent.read(self.name, destination, address, chunk_bytes, device)
-        self._pending_read = handle, on_done if chunk_bytes == size else read_next_chunk
+    @property
+    def _bytes_in_flight(self) -> int:
+        return sum(request.nbytes for request in self._requests)
 
     @property
     def is_reading(self) -> bool:
         """Whether a read has been started and `poll_idle` has not observed its completion yet."""
-        return self._pending_read is not None
+        return bool(self._reads or self._requests)
+
+    @property
+    def pending_bytes(self) -> int:
+        return self._bytes_in_flight + sum(read.destination.nbytes - read.requested for read in self._reads)
 
     def poll_idle(self) -> bool:
-        """Poll the pending read, run its callback if it has completed, and return whether the connection is idle.
+        """Run the callbacks of the reads that have completed, and return whether the connection is idle.
 
         Raises:
-            LinkError: the read has failed.
+            LinkError: a read has failed.
         """
-        if self._pending_read is not None and self._agent.finished(self._pending_read[0]):
-            (handle, on_done), self._pending_read = self._pending_read, None
-            self._agent.release(handle)
-            on_done()
-        return self._pending_read is None
+        while self._requests and self._agent.finished(self._requests[0].handle):
+            request = self._requests.popleft()
+            self._agent.release(request.handle)
+            self._window.observe(request.nbytes, request.bytes_ahead, time.monotonic() - request.sent_at)
+            if request.on_done is not None:
+                request.on_done()
+        self._send_requests()
+        return not self.is_reading

@@ -50,6 +50,7 @@ class RemotePeer:
     forgotten: bool = False  # set by the training thread to let the network thread delete this object
     steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
+    downloading: set[int] = field(default_factory=set, kw_only=True)  # blocks of the messages that are being read
     published: int = 0  # number of blocks that the peer has written to its weight snapshot so far
     fetched_sequence: int = 0  # value of `published` at the end of the last snapshot that was downloaded whole
     fetched_numbers: dict[int, int] = field(default_factory=dict, kw_only=True)  # snapshot number of each local block

@@ -59,16 +59,18 @@ class WeightFetcher:
         self.pending_request: tuple[Tensor, Callable[[], None]] | None = None  # (destination, completion callback)
 
     def fetch(self, remote: RemotePeer) -> bool:
-        """Start the next pending download from a reachable peer. Returns whether a read is in progress.
+        """Start the pending downloads from a reachable peer. Returns whether a read is in progress.
 
         Raises:
             LinkError: the connection has failed.
         """
         address = remote.address
-        if remote.connection.poll_idle() and address is not None:
-            for block in [*remote.announcements]:
-                if self._fetch_message(remote, block, address.slots, address.device):
-                    return True
+        if remote.connection.poll_idle():
+            remote.downloading.clear()  # repeats the downloads that a failed connection has interrupted
+        for block in [block for block in remote.announcements if block not in remote.downloading]:
+            if address is not None and self._may_add_download(remote):
+                self._fetch_message(remote, block, address.slots, address.device)
+        if not remote.connection.is_reading and address is not None:
             request = self.pending_request
             weights_ptr = address.final if self.wants_final_model else address.initial
             if request is not None and weights_ptr:
@@ -80,8 +82,16 @@ class WeightFetcher:
                 self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.is_reading
 
-    def _fetch_message(self, remote: RemotePeer, block: int, slot_pointers: Mapping[int, int], device: int) -> bool:
-        """Start downloading a message. Returns False if its address is unknown or no receive buffer is free."""
+    def _may_add_download(self, remote: RemotePeer) -> bool:
+        """Pipeline a peer's messages into at most half of the buffers, which it would keep if it stopped responding."""
+        if not remote.connection.is_reading:
+            return True
+        owners = filter(None, self._buffer_owners)
+        downloads = sum(block in owner.downloading and owner.connection.is_reading for owner, block in owners)
+        return downloads < len(self._buffers) // 2
+
+    def _fetch_message(self, remote: RemotePeer, block: int, slot_pointers: Mapping[int, int], device: int) -> None:
+        """Start downloading a message, unless its address is unknown or no receive buffer is free."""
         announcement, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
         sequence = control_block.unpack_sequence(announcement[control_block.announcement_index(mailbox)])
         slot_word_index = control_block.details_index(mailbox, sequence) + control_block.SLOT
@@ -90,14 +100,14 @@ class WeightFetcher:
         address = slot_pointers.get(slot_word & (SLOT_INDEX_MASK | ON_GPU), 0)
         buffer_index = self._buffer_for((remote, block)) if address else None
         if buffer_index is None:
-            return False
+            return
 
-        start_time = time.monotonic()
+        start_time, bytes_ahead = time.monotonic(), remote.connection.pending_bytes
 
         def on_complete() -> None:
             now = time.monotonic()
             self._writer.report_transfer_end(remote.member.rank, block, remote.clock.transfer_end(now))
-            elapsed_s = now - start_time
+            elapsed_s = (now - start_time) * vector.nbytes / (bytes_ahead + vector.nbytes)
             announcement[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(elapsed_s * 1e9)
             self._throughputs.append(vector.nbytes / elapsed_s)
             self.throughput = median(self._throughputs)
@@ -105,12 +115,13 @@ class WeightFetcher:
             for index in sorted(announcement, reverse=True):
                 remote.words[index] = announcement[index]
             del remote.announcements[block]
+            remote.downloading.remove(block)
 
         vector = self._spec.decode(self._buffers[buffer_index], slot_word)
         remote.connection.read(
             vector, address, vector.nbytes, on_complete, device if slot_word & ON_GPU else HOST_DEVICE_INDEX
         )
-        return True
+        remote.downloading.add(block)
 
     def _buffer_for(self, message: tuple[RemotePeer, int]) -> int | None:
         if message in self._buffer_owners:

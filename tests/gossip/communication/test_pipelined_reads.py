@@ -1,0 +1,69 @@
+"""Reads between hosts: several are in flight, but not many more bytes than the link holds."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+from support.hosts import stand_still, why_no_nixl
+from support.remote_objects import until
+from support.two_hosts import announce, meet, two_hosts
+
+from gosgd.gossip.communication.transports.remote import connection
+
+
+class ModelledLink:
+    """An agent on a link with an unbounded queue, in virtual time. A handle is the time at which its data arrive."""
+
+    def __init__(self, bytes_per_s, round_trip_s):
+        self.bytes_per_s, self.round_trip_s = bytes_per_s, round_trip_s
+        self.now = self.busy_until = self.longest_queue_s = 0.0
+
+    def read(self, name, destination, address, size, device):
+        self.longest_queue_s = max(self.longest_queue_s, self.busy_until - self.now)
+        self.busy_until = max(self.busy_until, self.now) + size / self.bytes_per_s
+        return self.busy_until + self.round_trip_s
+
+    def finished(self, handle):
+        return handle <= self.now
+
+    def release(self, handle):
+        assert self.finished(handle)
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "round_trip_s", "poll_s"),
+    [(5e5, 0, 0.01), (25e6, 0.05, 0.002), (25e6, 0.3, 0.002), (1e8, 0, 0.1), (25e9, 0, 0.002)],
+)
+def test_reads_fill_a_link_but_not_its_queue(monkeypatch, bytes_per_s, round_trip_s, poll_s):
+    link = ModelledLink(bytes_per_s, round_trip_s)
+    monkeypatch.setattr(connection, "time", SimpleNamespace(monotonic=lambda: link.now))
+    reader, ends = connection.Connection(link), []
+    block = torch.empty(int(min(bytes_per_s / 4, 125e6)), dtype=torch.uint8, device="meta")
+    for _ in range(41):
+        reader.read(block, 0, block.nbytes, lambda: ends.append(link.now), -1)
+    while not reader.poll_idle():
+        link.now += poll_s
+    assert 20 * block.nbytes / (ends[40] - ends[20]) > 0.95 * bytes_per_s
+    assert link.longest_queue_s < 0.1 + round_trip_s + 2 * poll_s
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+def test_messages_of_a_suspended_peer_take_half_of_the_receive_buffers(monkeypatch):
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    with two_hosts() as enter:
+        here, there = (enter(rank, slots=4, blocks=4) for rank in (0, 1))
+        meet(here, there)
+        remote = here._remote(there.me)
+        with stand_still(here):
+            for block in range(4):
+                announce(there, here, block + 1.0, slot=block, block=block)
+            announced = time.monotonic()
+            until(lambda: there._remote(here.me).updated_at > announced)
+            still = stand_still(there)
+        with still:
+            until(lambda: len(remote.announcements) == 4)
+            until(lambda: len(remote.downloading) == 2)
+        until(lambda: not remote.announcements)
+        assert sorted(buffer.mean().item() for buffer in here._receive_buffers) == [1, 2, 3, 4]
