@@ -176,11 +176,13 @@ def test_diverged_worker_sends_nothing_and_its_partner_stops_waiting(team):
 
 @pytest.mark.slow
 def test_final_mean_leaves_out_a_suspended_worker(team):
-    job = started(team, 2)
-    suspended, other = job.workers
+    job = started(team, 3)
+    job.ask("perturb")
+    suspended = job.workers.pop(0)
+    mean = job.vectors().mean(0)
     suspended.signal(signal.SIGSTOP)
-    other.ask("tick")
-    assert other.ask("close", 0.2) is True
+    job.ask("tick")
+    np.testing.assert_allclose(job.last(job.ask("close", 3.0)).ask("vector"), mean, atol=1e-6)
     suspended.signal(signal.SIGCONT)
     assert suspended.ask("close") is False
 
