@@ -14,7 +14,9 @@ class AdPsgd(PeerRule):
         on the request:  x_j <- x_j + (s - r) / 2
         on the reply:    x_i <- x_i + (r - s) / 2
 
-    The paper averages atomically. Here both workers keep training, and the opposite changes preserve their sum.
+    The paper averages atomically. Here both workers keep training, and the opposite changes preserve their sum. If
+    two workers' requests to each other cross, each request serves as the reply to the other, because two exchanges
+    would swap the weights. On a one-way edge, a worker with an open request moves by 1/3 instead of 1/2.
 
     Lian et al. 2018, Asynchronous decentralized parallel stochastic gradient descent.
     """
@@ -30,13 +32,19 @@ class AdPsgd(PeerRule):
         return weights
 
     def on_message(self, weights: Tensor, message: PeerMessage, state: State, link: PeerLink) -> Tensor:
-        if not message.reply:
-            link.send(message.sender, weights=weights, reply=True)
-            return weights.lerp_(message.weights, 0.5)
-        if message.sender == state["partner"]:  # otherwise it was given up during a network partition
+        if message.sender == state["partner"]:
             weights.add_(message.weights.sub_(state["sent"]), alpha=0.5)
             state.update(partner=None, sent=None)
-        return weights
+            return weights
+        if message.reply:  # its request was given up during a network partition
+            return weights
+        if state["partner"] is not None and message.sender not in link.peers:
+            # On a directed ring, equally fast workers would give away both halves of their weights in every round, and
+            # oscillate. The sender moves halfway to this reply, which is a third of the way to the former weights.
+            link.send(message.sender, weights=weights.lerp_(message.weights, 1 / 3), reply=True)
+            return weights
+        link.send(message.sender, weights=weights, reply=True)
+        return weights.lerp_(message.weights, 0.5)
 
     def on_disconnect(self, peer: int, state: State) -> None:
         if state["partner"] == peer:

@@ -26,7 +26,7 @@ def ad_psgd_event_loop(step_times, latency, steps):
     ranks = range(len(step_times))
     weights = [torch.zeros(240, dtype=torch.float64) for _ in ranks]
     generators = [random.Random(repr((0, rank, 0))) for rank in ranks]
-    inboxes, sent, waiting, finished = [[] for _ in ranks], [0 for _ in ranks], set(), {}
+    inboxes, sent, waiting, finished = [[] for _ in ranks], [0 for _ in ranks], {}, {}
 
     def send(now, sender, receiver, is_request, values):
         inboxes[receiver].append((now + latency, sender, is_request, values))
@@ -35,11 +35,13 @@ def ad_psgd_event_loop(step_times, latency, steps):
     def read(now, rank):
         while inboxes[rank] and inboxes[rank][0][0] <= now:
             _, sender, is_request, values = inboxes[rank].pop(0)
-            if is_request:
+            if is_request and rank in waiting and waiting[rank][0] == sender:
+                values = (values - waiting.pop(rank)[1]) / 2
+            elif is_request:
                 values = (values - weights[rank]) / 2
                 send(now, rank, sender, False, -values)
             else:
-                waiting.remove(rank)
+                del waiting[rank]
             weights[rank] = weights[rank] + values
 
     total = 0
@@ -48,8 +50,9 @@ def ad_psgd_event_loop(step_times, latency, steps):
         weights[rank], total = weights[rank] + update, total + update
         read(now, rank)
         if rank not in waiting:
-            waiting.add(rank)
-            send(now, rank, generators[rank].choice([peer for peer in ranks if peer != rank]), True, weights[rank])
+            partner = generators[rank].choice([peer for peer in ranks if peer != rank])
+            waiting[rank] = partner, weights[rank]
+            send(now, rank, partner, True, weights[rank])
         if step == steps:
             finished[rank] = sent[rank]
         for idle in sorted(finished):
@@ -77,8 +80,8 @@ def test_ad_psgd_matches_an_independent_event_loop():
 def test_simulated_model_size_scales_tensors_but_not_headers():
     cluster = "simulate={step_time: 1, model_size: 100MB, bandwidth: 50MB/s, latency: 0.25}"
     train("run", "exchange={method: p2p}", "run.workers=2", cluster)
-    request, reply, *_ = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
-    assert [*request, *reply] == pytest.approx([1, 3.25, 4, 6.25], abs=1e-4)
+    first, second, *_ = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
+    assert [*first, *second] == pytest.approx([1, 3.25, 4, 6.25], abs=1e-4)
 
 
 def test_resume_restores_state_time_and_generator_and_disconnects_all_peers():
