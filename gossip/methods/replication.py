@@ -102,7 +102,6 @@ class Replication:
         self._hooks: list[RemovableHandle] = []
         self._update_hooks: list[UpdateHook] = []
         self._lr_factor = 1.0
-        self._lr_scaling = LearningRateScaling(lambda: self._lr_factor)
         self._recovery_count = 0
         self._optimizers: list[Optimizer] = []
         self.exchange: Exchange | None = None
@@ -110,6 +109,7 @@ class Replication:
             lambda: self._build_exchange(method, job, seed, options), self._broadcast
         )
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
+        self._lr_scaling = LearningRateScaling(lambda: self._lr_factor, self.flat)
         if any(self.shard.sum(self.flat.fingerprint != fingerprint)):
             self.abandon()
             raise UserError(

@@ -50,6 +50,7 @@ class Tracer:
             "dimension": self._flat.dimension,
             "dtype": str(dtype).removeprefix("torch."),
             "workers": self._workers,
+            "scales_local_tensors": False,
         }
         self._recorder = TraceRecorder(folder, self._worker_id, updates, metadata, job_step)
 

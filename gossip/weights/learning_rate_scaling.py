@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -12,6 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook, run_eagerly
 
 _log = logging.getLogger("gosgd")
@@ -29,13 +31,39 @@ class _ScaledGroup(NamedTuple):
     group: dict[str, Any]
     original: Any
     scaled: Any
+    factor: float
+
+
+class _RescaledUpdate(NamedTuple):
+    """A tensor that needs `ratio` times the learning rate of its parameter group."""
+
+    tensor: Tensor
+    before: Tensor
+    ratio: float
 
 
 class LearningRateScaling:
-    """Multiplies optimizers' learning rates by `factor()` during each step. `applied` is the last factor used."""
+    """Multiplies optimizers' learning rates by `factor()` during each step. `applied` is the last factor used.
 
-    def __init__(self, factor: Callable[[], float]) -> None:
+    If the tensors of a parameter group need different factors, its learning rate serves the largest share. The updates
+    of the others are rescaled after the step, because many optimizers would break if their groups were split.
+
+    Args:
+        flat: if given, `factor` applies only to the tensors in this vector.
+        other_factors: returns the factors of tensors outside `flat`, by `id`. All remaining ones have the factor 1.
+    """
+
+    def __init__(
+        self,
+        factor: Callable[[], float],
+        flat: FlatParameters | None = None,
+        other_factors: Callable[[], dict[int, float]] = dict,
+    ) -> None:
         self._get_lr_factor = factor
+        self._flat = flat
+        self._flat_ids: set[int] = set()  # a cache, because the lookup is slow for sharded tensors
+        self._get_other_factors = other_factors
+        self._rescaled_updates: list[_RescaledUpdate] = []
         self._scaled_groups: list[_ScaledGroup] = []
         self._hooks: list[RemovableHandle] = []
         self._discovery_hook: RemovableHandle | None = None
@@ -44,12 +72,17 @@ class LearningRateScaling:
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.applied = 1.0
 
+    @property
+    def measures_updates(self) -> bool:
+        """Whether any change of the weights would now be taken for part of the optimizer's update."""
+        return bool(self._rescaled_updates)
+
     def attach(self, optimizer: Optimizer) -> None:
         """Register the hooks that scale this optimizer's learning rate."""
         if optimizer not in self.optimizers:
             self.optimizers.add(optimizer)
             self._hooks.append(register_eager_pre_hook(optimizer, self._before_step))
-            self._hooks.append(register_eager_post_hook(optimizer, self._after_step))
+            self._hooks.append(register_eager_post_hook(optimizer, self.end_step))
 
     def search(self, parameters: Iterable[Tensor]) -> None:
         """Automatically attach to any optimizer that updates these parameters, until `end_search` is called."""
@@ -93,30 +126,52 @@ class LearningRateScaling:
             return (args[0], unscaled_closure, *args[2:]), kwargs
         return args, kwargs | {"closure": unscaled_closure}
 
-    def _after_step(self, *_: Any) -> None:
+    def end_step(self, *_: Any) -> None:
+        """Complete the update. An exchange calls this too, in case its own step hook runs first."""
         self._in_step = False
         self._restore_lr()
 
     def _scale_lr(self, optimizer: Optimizer) -> None:
         self._restore_lr()  # undo any scaling left by a nested super().step() call, or by a step that raised an error
         self.applied = 1.0 if self._disabled else self._get_lr_factor()
-        if self.applied == 1.0:
+        other_factors = {} if self._disabled else self._get_other_factors()
+        if self.applied == 1.0 and not other_factors:
             return
         for group in optimizer.param_groups:
-            original_lr = group.get("lr")
-            if original_lr is not None:  # Adafactor allows lr=None
-                group["lr"] = original_lr * self.applied
-                self._scaled_groups.append(_ScaledGroup(group, original_lr, group["lr"]))
+            if group.get("lr") is not None and group["params"]:  # Adafactor allows lr=None
+                self._scale_group(group, other_factors)
+
+    def _scale_group(self, group: dict[str, Any], other_factors: dict[int, float]) -> None:
+        trained = [tensor for tensor in group["params"] if tensor.requires_grad or tensor.grad is not None]
+        by_factor: defaultdict[float, list[Tensor]] = defaultdict(list)
+        for tensor in trained or group["params"]:  # master weights may get their gradients within the step
+            by_factor[self.applied if self._is_in_flat(tensor) else other_factors.get(id(tensor), 1.0)].append(tensor)
+        group_factor = max(by_factor, key=lambda factor: sum(tensor.numel() for tensor in by_factor[factor]))
+        del by_factor[group_factor]
+        for factor, tensors in by_factor.items():
+            ratio = factor / group_factor
+            self._rescaled_updates += [_RescaledUpdate(tensor, tensor.detach().clone(), ratio) for tensor in tensors]
+        original_lr = group["lr"]
+        group["lr"] = original_lr * group_factor
+        self._scaled_groups.append(_ScaledGroup(group, original_lr, group["lr"], group_factor))
+
+    def _is_in_flat(self, tensor: Tensor) -> bool:
+        if id(tensor) not in self._flat_ids and (self._flat is None or self._flat.exchanges(tensor)):
+            self._flat_ids.add(id(tensor))
+        return id(tensor) in self._flat_ids
 
     def _restore_lr(self) -> None:
+        while self._rescaled_updates:
+            tensor, before, ratio = self._rescaled_updates.pop()
+            tensor.data.lerp_(before, 1 - ratio)
         while self._scaled_groups:
-            group, original_lr, scaled_lr = self._scaled_groups.pop()
+            group, original_lr, scaled_lr, factor = self._scaled_groups.pop()
             # Compare a tensor lr by identity to avoid a GPU sync, and a float by value, as torch.compile may copy it.
             if group["lr"] is scaled_lr or (not isinstance(scaled_lr, Tensor) and group["lr"] == scaled_lr):
                 group["lr"] = original_lr
             else:
                 # The optimizer changed lr in its step. Divide out the factor, which the new lr may still include.
-                group["lr"] = group["lr"] / self.applied
+                group["lr"] = group["lr"] / factor
                 self._disable_scaling()
 
     def _disable_scaling(self) -> None:

@@ -36,6 +36,7 @@ STREAMED = "{method: matrix, schedule: ring, tau: 4, overlap_steps: 3, blocks: 4
 IN_FLIGHT = "{method: persyn, tau: 4, overlap_steps: 3, blocks: 4}"
 INT8 = "{method: gosgd, rho: 1, blocks: 4, wire_dtype: int8}"
 DILOCO = "{method: matrix, schedule: complete, tau: 3, rule: {name: 'gosgd:DiLoCo', bits: 4}}"
+EQUAL_STEPS = "simulate={step_time: 1}"
 TWO_CARDS = "{step_time: 1, bandwidth: 1kB/s, links_per_node: 2}"
 PERSONAL = ["data.partition={name: classes, per_worker: 5}", "exchange.local=['head.*']"]
 WORST = "{metric: loss, mode: max}"
@@ -69,6 +70,7 @@ RUNS = {
     "diloco_4_bits": ["digits", *DIGITS, f"exchange={DILOCO}"],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
+    "personal_events": ["digits", *DIGITS, "exchange={method: gosgd, rho: 1, trace: events}", *PERSONAL, EQUAL_STEPS],
     "best": ["digits_persyn", *TRACED, "exchange.tau=3", "data.held_out=validation", f"train.monitor={WORST}"],
     "table": ["digits", *TABLE, "optimizer.momentum=0.9", *COMMON],
 }

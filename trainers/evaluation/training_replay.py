@@ -93,7 +93,8 @@ class _ReplayedWorker:
         batches = worker_batches(run, data, worker_id, trace.about["workers"])
         self._trainer = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
         self._lr_factor = 1.0
-        LearningRateScaling(lambda: self._lr_factor).attach(self._trainer.optimizer)
+        scaled_vector = None if trace.about.get("scales_local_tensors", True) else self.flat
+        LearningRateScaling(lambda: self._lr_factor, scaled_vector).attach(self._trainer.optimizer)
         self._device = device
         self._rng_state = get_rng_states(device)
 

@@ -75,6 +75,10 @@ class TensorGroup(Generic[E]):
         self._local_tensors = {}
         self.exchange.start()
 
+    def tensors(self) -> list[Tensor]:
+        """Return those of the group's tensors that this worker has."""
+        return [tensor for added in self._bound_tensors.values() if (tensor := added.find()) is not None]
+
     def unbound_names(self) -> list[str]:
         return [name for name in self.placeholders if name not in self._bound_tensors]
 

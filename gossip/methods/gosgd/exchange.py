@@ -45,7 +45,7 @@ class GoSGD(VectorGossip):
         rule = self.options.update_rule()
         self._rule = None if rule is None else AsynchronousRule(rule, self, lambda line: self._show(line))
         self.rule_runner = None if self._rule is None else self._rule.runner
-        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor)
+        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor, self.flat, self._added_tensor_lr_factors)
         self._unscaled_steps = 0
         # Find the optimizer whose LR must be scaled, since a custom training loop may never pass it to `overlap`.
         modules = [self._model, *self._other_modules]
@@ -86,6 +86,11 @@ class GoSGD(VectorGossip):
         """Learning rate multiplier for the next update, which compensates for message delays."""
         return self._compensation.lr_factor
 
+    def _added_tensor_lr_factors(self) -> dict[int, float]:
+        """Each group has its own masses and messages, and so its own compensation."""
+        groups = self._tensor_groups.groups
+        return {id(tensor): group.exchange.lr_factor for group in groups for tensor in group.tensors()}
+
     def overlap(self, optimizer: Optimizer) -> None:
         """Overlap message copies with gradient computation. Afterwards only `optimizer` may change the weights.
 
@@ -106,7 +111,7 @@ class GoSGD(VectorGossip):
         # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
         # Tracing also rules it out, because `gosgd replay` assumes that gradients are computed from the merged weights.
         can_merge_early = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
-        if can_merge_early and self.status.state == State.ACTIVE:
+        if can_merge_early and not self._lr_scaling.measures_updates and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()
             if find_closure(args, kwargs) is None:  # a closure has not run yet, so waiting would leave the GPU idle
@@ -115,8 +120,12 @@ class GoSGD(VectorGossip):
             self._push_policy.merge_before_update()
             if self._rate_tuner is not None:
                 self._rate_tuner.meter.add_exchange_time(self.job.clock.now() - start_time)
+            for group in self._tensor_groups.groups:
+                group.restore_views()
+                group.exchange.merge_before_update()
 
     def step(self) -> None:
+        self._lr_scaling.end_step()
         super().step()
         self._warn_if_lr_unscaled()
 

@@ -33,6 +33,7 @@ class GroupGossip(VectorGossip):
         super().__init__(*arguments, **options)
         self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
         self._interrupted = leader._interrupted
+        self._push_policy.share_bandwidth_with(leader._push_policy)
         self._weights_last_seen = time.monotonic()
 
     def _open_transport(self) -> Transport:
@@ -64,6 +65,15 @@ class GroupGossip(VectorGossip):
             self.status.become_joining()
         self.transport.appear()
         return False
+
+    @property
+    def lr_factor(self) -> float:
+        return self._compensation.lr_factor
+
+    def merge_before_update(self) -> None:
+        if self._has_weights:
+            self.flat.check()
+            self._push_policy.merge_before_update()
 
     def step(self) -> None:
         """Exchange after a local step, or poll for the initial weights if they have not arrived."""

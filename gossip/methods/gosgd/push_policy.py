@@ -37,7 +37,7 @@ class ByteBudget:
     def __init__(self, rate: float | None, message: int, clock: Clock = WALL_CLOCK) -> None:
         self._clock = clock
         self._bytes_per_s = rate
-        self._nbytes = message
+        self._message_sizes = [message]
         self._left = math.inf
         self._last_refill_time = self._step_ended_at = clock.now()
         self._step: int | None = None
@@ -45,7 +45,12 @@ class ByteBudget:
 
     @property
     def _message_bytes(self) -> int:
-        return self._clock.simulated_bytes(self._nbytes)
+        return self._clock.simulated_bytes(sum(self._message_sizes))
+
+    def share_with(self, other: ByteBudget) -> None:
+        """Divide the bandwidth between two vectors in proportion to their sizes, by charging each for both."""
+        other._message_sizes += self._message_sizes
+        self._message_sizes = other._message_sizes
 
     def messages(self, blocks: int = 1, step: int = 0) -> float:
         """Return the number of messages that may be sent after `step`, if each carries 1 / `blocks` of the weights."""
@@ -106,6 +111,9 @@ class PushPolicy(ABC):
         for peer in self._generator.sample(peers, len(peers)):
             if queue.masses[0] > mean_mass:  # check the first weight block, since the rest are sent later
                 self.push(peer, step, copies=reusable_sends)
+
+    def share_bandwidth_with(self, other: PushPolicy) -> None:
+        self._byte_budget.share_with(other._byte_budget)
 
     def set_pacer(self, pacer: LinkPacer | None) -> None:
         self._pacer = pacer

@@ -93,7 +93,7 @@ class MatrixExchange(Overlapping):
 
         self._masses = PushSumWeights(workers)
         self._has_loaded_masses = self._lr_factor_was_read = False
-        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor)
+        self._lr_scaling = LearningRateScaling(lambda: self.lr_factor, self.flat)
         self.tracer.lr_factor = lambda: self._lr_scaling.applied
         if self._may_use_push_sum:
             self._lr_scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
@@ -236,6 +236,7 @@ class MatrixExchange(Overlapping):
         return self._cached_round[1]
 
     def step(self) -> None:
+        self._lr_scaling.end_step()
         self.count_step()
         self._check_lr_factor()
         if self.rule_runner is not None:

@@ -126,6 +126,57 @@ def test_single_worker_learning_rate_is_not_scaled():
     assert model.weight.item() == 20
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("cluster", [{}, {"bandwidth": "4kB/s"}], ids=["fast", "slow_for_adopted"])
+def test_adopted_and_local_tensors_of_one_parameter_group_keep_their_learning_rate(cluster):
+    def train(job):
+        sizes = {"first": 4, "adopted": 2000, "personal": 4}
+        model = torch.nn.ParameterDict({name: torch.zeros(size) for name, size in sizes.items()})
+        model.adopted.requires_grad_(False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1 / 200)
+        with gosgd.attach(model, optimizer, job=job, rho=1, local=["personal"]) as exchange:
+            start(exchange)
+            sum(-tensor.sum() for tensor in model.requires_grad_().values()).backward()
+            for _ in range(200):
+                pass_time(exchange)
+                optimizer.step()
+        return exchange.holds_consensus, [model[name].mean().item() for name in sizes]
+
+    _, moves = max(run_workers(2, train, **cluster))
+    assert moves == pytest.approx([1, 1, 1], abs=0.045)
+
+
+def with_master_weights(**options):
+    """Return the moves of a bfloat16 model and its float32 master weights, and the bytes sent per second."""
+
+    def train(job):
+        model = torch.nn.ParameterList([torch.zeros(1000, dtype=torch.bfloat16)])
+        master = torch.zeros(1000)
+        master.grad = -torch.ones(1000)
+        optimizer = torch.optim.SGD([master], lr=1 / 150)
+        with gosgd.attach(model, optimizer, job=job, rho=1, **options) as exchange:
+            start(exchange)
+            for _ in range(150):
+                pass_time(exchange)
+                optimizer.step()
+                model[0].data.copy_(master)
+            bytes_per_s = exchange.stats()["sent_bytes"] / 150
+        return exchange.holds_consensus, [model[0].mean().item(), master.mean().item()], bytes_per_s
+
+    return max(run_workers(2, train))[1:]
+
+
+def test_master_weights_keep_their_learning_rate():
+    moves, _ = with_master_weights()
+    assert moves == pytest.approx([1, 1], abs=0.045)
+
+
+@pytest.mark.slow
+def test_max_bandwidth_includes_adopted_tensors():
+    _, bytes_per_s = with_master_weights(max_bandwidth=1500)
+    assert bytes_per_s == pytest.approx(1500, rel=0.05)
+
+
 def own_loop(update, **options):
     """Run a loop that calls `exchange.step()` itself, and return the move of the consensus per step."""
 
