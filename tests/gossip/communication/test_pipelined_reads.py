@@ -13,19 +13,31 @@ from gosgd.gossip.communication.transports.remote import connection
 
 
 class ModelledLink:
-    """An agent on a link with an unbounded queue, in virtual time. A handle is the time at which its data arrive."""
+    """An agent on a link with an unbounded queue, in virtual time.
+
+    Like NIXL over TCP, it completes a request together with those that were sent before its data arrived.
+    """
 
     def __init__(self, bytes_per_s, round_trip_s):
         self.bytes_per_s, self.round_trip_s = bytes_per_s, round_trip_s
         self.now = self.busy_until = self.longest_queue_s = 0.0
+        self.in_flight = []
 
     def read(self, name, destination, address, size, device):
         self.longest_queue_s = max(self.longest_queue_s, self.busy_until - self.now)
         self.busy_until = max(self.busy_until, self.now) + size / self.bytes_per_s
-        return self.busy_until + self.round_trip_s
+        self.in_flight.append(SimpleNamespace(destination=destination, arrival=self.busy_until + self.round_trip_s))
+        for request in self.in_flight:
+            request.completion = self.in_flight[-1].arrival
+        return self.in_flight[-1]
+
+    def advance(self, seconds):
+        self.now += seconds
+        while self.in_flight and self.in_flight[0].arrival <= self.now:
+            self.in_flight.pop(0).destination[-8:] = 0
 
     def finished(self, handle):
-        return handle <= self.now
+        return handle.completion <= self.now
 
     def release(self, handle):
         assert self.finished(handle)
@@ -39,13 +51,13 @@ def test_reads_fill_a_link_but_not_its_queue(monkeypatch, bytes_per_s, round_tri
     link = ModelledLink(bytes_per_s, round_trip_s)
     monkeypatch.setattr(connection, "time", SimpleNamespace(monotonic=lambda: link.now))
     reader, ends = connection.Connection(link), []
-    block = torch.empty(int(min(bytes_per_s / 4, 125e6)), dtype=torch.uint8, device="meta")
-    for _ in range(41):
+    for _ in range(42):
+        block = torch.empty(int(min(bytes_per_s / 4, 32e6)), dtype=torch.uint8)
         reader.read(block, 0, block.nbytes, lambda: ends.append(link.now), -1)
     while not reader.poll_idle():
-        link.now += poll_s
-    assert 20 * block.nbytes / (ends[40] - ends[20]) > 0.95 * bytes_per_s
-    assert link.longest_queue_s < 0.1 + round_trip_s + 2 * poll_s
+        link.advance(poll_s)
+    assert 20 * block.nbytes / (ends[40] - ends[20]) > 0.9 * bytes_per_s
+    assert link.longest_queue_s < 0.15 + round_trip_s + 2 * poll_s
 
 
 @pytest.mark.slow

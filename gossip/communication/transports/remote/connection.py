@@ -32,6 +32,9 @@ _MAX_REQUESTS = 16
 _REQUESTS_PER_WINDOW = 4
 _PROBE_BYTES = 4096
 """A long read on an idle connection starts with a request of this size, which measures the round trip."""
+_MARKER = bytes.fromhex("9e3779b97f4a7c15")
+"""Written to the end of a request's destination, so that flow control sees the data arrive. NIXL reports that too late:
+it flushes the connection after each request, which over TCP also waits for the later requests."""
 
 
 @dataclass
@@ -50,7 +53,21 @@ class _Request(NamedTuple):
     nbytes: int
     bytes_ahead: int
     sent_at: float
+    marker: memoryview | None  # where the marker is, if in host memory
     on_done: Callable[[], None] | None  # only in the last request of a read
+
+    @property
+    def seems_complete(self) -> bool:
+        """Whether the last bytes have arrived. Only NIXL can confirm that the others have too."""
+        return self.marker is not None and self.marker != _MARKER
+
+
+def _mark_end(destination: Tensor) -> memoryview | None:
+    if not destination.is_cpu or len(destination) < len(_MARKER):
+        return None
+    marker = destination.numpy().data[-len(_MARKER) :]
+    marker[:] = _MARKER
+    return marker
 
 
 class Connection:
@@ -69,6 +86,7 @@ class Connection:
         self.changed_at = self._retry_at = 0.0  # `changed_at` is the time of the last attempt or failure
         self._reads: deque[_Read] = deque()  # those with bytes that have not been requested yet
         self._requests: deque[_Request] = deque()
+        self._in_flight: deque[_Request] = deque()  # the requests whose data have not arrived
         self._window = ReadWindow()
 
     def open(self, metadata: bytes, now: float) -> bool:
@@ -120,6 +138,7 @@ class Connection:
         except LinkError as error:
             _log.debug("%s: %s", self.name, error)
         self._requests.clear()
+        self._in_flight.clear()
         self._reads.clear()
         self.name, self.is_usable = "", False
 
@@ -137,7 +156,7 @@ class Connection:
         self._send_requests()
 
     def _send_requests(self) -> None:
-        while self._reads and len(self._requests) < _MAX_REQUESTS:
+        while self._reads and len(self._in_flight) < _MAX_REQUESTS:
             read, bytes_ahead = self._reads[0], self._bytes_in_flight
             size, start = read.destination.nbytes, read.requested
             window = self._window.size(size)
@@ -146,15 +165,17 @@ class Connection:
             nbytes = min(size - start, window // _REQUESTS_PER_WINDOW, _MAX_READ_BYTES)
             if not bytes_ahead and start + nbytes < size:
                 nbytes = min(nbytes, _PROBE_BYTES)
-            sent_at = time.monotonic()
-            handle = self._agent.read(self.name, read.destination[start:], read.address + start, nbytes, read.device)
+            destination = read.destination[start : start + nbytes]
+            sent_at, marker = time.monotonic(), _mark_end(destination)
+            handle = self._agent.read(self.name, destination, read.address + start, nbytes, read.device)
             read.requested += nbytes
             on_done = self._reads.popleft().on_done if read.requested == size else None
-            self._requests.append(_Request(handle, nbytes, bytes_ahead, sent_at, on_done))
+            self._requests.append(_Request(handle, nbytes, bytes_ahead, sent_at, marker, on_done))
+            self._in_flight.append(self._requests[-1])
 
     @property
     def _bytes_in_flight(self) -> int:
-        return sum(request.nbytes for request in self._requests)
+        return sum(request.nbytes for request in self._in_flight)
 
     @property
     def is_reading(self) -> bool:
@@ -171,11 +192,18 @@ class Connection:
         Raises:
             LinkError: a read has failed.
         """
+        while self._in_flight and self._in_flight[0].seems_complete:
+            self._record_arrival()
         while self._requests and self._agent.finished(self._requests[0].handle):
             request = self._requests.popleft()
+            if len(self._in_flight) > len(self._requests):
+                self._record_arrival()
             self._agent.release(request.handle)
-            self._window.observe(request.nbytes, request.bytes_ahead, time.monotonic() - request.sent_at)
             if request.on_done is not None:
                 request.on_done()
         self._send_requests()
         return not self.is_reading
+
+    def _record_arrival(self) -> None:
+        request = self._in_flight.popleft()
+        self._window.observe(request.nbytes, request.bytes_ahead, time.monotonic() - request.sent_at)

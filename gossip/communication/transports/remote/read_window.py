@@ -10,18 +10,19 @@ from collections import deque
 
 _MIN_BYTES = 32 << 10
 _MAX_ROUND_TRIPS = 8
-"""The window always holds enough to finish a read in this many round trips, so other traffic cannot starve it."""
-_ROUND_TRIP_GAIN, _SLACK_S = 1.25, 0.04
+"""The window has a fixed part that finishes a read in this many round trips. Other traffic thus cannot starve it, and
+connections that share a link tend to equal shares."""
+_ROUND_TRIP_GAIN, _SLACK_S = 1.25, 0.02
 """The excess over the bandwidth-delay product, which lets the window grow and covers both sides' polling intervals."""
-_RATE_HISTORY_SIZE, _ROUND_TRIP_HISTORY_SIZE = 16, 8
+_HISTORY_SIZE = 32
 
 
 class ReadWindow:
     """Estimates a connection's bandwidth-delay product from its highest rate and shortest round trip, as BBR does."""
 
     def __init__(self) -> None:
-        self._rates: deque[float] = deque(maxlen=_RATE_HISTORY_SIZE)
-        self._round_trips: deque[float] = deque(maxlen=_ROUND_TRIP_HISTORY_SIZE)
+        self._rates: deque[float] = deque(maxlen=_HISTORY_SIZE)
+        self._round_trips: deque[float] = deque(maxlen=_HISTORY_SIZE)
 
     def observe(self, nbytes: int, bytes_ahead: int, seconds: float) -> None:
         """Record the duration of a request that was sent while `bytes_ahead` were in flight."""
@@ -32,4 +33,4 @@ class ReadWindow:
     def size(self, read_bytes: int) -> int:
         """Return the bytes that may be in flight during a read of `read_bytes`."""
         delay_s = _ROUND_TRIP_GAIN * min(self._round_trips, default=0.0) + _SLACK_S
-        return max(_MIN_BYTES, read_bytes // _MAX_ROUND_TRIPS, int(max(self._rates, default=0.0) * delay_s))
+        return max(_MIN_BYTES, read_bytes // _MAX_ROUND_TRIPS) + int(max(self._rates, default=0.0) * delay_s)
