@@ -4,6 +4,9 @@ A queued message goes stale, and its mass misses updates. Each acknowledgement t
 transfer ended. The time during which any of its blocks was in transit, divided by their number, is what a block costs
 on the link. This includes the effect of other traffic, so workers that share a link each find their share.
 
+In simulated time, a single transfer fills a link. A real transfer also waits for its request, for TCP's slow start and
+for acknowledgements, so a real link only counts as fully busy while several transfers overlap.
+
 The same measurement for a single peer limits the traffic to a host whose link is slower than the others.
 """
 
@@ -20,6 +23,10 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 BUSY_FRACTION = 0.95
 """Fraction of the time for which a worker keeps its link busy. During the rest, a queue drains."""
+_LINK_DEPTH, _CONNECTION_DEPTH = 3, 2
+"""Concurrent transfers that fill a real link, and a single connection."""
+_MAX_FRACTION_IN_TRANSIT = 0.25
+"""Limits the depth for weights in few blocks, where each further transfer would hold much of the mass."""
 _BACKLOG_STEPS = 1.5
 """A worker can only send between steps, so it may give a connection enough to send for this many steps."""
 _SLOW_PEER_FACTOR = 4
@@ -38,14 +45,16 @@ class _Connection:
     busy_until: float = -math.inf  # when the blocks sent so far are expected to have left
 
 
-def _busy_seconds_per_block(transfers: Iterable[_Transfer]) -> float:
-    """Return the time during which at least one of the transfers was in progress, divided by their number."""
-    busy_s, busy_until = 0.0, -math.inf
+def _busy_seconds_per_block(transfers: Iterable[_Transfer], depth: float) -> float:
+    """Return the time that the link spent on each transfer, if it takes `depth` concurrent transfers to fill it."""
     in_order = sorted(transfers)
+    busy_s = 0.0
+    busy_until = [-math.inf] * math.ceil(depth)  # entry k: until when more than k transfers are in progress
     for start, end in in_order:
-        busy_s += max(0.0, end - max(start, busy_until))
-        busy_until = max(busy_until, end)
-    return max(busy_s / len(in_order), 1e-9)  # 0 would mean that nothing was measured
+        for level, until in enumerate(busy_until):
+            busy_s += min(1, depth - level) * max(0.0, end - max(start, until))
+            busy_until[level], end = max(until, end), min(until, end)
+    return max(busy_s / depth / len(in_order), 1e-9)  # 0 would mean that nothing was measured
 
 
 class LinkPacer:
@@ -59,9 +68,10 @@ class LinkPacer:
     def __init__(self, queue: MessageQueue) -> None:
         self._queue = queue
         self._clock = queue.transport.clock
+        self._is_real = not self._clock.simulated
         self._connections: dict[Peer, _Connection] = {}
-        window = max(_MIN_MEASURED_BLOCKS, _MEASURED_PUSHES * queue.transport.blocks)
-        self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=window)
+        self._window = max(_MIN_MEASURED_BLOCKS, _MEASURED_PUSHES * queue.transport.blocks)
+        self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=self._window)
         self._backlog_s = 0.0
         self.blocks_sent = 0
         self.remote_blocks_sent = 0
@@ -103,8 +113,12 @@ class LinkPacer:
 
     def delivered(self, peer: Peer, start: float, end: float) -> None:
         """Record that a block was in transit from `start` to `end`, not counting the latency."""
-        if peer in self._connections:
-            self._recent_transfers.append((self._connections[peer], _Transfer(start, end)))
+        connection = self._connections.get(peer)
+        if connection is None:
+            return
+        self._recent_transfers.append((connection, _Transfer(start, end)))
+        if self._is_real:  # TCP shares a link unevenly, so a connection can fall far behind its estimate
+            connection.busy_until = max(connection.busy_until, end + len(peer.pending) * connection.block_s)
 
     def update(self, step_s: float) -> None:
         """Recompute the estimates from the recent transfers. `step_s` is the time until this worker can send again."""
@@ -112,15 +126,27 @@ class LinkPacer:
         self._connections = {peer: self._connections[peer] for peer in self._queue.peers if peer in self._connections}
         if not self._recent_transfers:
             return
+        depth = self._depth()
         by_connection = defaultdict(list)
         for connection, transfer in self._recent_transfers:
             by_connection[connection].append(transfer)
         for connection, transfers in by_connection.items():
-            connection.block_s = _busy_seconds_per_block(transfers)
+            connection.block_s = _busy_seconds_per_block(transfers, min(depth, _CONNECTION_DEPTH))
         fastest_s = min(connection.block_s for connection in by_connection)
         self._queue.status.set_link_interval_s(fastest_s)
-        self.push_s = self._queue.transport.blocks * _busy_seconds_per_block(
+        link_limited = (
             transfer
             for connection, transfer in self._recent_transfers
             if connection.block_s <= _SLOW_PEER_FACTOR * fastest_s
         )
+        self.push_s = self._queue.transport.blocks * _busy_seconds_per_block(link_limited, depth)
+
+    def _depth(self) -> float:
+        """Return how many concurrent transfers this worker needs to use its share of the host's link."""
+        if not self._is_real:
+            return 1
+        workers_on_host = 1 + sum(not self.is_remote(peer) for peer in self._queue.peers)
+        # The first transfers run one at a time. With the full depth, they would overstate the bandwidth by that factor.
+        warm_up = len(self._recent_transfers) / self._window
+        depth = 1 + (_LINK_DEPTH - 1) * warm_up / workers_on_host
+        return min(depth, max(1, _MAX_FRACTION_IN_TRANSIT * self._queue.transport.blocks))

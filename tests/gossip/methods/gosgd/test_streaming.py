@@ -169,6 +169,31 @@ def test_the_automatic_rate_fills_a_link_without_a_queue(copy_s, latency_s):
     assert cluster.transit_s() < 2 * max(1, copy_s / BLOCKS)
 
 
+def on_real_links(cluster):
+    """Pace as in a real job. The latency then stands for slow start, which no timestamp reveals."""
+    cluster.latency_s = 0.0
+    for tuner in cluster.tuners:
+        tuner.pacer._is_real = True
+    return cluster
+
+
+@pytest.mark.parametrize("idle_s", [0, 1.5])
+def test_the_automatic_rate_fills_a_link_that_a_single_transfer_leaves_partly_idle(idle_s):
+    cluster = on_real_links(Cluster("auto", 16, idle_s)).train(100).train(100)
+    assert 0.85 < cluster.copies_per_s(0) * 16 < 1.05
+    assert cluster.transit_s() < 3 * 16 / BLOCKS
+
+
+def test_a_real_connection_gets_no_block_while_it_is_behind():
+    cluster = on_real_links(Cluster("auto", 16)).train(60)
+    queue, pacer = cluster.queues[0], cluster.tuners[0].pacer
+    peer = next(peer for peer in queue.peers if peer.pending)
+    cluster.network.now += 30
+    assert pacer.allowed([peer]), "by the estimate, all blocks have left"
+    pacer.delivered(peer, start=60, end=cluster.now())
+    assert not pacer.allowed([peer])
+
+
 def test_the_automatic_rate_keeps_the_links_of_stragglers_busy():
     generator = random.Random(0)
     for step_s in (one_straggler, lambda rank: generator.lognormvariate(-0.25, 0.7)):
