@@ -17,7 +17,7 @@ _log = logging.getLogger("gosgd")
 
 INITIAL_PERIOD = 10
 """Local steps between outer updates with `period="auto"`, until the network bandwidth has been measured."""
-_MAX_TWO_BIT_PERIOD = 8
+MAX_TWO_BIT_PERIOD = 8
 """Use 2-bit updates only if they can be sent every this many steps. Otherwise, 1 bit twice as often trains better."""
 _TARGET_UTILIZATION = 0.9
 """Target network utilization with `period="auto"`."""
@@ -28,6 +28,11 @@ _MAX_DELAY_FRACTION = 0.25
 _STEP_HISTORY_SIZE = 15
 _MAX_PAUSE_PERIODS = 2
 """Longest pause in sending to drain the messages queued at startup, in transfer times of a full-model update."""
+
+
+def target_utilization(packet_bytes: Sequence[float]) -> float:
+    """Return the fraction of the time for which an adapted period keeps the link busy."""
+    return min(_TARGET_UTILIZATION, _MAX_DELAY_FRACTION * sum(packet_bytes) / max(packet_bytes))
 
 
 class BlockSchedule:
@@ -79,7 +84,7 @@ class PeriodController:
         self._delivery = delivery
         self._channels = delivery.channels
         self._bytes_per_period = sum(packet_bytes)
-        self._target_utilization = min(_TARGET_UTILIZATION, _MAX_DELAY_FRACTION * sum(packet_bytes) / max(packet_bytes))
+        self._target_utilization = target_utilization(packet_bytes)
         self._step_times_s: deque[float] = deque(maxlen=_STEP_HISTORY_SIZE)
         self._last_step_time: float | None = None
         self._link_overloaded = False
@@ -120,7 +125,7 @@ class PeriodController:
             # The slowest worker reads messages only between its steps. Sending more often would overflow the buffers.
             slowest_step_s = max((peer.status.step_s for peer in peers), default=0.0)
             min_period = max(shortest_period, slowest_step_s / step_s)
-            self._choose_bits(one_bit_period, max(min_period, _MAX_TWO_BIT_PERIOD))
+            self._choose_bits(one_bit_period, max(min_period, MAX_TWO_BIT_PERIOD))
             self.steps = max(min_period, self.bits * one_bit_period)
             return
         self._choose_bits(one_bit_period, self._requested_period)
