@@ -16,12 +16,14 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
-from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_sizes
+from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_runs
 
 TIMELINE_STEPS = 200
 Activity = Literal["compute", "send"]
 _BACKWARD_FRACTION = 2 / 3
 """Fraction of a micro-batch's time spent in the backward pass, which has twice the FLOPs of the forward pass."""
+_MAX_BUCKET_RUNS = 256
+"""Bounds the work per step. Joining equal buckets is exact, because only the first or the last one can set the end."""
 
 
 class SimulatedClock(Clock, ABC):
@@ -62,8 +64,8 @@ class SimulatedClock(Clock, ABC):
         self._model_size_scale = (self.model_bytes or vector_bytes) / vector_bytes
         if self._cluster.processes > 1 and not averages_gradients:
             self._intra_worker_buckets = [
-                (self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), backward_left)
-                for nbytes, backward_left in self._gradient_buckets(reversed(parameters))
+                (count * self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), backward_left)
+                for nbytes, count, backward_left in self._gradient_buckets(reversed(parameters))
             ]
 
     @abstractmethod
@@ -83,20 +85,18 @@ class SimulatedClock(Clock, ABC):
     def simulated_bytes(self, nbytes: int) -> int:
         return round(nbytes * self._model_size_scale)
 
-    def _gradient_buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, float]]:
-        """Return each DDP bucket's size in bytes and the fraction of the backward pass left when the bucket is ready.
+    def _gradient_buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, int, float]]:
+        """Return runs of equal DDP buckets: bytes, count, and the fraction of the backward pass left after the first.
 
         The backward pass is assumed to produce gradient bytes at a constant rate.
         """
         trainable_params = [parameter for parameter in parameters if parameter.requires_grad]
         sizes = [sum(parameter.nbytes for parameter in bucket) for bucket in assign_buckets(trainable_params)]
+        runs = [(size, 1) for size in sizes]
         if self.model_bytes is not None:
-            sizes = ideal_bucket_sizes(self.simulated_bytes(sum(sizes)))
-        total = sum(sizes)
-        return [
-            (size, 1 - ready_bytes / total)
-            for size, ready_bytes in zip(sizes, itertools.accumulate(sizes), strict=True)
-        ]
+            runs = ideal_bucket_runs(self.simulated_bytes(sum(sizes)), _MAX_BUCKET_RUNS)
+        *offsets, total = itertools.accumulate((size * count for size, count in runs), initial=0)
+        return [(size, count, 1 - (offset + size) / total) for (size, count), offset in zip(runs, offsets, strict=True)]
 
     def _step_seconds(self, rank: int, step: int) -> float:
         """Return the time of a worker's local step, including the gradient all-reduce among its processes."""

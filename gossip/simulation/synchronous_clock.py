@@ -67,12 +67,14 @@ class SynchronousClock(SimulatedClock):
     def begin_step(self, step: int) -> None:
         self._step = step
         self._step_start_time = self.now()
-        if self._intra_worker_buckets:
-            self._step_durations = np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
-        else:
-            self._step_durations = self._step_times.for_all_ranks(step)
+        self._step_durations = self._all_step_seconds(step)
         self._worker_times += self._step_durations
         self._record_activity("compute", self._step_start_time, self.now())
+
+    def _all_step_seconds(self, step: int) -> np.ndarray:
+        if self._intra_worker_buckets:
+            return np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
+        return self._step_times.for_all_ranks(step)
 
     def all_reduce(self, nbytes: int) -> None:
         if self._is_training and nbytes:
@@ -83,13 +85,13 @@ class SynchronousClock(SimulatedClock):
 
     def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
         end = 0.0
-        for nbytes, backward_left in self._gradient_buckets(parameters):
+        for nbytes, count, backward_left in self._gradient_buckets(parameters):
             ready_times = self._worker_times - self._overlap_fraction * self._step_durations * backward_left
-            end = self._simulate_all_reduce(max(end, ready_times.max()), nbytes, all_processes=True)
+            end = self._simulate_all_reduce(max(end, ready_times.max()), nbytes, all_processes=True, count=count)
         self._worker_times[:] = end
 
-    def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool) -> float:
-        end = start + self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
+    def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool, count: int = 1) -> float:
+        end = start + count * self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
         if len(self._active_ranks) > 1:
             self._record_activity("send", start, end)
         return end

@@ -32,3 +32,10 @@ def ideal_bucket_sizes(nbytes: int) -> list[int]:
         min(nbytes, _FIRST_BUCKET_BYTES),
         *(min(_BUCKET_BYTES, nbytes - start) for start in range(_FIRST_BUCKET_BYTES, nbytes, _BUCKET_BYTES)),
     ]
+
+
+def ideal_bucket_runs(nbytes: int, max_runs: int) -> list[tuple[int, int]]:
+    """Return `ideal_bucket_sizes` as (bytes, count) pairs. Buckets beyond about `max_runs` join the second one."""
+    joined = max(0, nbytes // _BUCKET_BYTES - max_runs)
+    sizes = ideal_bucket_sizes(nbytes - joined * _BUCKET_BYTES)
+    return [(size, 1 + joined if index == 1 else 1) for index, size in enumerate(sizes)]
