@@ -7,8 +7,11 @@ Decent-DP need `pip install decent-dp==0.2.3`.
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import resource
+import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -42,6 +45,7 @@ class Case(NamedTuple):
 
 CASES = {
     "1MB": Case(hosts=4, mbits_per_s=50, width=250, batch_size=2, sleep_s=0.2, bucket_mb=0.2, steps=40),
+    "1MB_tight": Case(hosts=4, mbits_per_s=45, width=250, batch_size=2, sleep_s=0.2, bucket_mb=0.2, steps=40),
     "25M": Case(hosts=4, mbits_per_s=1000, width=2500, batch_size=2, sleep_s=1.0, bucket_mb=20, steps=8),
     "compute": Case(hosts=2, mbits_per_s=1000, width=1000, batch_size=1024, sleep_s=0.0, bucket_mb=3, steps=16),
 }
@@ -129,7 +133,7 @@ def run_arm(case: Case, arm: str, result: Path) -> None:
     """Write the seconds and CPU seconds per step, the peak memory in MB and the last weights of worker 0 to a file."""
     with network_namespaces.network(case.hosts) as network:
         for host in range(case.hosts):
-            network.limit(host, case.mbits_per_s, queue_ms=20, burst_kb=round(0.64 * case.mbits_per_s))
+            network.limit(host, case.mbits_per_s, queue_ms=20, burst_kb=max(32, round(0.64 * case.mbits_per_s)))
         start_processes(_train, (case, arm, network, result), case.hosts, start_method="fork")  # type: ignore[no-untyped-call]
 
 
@@ -150,22 +154,39 @@ def measure(case: Case, arms: list[str], repeats: int) -> dict[str, dict[str, An
     return results
 
 
+def measure_checkout(checkout: Path, case_name: str, arms: list[str], repeats: int) -> dict[str, dict[str, Any]]:
+    """Run this file with the gosgd in `checkout`, and return the results of gosgd's arms."""
+    own_arms = ",".join(arm for arm in arms if "method" in ARMS[arm])
+    with tempfile.TemporaryDirectory() as folder:
+        output = Path(folder, "results.json")
+        options = [f"--cases={case_name}", f"--arms={own_arms}", f"--repeats={repeats}", f"--json={output}"]
+        environment = os.environ | {"PYTHONPATH": str(checkout)}
+        subprocess.run([sys.executable, __file__, *options], env=environment, stdout=subprocess.DEVNULL, check=True)
+        results = json.loads(output.read_text())["results"][case_name]
+    return {f"{arm}, before": result for arm, result in results.items()}
+
+
 def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("speed.overlap", __doc__)
     command.add_argument("--cases", type=command_line.some_of(CASES), default=",".join(CASES), help="models and links")
     command.add_argument("--arms", type=command_line.some_of(ARMS), default=",".join(ARMS), help="methods to compare")
     command.add_argument("--repeats", type=command_line.COUNT, default=3, help="runs of each arm")
+    command.add_argument("--before", type=Path, metavar="DIR", help="checkout of another version to run as well")
     given, machine = command_line.begin(command, arguments, cases="1MB", arms="one_peer_overlap", repeats=1)
     if reason := network_namespaces.why_none():
         command.error(reason)
     if "decent" in given.arms and importlib.util.find_spec("decent_dp") is None:
         command.error("Decent-DP is not installed; run pip install decent-dp==0.2.3, or choose other --arms")
+    if given.before and not (given.before / "gosgd").is_dir():
+        command.error(f"--before: got {given.before}, expected a checkout of gosgd")
     torch.set_num_threads(1)
     importlib.import_module("torch._dynamo")  # otherwise the optimizer of each fork does
     results = {}
     for name in given.cases.split(","):
         case = CASES[name]._replace(steps=2) if given.quick else CASES[name]
         results[name] = measure(case, given.arms.split(","), given.repeats)
+        if given.before:
+            results[name] |= measure_checkout(given.before, name, given.arms.split(","), given.repeats)
         rows = []
         for arm, result in results[name].items():
             difference = f"{result['difference']:.1e}" if "difference" in result else ""

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from gosgd.gossip.communication_matrices import MixingRule
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.devices.transfer_pipeline import needs_pipeline
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing, PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
 from gosgd.gossip.schedules.streaming import blocks_by_lead
@@ -94,7 +95,8 @@ class Overlapping(Collective):
             # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.
             dist.all_reduce(self.flat.vector.new_zeros(1), group=group)
             in_thread = communicates_via_cpu(group, self.flat.vector.device)
-            self._mixing = DelayedMixing(self.flat, in_thread, self._block_slices)
+            pipelined = not in_thread or self.job.clock.simulated or needs_pipeline(self.flat.vector, group)
+            self._mixing = DelayedMixing(self.flat, in_thread, self._block_slices, pipelined)
         self._restore_transfer()
 
     # ---- Training steps

@@ -85,15 +85,18 @@ class DelayedMixing:
 
     Args:
         blocks: the result of `blocks_by_lead`. By default, the weights are one block.
+        pipelined: whether several buckets may be in flight.
 
     Attributes:
         in_flight: the transfers by the lead of their block, oldest first.
     """
 
-    def __init__(self, flat: FlatParameters, in_thread: bool, blocks: Mapping[int, slice] | None = None) -> None:
+    def __init__(
+        self, flat: FlatParameters, in_thread: bool, blocks: Mapping[int, slice] | None = None, pipelined: bool = True
+    ) -> None:
         self.in_flight: dict[int, PendingTransfer] = {}
         self._uses_thread = in_thread
-        self._queue = BackgroundQueue(flat.vector.device, in_thread)
+        self._queue = BackgroundQueue(flat.vector.device, in_thread, pipelined)
         # Allocate once: two streams use these tensors, and the caching allocator could reuse freed memory too early.
         self._mix_result = torch.zeros_like(flat.vector)
         self._buffer_snapshot = torch.zeros_like(flat.vector[flat.parameter_size :])

@@ -43,16 +43,20 @@ class BackgroundQueue:
     gloo blocks its caller, so one thread starts the chunks and another waits for them. NCCL only blocks the current
     stream, so the training thread launches them on a side stream. That also gives all ranks the same launch order
     across communicators, without which NCCL can deadlock.
+
+    Args:
+        pipelined: if False, each chunk is finished before the next one starts.
     """
 
-    def __init__(self, device: torch.device, in_thread: bool) -> None:
+    def __init__(self, device: torch.device, in_thread: bool, pipelined: bool = True) -> None:
         self._device = device
         # Use a high-priority stream, so that the small kernels between transfers do not wait for the model's kernels.
         self._stream = None if device.type == "cpu" else torch.Stream(device, priority=-1)
         self._pipeline = TransferPipeline()
         self._error: Exception | None = None
         self._starter = _SerialThread() if in_thread else None
-        self._finisher = _SerialThread() if in_thread else None
+        self._finisher = _SerialThread() if in_thread and pipelined else None
+        self._is_pipelined = pipelined
 
     def submit(self, function: Callable[[], object]) -> Callable[[], None]:
         """Enqueue a function that must return before later chunks start. The result is that of `transfer`."""
@@ -71,6 +75,8 @@ class BackgroundQueue:
         def start() -> None:
             with self._reporting_to(future):
                 self._pipeline.start(partial(self._start, chunk, ready, future))
+                if not self._is_pipelined:
+                    self._pipeline.finish_all()
 
         def wait() -> None:
             if not future.done():

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 _DEPTH = 3
@@ -15,6 +17,8 @@ _MIN_BYTES_IN_FLIGHT = 2**22
 _TARGET_NUM_BUCKETS = 16
 _BUCKET_NUMEL_LIMITS = 2**16, 2**26
 """Minimum and maximum elements per bucket. Large models get large buckets to limit the number of kernel launches."""
+_SMALL_BUCKET_BYTES = 2**20
+_LOW_LATENCY_S, _LATENCY_SAMPLES = 0.005, 5
 
 
 def bucket_size(dimension: int) -> int:
@@ -26,6 +30,22 @@ def bucket_size(dimension: int) -> int:
 def scratch_copies(dimension: int, blocks: int) -> float:
     """Return the memory of a full pipeline of buckets, as a multiple of the model size."""
     return _DEPTH * min(bucket_size(dimension) / dimension, 1 / blocks)
+
+
+def needs_pipeline(weights: Tensor, group: dist.ProcessGroup) -> bool:
+    """Return whether background transfers over gloo have latency or arithmetic to hide. This is a collective.
+
+    If they have not, further buckets in flight only overflow the queue of a slow link, and TCP stalls on the lost
+    packets. The workers need not get the same answer.
+    """
+    if bucket_size(len(weights)) * weights.element_size() > _SMALL_BUCKET_BYTES:
+        return True
+    latencies = []
+    for _ in range(_LATENCY_SAMPLES):
+        start_time = time.perf_counter()
+        dist.barrier(group)
+        latencies.append(time.perf_counter() - start_time)
+    return min(latencies) > _LOW_LATENCY_S
 
 
 class Scratch:

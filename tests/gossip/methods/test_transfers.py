@@ -14,7 +14,8 @@ CHUNK = 16
 
 
 class FourChunks:
-    def __init__(self, method, rank, options, device="cpu", own_group=False):
+    def __init__(self, method, rank, options, device="cpu", own_group=False, low_latency_s=0):
+        transfer_pipeline._LOW_LATENCY_S = low_latency_s
         transfer_pipeline._BUCKET_NUMEL_LIMITS = CHUNK, CHUNK
         transfer_pipeline._MIN_BYTES_IN_FLIGHT = neighbour_exchange.BUFFER_BYTES = 4 * CHUNK
         if device != "cpu":
@@ -30,6 +31,11 @@ class FourChunks:
     def steps(self, count):
         for _ in range(count):
             self.exchange.step()
+
+    def most_chunks_in_flight(self):
+        self.exchange._mixing.wait()
+        pipeline = self.exchange._mixing._queue._pipeline
+        return len(pipeline._in_flight) + len(pipeline._free_scratch)
 
     def answer_late(self):
         """Act as the peer of worker 0, but send nothing before three of its chunks have arrived."""
@@ -63,6 +69,14 @@ def test_a_chunk_is_sent_before_the_previous_one_is_answered(team, overlap_steps
     first.begin("steps", 1)
     second.ask("answer_late")
     first.answer()
+
+
+@pytest.mark.slow
+def test_small_overlapped_chunks_leave_one_at_a_time_if_the_latency_is_low(team):
+    workers = team("matrix", 2, {"schedule": "ring", "overlap_steps": 1}, worker=FourChunks, low_latency_s=60)
+    workers.ask("start")
+    workers.ask("steps", 2)
+    assert max(workers.ask("most_chunks_in_flight")) <= 1
 
 
 @pytest.mark.slow
