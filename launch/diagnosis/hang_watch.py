@@ -15,6 +15,7 @@ from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.pauses import StallDetector, StallEvent
 from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiagnosis, RankState
 from gosgd.launch.diagnosis.text import describe_findings, describe_locations, describe_ranks
+from gosgd.utils.byte_sizes import size
 from gosgd.utils.safeguard import Safeguard
 
 _MAX_POLL_INTERVAL_S = 3.0  # each poll rewrites this host's status file, which readers ignore once it is 5 s old
@@ -83,6 +84,11 @@ class HangDetector:
         if event is StallEvent.COMPILATION:
             ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
             return [f"compiling with torch.compile on {ranks}; this can take minutes"]
+        if event is StallEvent.TRANSFER:
+            busiest = max(states, key=lambda state: state.transferred_bytes)
+            return [
+                f"{title}: waiting for the network; rank {busiest.rank} has moved {size(busiest.transferred_bytes)}"
+            ]
         if event is StallEvent.HANG:
             return [f"{title}; the job may hang:", *self._report_locations(states, title)]
         if event is StallEvent.LONG_WORK:

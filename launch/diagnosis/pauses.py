@@ -1,4 +1,4 @@
-"""Detects training stalls and classifies them as compilation, a long-running operation or a hang."""
+"""Detects training stalls and classifies them as compilation, a transfer, a long-running operation or a hang."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from gosgd.launch.diagnosis.rank_state import Activity, RankState
 _MIN_STALL_STEPS = 3
 """A stall is reported only after this many median step times, so that slow steps do not trigger a report."""
 _STEP_TIME_WINDOW = 5
+_TRANSFER_REPORT_INTERVAL_S = 30.0
+_MIN_TRANSFER_BYTES = 500_000  # more than the handshakes of new connections
 _COMPILE_TIMEOUT_FACTOR = 20
 """While torch.compile runs, the "no step for N s" notice is delayed until this multiple of the hang timeout."""
 _BUSY_ACTIVITIES = {Activity.STARTS, Activity.WORKS, Activity.COMPILES}
@@ -26,6 +28,7 @@ class StallEvent(Enum):
 
     COMPILATION = auto()
     LONG_WORK = auto()
+    TRANSFER = auto()
     HANG = auto()
     END_OF_HANG = auto()
 
@@ -44,6 +47,8 @@ class StallDetector:
         self._hang_locations: set[object] = set()
         self._reported_long_operation = False
         self._compiled_at = self._announced_at = -math.inf
+        self._transferred_bytes: dict[int, int] = {}  # by rank
+        self._transferred_at = self._transfer_reported_at = -math.inf
         self.seconds = 0.0  # duration of the current stall, or of the stall that just ended
 
     def detect_event(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> StallEvent | None:
@@ -55,6 +60,9 @@ class StallDetector:
         """
         now = time.monotonic()
         self.seconds = now - self._progress_at
+        if any(state.transferred_bytes > self._transferred_bytes.get(state.rank, 0) for state in states):
+            self._transferred_at = now
+        self._transferred_bytes = {state.rank: state.transferred_bytes for state in states}
         progress = steps, [state.progress for state in states if any(state.progress)], processes
         if any(state.activity is Activity.COMPILES for state in states):
             self._compiled_at = now
@@ -71,6 +79,8 @@ class StallDetector:
         live_states = [state for state in states if state.activity is not Activity.ENDED]
         if stuck_states := [state for state in states if state.activity not in _HEALTHY_ACTIVITIES]:
             return self._record_hang(stuck_states)
+        if now - self._transferred_at < self._timeouts.seconds:
+            return self._record_transfer(now)
         if all(state.activity is Activity.WAITS and state.is_still for state in live_states):
             return self._record_hang(live_states)
         has_just_compiled = now - self._compiled_at <= self._timeouts.seconds
@@ -87,6 +97,14 @@ class StallDetector:
         # To avoid repeated warnings, report another hang on these source lines only if it lasts twice as long.
         self._stall_thresholds |= dict.fromkeys(hang_locations, 2 * self.seconds)
         return StallEvent.END_OF_HANG if hang_locations else None
+
+    def _record_transfer(self, now: float) -> StallEvent | None:
+        if self._transferred_at < now or now - self._transfer_reported_at < _TRANSFER_REPORT_INTERVAL_S:
+            return None
+        if max(self._transferred_bytes.values(), default=0) < _MIN_TRANSFER_BYTES:
+            return None
+        self._transfer_reported_at = now
+        return StallEvent.TRANSFER
 
     def _record_hang(self, stuck_states: Sequence[RankState]) -> StallEvent | None:
         locations: set[object] = {(state.rank, state.activity, state.place) for state in stuck_states}

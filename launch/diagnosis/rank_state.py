@@ -51,6 +51,7 @@ class RankState(BaseModel):
     loader: SourceLocation | None = None  # the source line that one of the rank's DataLoader workers is executing
     wait: Wait | None = None  # the communication operation that the rank is waiting for
     is_still: bool = False  # whether the rank has stalled in one operation or on one source line
+    transferred_bytes: int = 0  # bulk data that the rank has sent and received during its current wait
     begun: SequenceNumbers = {}  # sequence numbers of the latest communication operations that the rank has started
     catches_up: bool = False  # whether the rank is still catching up with its peers after a restart or resume
     epochs: int = 0

@@ -25,6 +25,7 @@ import torch
 from gosgd.configs.user_code_location import CodeOrigin, code_origin
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.communication.store.rendezvous import listening_address
+from gosgd.gossip.communication.transports.transfer_progress import TrafficMeter
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
 from gosgd.launch.diagnosis.patience import HangTimeouts
@@ -70,6 +71,7 @@ class Reporter:
         )
         self._progress: tuple[int, ...] = ()
         self._wait_and_start_time: tuple[Wait | None, float] = None, 0.0
+        self._traffic: TrafficMeter | None = None
         self._flight_recorder = FlightRecorder()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
@@ -129,7 +131,15 @@ class Reporter:
             if state.wait is None or state.wait != self._wait_and_start_time[0] or len(self._samples) == 1:
                 self._wait_and_start_time = state.wait, state.time
             state.is_still |= state.time - self._wait_and_start_time[1] >= self._timeouts.stall_timeout_s
+            self._add_traffic(state)
             self._write(state, self._format_all_stacks() if len(self._samples) > 2 else "")
+
+    def _add_traffic(self, state: RankState) -> None:
+        if state.wait is None or not state.host:
+            self._traffic = None
+        else:
+            self._traffic = self._traffic or TrafficMeter()
+            state.transferred_bytes = self._traffic.total_bytes()
 
     def _write(self, state: RankState, stacks: str) -> None:
         thread_id = self._thread.native_id or 0

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from gosgd.gossip.communication.transports.transfer_progress import PROGRESS_PREFIX
 from gosgd.launch.supervisor.growing_log import LogTailer, show_lines
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
@@ -82,7 +83,7 @@ class LogEcho(SupervisorCallback):
     def select(self, lines: Iterable[str], log: Path) -> Iterator[str]:
         """Filter and format a worker's new stderr lines for the terminal."""
         for line in lines:
-            if self._echo_all and _LOG_LINE_PATTERN.match(line):
+            if line.startswith(PROGRESS_PREFIX) or (self._echo_all and _LOG_LINE_PATTERN.match(line)):
                 yield line
             elif warning := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING_PATTERN.match(line):
                 yield from self._deduplicate(warning["level"].lower(), warning["text"] or f"see {log}", log)

@@ -49,3 +49,18 @@ def test_compilation_is_announced_and_counts_as_stall_only_after_timeout(monkeyp
         StallEvent.LONG_WORK,
     ]
     assert detect_event(501, 9, Activity.COMPILES, Activity.STANDS) is StallEvent.HANG
+
+
+def test_waiting_ranks_hang_only_if_no_data_moves_or_a_rank_is_suspended(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("gosgd.launch.diagnosis.pauses.time", clock)
+    pauses = StallDetector(HangTimeouts(15.0))
+
+    def detect_event(seconds, megabytes, other=Activity.WAITS):
+        clock.monotonic = lambda: seconds
+        receiver = RankState(rank=0, activity=Activity.WAITS, is_still=True, transferred_bytes=megabytes << 20)
+        return pauses.detect_event([receiver, RankState(rank=1, activity=other, is_still=True)], 0, ())
+
+    assert [detect_event(seconds, seconds) for seconds in (0, 20, 40)] == [None, StallEvent.TRANSFER, None]
+    assert detect_event(41, 41, Activity.SILENT) is StallEvent.HANG
+    assert [detect_event(seconds, 41) for seconds in (50, 60)] == [None, StallEvent.HANG]
