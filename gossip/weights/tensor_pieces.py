@@ -6,6 +6,7 @@ return full-size results, and `reshape` copies non-contiguous tensors. This modu
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator
 
 import torch
@@ -43,6 +44,24 @@ def checksum(tensor: Tensor) -> Tensor:
     for chunk in iter_chunks(tensor):  # accumulate in place, because a list of partial sums would fragment memory
         total += as_integers(chunk).sum(dtype=torch.int64)
     return total
+
+
+def digest(tensor: Tensor) -> int:
+    """Return a 63-bit hash of a tensor's bits, which is computed on its device and is the same on all devices.
+
+    Unlike `checksum`, it multiplies each element by a random number, so that swaps and opposite changes do not cancel.
+    """
+    word_dtype = _INT_DTYPE_BY_SIZE[min(4, tensor.element_size())]  # high bits of longer words would be shifted out
+    words = as_integers(tensor).contiguous().view(-1).view(word_dtype)
+    generator = torch.Generator().manual_seed(0)
+    factors = torch.randint(1 << 62, (min(len(words), _CHUNK_NUMEL),), generator=generator, device="cpu")
+    factors = factors.to(tensor.device)
+    chunks = [*iter_chunks(words)]
+    sums = factors.new_empty(len(chunks))
+    for index, chunk in enumerate(chunks):
+        sums[index] = chunk.long().mul_(factors[: len(chunk)]).sum()
+    description = repr((tensor.dtype, tuple(tensor.shape), sums.tolist()))
+    return int.from_bytes(hashlib.sha256(description.encode()).digest()[:8], "little") >> 1
 
 
 def largest_magnitude(tensor: Tensor) -> Tensor:

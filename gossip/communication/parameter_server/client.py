@@ -19,6 +19,8 @@ from gosgd.gossip.communication.parameter_server.central_variable import Central
 from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError, SocketChannel
 from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.transfer_progress import show_progress
+from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -189,11 +191,26 @@ class CentralClient:
             interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
-        response = self._call_server("join", vector, version=version, parameters=self._num_parameters)
+        fields = {"version": version, "parameters": self._num_parameters}
+        if isinstance(self._address, RemoteAddress):
+            response = self._join_by_digest(vector, fields)
+        else:
+            response = self._call_server("join", vector, **fields)
         if response is not None:
             self.before, self.job_step = response["before"], response["job_step"]
             self.requests, self.waited_s = 0, 0.0  # reset, so that the start-up wait is not counted as latency
         return response is not None
+
+    def _join_by_digest(self, vector: Tensor, fields: dict[str, int]) -> dict[str, Any] | None:
+        """Join without an upload unless the server needs `vector`, and without a download if it has equal weights."""
+        fields = fields | {"digest": digest(vector)}
+        with show_progress("the initial weights", vector.nbytes):
+            response = self._call_server("join", None, **fields, omits_weights=True)
+            if response is not None and response.get("needs_weights"):
+                response = self._call_server("join", vector, **fields)
+        if response is not None and response.get("omits_weights"):
+            self.buffer.copy_(vector)
+        return response
 
     def elastic(self, vector: Tensor, alpha: float) -> int | None:
         """Request an EASGD update: buffer = vector - center; center += alpha * buffer.

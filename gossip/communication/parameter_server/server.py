@@ -28,6 +28,7 @@ from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, Snapshot, map_vector
 from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWorker
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
+from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -53,6 +54,7 @@ class _Client:
     channel: SocketChannel
     reconnect_by: float = math.inf  # infinite while the worker is connected
     proposal: Snapshot | None = None  # this worker's candidate for the initial central weights
+    has_uploaded: bool = True  # False if the weights of `proposal` are still on the worker's host
     remote: RemoteWorker | None = None  # local proxy, if the worker runs on another host
 
 
@@ -247,7 +249,10 @@ class Server:
             while True:
                 message = channel.receive(client.buffer)
                 if response := self._answer(client, message):
-                    channel.send(response, client.buffer if message["do"] in protocol.OPS_RETURNING_WEIGHTS else None)
+                    if "digest" in message and not response.get("needs_weights"):
+                        response["omits_weights"] = message["digest"] == digest(client.buffer)
+                    has_weights = message["do"] in protocol.OPS_RETURNING_WEIGHTS and not response.get("omits_weights")
+                    channel.send(response, client.buffer if has_weights else None)
         except (EOFError, ConnectionError):
             grace_s = GRACE_S
         except OSError as error:
@@ -327,6 +332,8 @@ class Server:
             start_time = time.monotonic()
             if op == "join":
                 self._wait_for_initial_workers(client, message)
+                if self._central is None:
+                    return {"version": 0, "needs_weights": True, "omits_weights": True}
             elif client.remote is not None:
                 client.remote.update(message["steps"], message["finished"])
             response = self._execute_request(client, op, message)
@@ -383,7 +390,11 @@ class Server:
         return [step, local_steps, resumed_steps]
 
     def _wait_for_initial_workers(self, client: _Client, message: dict[str, Any]) -> None:
-        """Wait for all initial workers or a timeout, then adopt the newest weights from any worker or disk snapshot."""
+        """Wait for all initial workers or a timeout, then adopt the newest weights from any worker or disk snapshot.
+
+        Return without central weights if this worker has the newest ones, and must upload them first.
+        """
+        client.has_uploaded = not message.get("omits_weights")
         client.proposal = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._central is None:
             proposals = {rank: other.proposal for rank, other in self._clients.items() if other.proposal is not None}
@@ -393,7 +404,7 @@ class Server:
             if missing_ranks and time.monotonic() < self._deadline:
                 self._lock.wait(_POLL_S)
                 continue
-            if missing_ranks:
+            if missing_ranks - {*self._clients}:
                 _log.warning(
                     "parameter server: starting without workers %s, which have not started", sorted(missing_ranks)
                 )
@@ -401,11 +412,17 @@ class Server:
                 self._failed_ranks |= missing_ranks - {*self._clients}
             rank, snapshot = max(proposals.items(), key=lambda proposal: (proposal[1].version, -proposal[0]))
             source = f"worker {rank}'s vector"
+            needs_upload = not self._clients[rank].has_uploaded
+            if needs_upload and self._clients[rank] is not client:  # that worker's thread decides
+                self._lock.wait(_POLL_S)
+                continue
             saved_snapshot = (
                 None if self._snapshot_dir is None else snapshots.load_newest(self._snapshot_dir, *client.model)
             )
             if saved_snapshot is not None and saved_snapshot.version > snapshot.version:
                 snapshot, source, self._job_step = saved_snapshot, "the newest snapshot", saved_snapshot.job_step
+            elif needs_upload:
+                return
             path = self._directory.tensors / protocol.WEIGHTS_FILE
             self._central = CentralVariable.create(path, snapshot, self._directory.capacity)
             _log.info("parameter server: starting with %s, version %d", source, snapshot.version)

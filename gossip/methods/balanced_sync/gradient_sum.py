@@ -270,7 +270,7 @@ class GradientSum:
         reports, used_mask = handshakes[source_rank]["outcome"]
         outcome = AllReduceOutcome([Report(*fields) for fields in reports], used_mask)
         if CatchUpAction.RECEIVE in actions:
-            state = self._state.state_dict() if group.rank == source_rank else None
+            state = self._state.state_dict() if group.rank == source_rank or action is CatchUpAction.RECEIVE else None
             state = transfer_state(group, source_rank, state, receives=action is CatchUpAction.RECEIVE)
             if state is not None:
                 self._receive(state, commit_states[source_rank])

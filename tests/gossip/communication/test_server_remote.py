@@ -352,3 +352,20 @@ def test_fetch_returns_none_when_interrupted_while_server_is_unreachable(cluster
     threading.Timer(0.2, stop.set).start()
     assert worker.fetch() is None
     assert worker.peek() is None
+
+
+def test_joining_transfers_only_the_weights_that_the_other_side_lacks(cluster, monkeypatch):
+    send, transfers = SocketChannel.send, []
+
+    def counted(channel, message, vector=None):
+        if vector is not None:
+            transfers.append("upload" if "do" in message else "download")
+        send(channel, message, vector)
+
+    monkeypatch.setattr(SocketChannel, "send", counted)
+    job = cluster(3)
+    workers = [job.worker(rank) for rank in (1, 2, 3)]
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(lambda worker, value: worker.join(torch.full((D,), value), 0), workers, (1.0, 1.0, 2.0)))
+    assert all(worker.buffer.eq(1).all() for worker in workers)
+    assert transfers == ["upload", "download"]
