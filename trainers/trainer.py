@@ -276,6 +276,7 @@ class Worker:
             self._monitor.start(self._global_step)
         self.local.batches.join(self._global_step * self.run.train.grad_accum_steps)
         self.local.begin()
+        self._evaluation.begin_training()
         eval_every = self.run.run.eval_every
         if isinstance(self.job.clock, AsynchronousClock) and 0 < eval_every < self.local.steps:
             eval_steps = range(eval_every, self.local.steps, eval_every)
@@ -439,7 +440,7 @@ class Worker:
         if personal_layers is not None:
             personal_layers.save_final()
         self._sent_bytes.share()
-        exchange.publish()
+        self._evaluation.publish_last_weights()
         all_finished = self._position >= self.local.steps or (
             self._monitor is not None and self._monitor.stops_together
         )

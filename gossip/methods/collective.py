@@ -14,13 +14,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.published_weights import PublishedWeights
+from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.gossip.weights.tensor_pieces import iter_chunks
+from gosgd.gossip.weights.tensor_pieces import digest, iter_chunks
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
+from gosgd.gossip.weights.weight_sample import sample_stride, sample_weights
 from gosgd.utils.errors import UserError
 
 
@@ -86,21 +89,48 @@ class Collective(Exchange):
         self.flat.synchronize()
         if self.job.workers > 1:
             if steps == 0:
-                dist.broadcast(self.flat.vector, group=self.group, group_src=0)
+                self._broadcast_vector(0, "the initial weights")
                 self.flat.write_back()
             else:
                 dist.barrier(self.group)  # no worker may save a checkpoint before all workers have read theirs
         return super().start(steps, interrupted)
+
+    def _hosts_have_equal_weights(self) -> bool:
+        """Compare digests, if the job has several hosts. Within one host, sending the weights is just as fast."""
+        return self.job.hosts is not None and len(set(self.gather(digest(self.flat.vector)))) == 1
+
+    def _broadcast_vector(self, source: int, subject: str) -> None:
+        if not self._hosts_have_equal_weights():
+            with self._showing_progress(subject, all_reduce=False):
+                dist.broadcast(self.flat.vector, group=self.group, group_src=source)
+
+    def _showing_progress(self, subject: str, all_reduce: bool = True) -> contextlib.AbstractContextManager[None]:
+        job, nbytes = self.job, self.flat.vector.nbytes
+        total_bytes = all_reduce_bytes(nbytes, job.workers) if all_reduce else nbytes
+        return show_progress(subject, total_bytes, enabled=job.hosts is not None and job.local_rank == 0)
 
     def publish(self) -> None:
         """Share the weights for evaluation: through shared memory on one host, or by all-reducing their mean."""
         if self.job.hosts is None:
             super().publish()
             return
-        mean = self._all_reduce(self.flat.vector.clone()).div_(self.job.workers)
+        mean = self.flat.vector.clone()
+        if not self._hosts_have_equal_weights():
+            with self._showing_progress("the average to evaluate"):
+                self._all_reduce(mean).div_(self.job.workers)
         error = self._consensus_error_from_mean(iter_chunks(mean[: self.flat.parameter_size]))
         if self.evaluates():
             self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
+
+    def publish_error_estimate(self) -> None:
+        """Like `publish` on several hosts, if only the error of `consensus` is needed and not its weights."""
+        self._mean = Consensus(self.flat.vector, self._estimate_consensus_error(), [self.steps] * self.job.workers)
+
+    def _estimate_consensus_error(self) -> float:
+        self.flat.check()
+        sample = sample_weights(self.flat).double()
+        mean = self._all_reduce(sample.clone()).div_(self.job.workers)
+        return sample_stride(self.flat) * float(self._all_reduce((sample - mean).square().sum()))
 
     def measure_consensus_error(self) -> float:
         """Return the sum of the workers' squared distances from their mean weights. All workers must call this."""
@@ -185,14 +215,16 @@ class Collective(Exchange):
         return self.gather(value)
 
     def error_before_exchange(self) -> float | None:
-        return None if self.options.averages_gradients else self.measure_consensus_error()
+        if self.options.averages_gradients:
+            return None
+        return self.measure_consensus_error() if self.job.hosts is None else self._estimate_consensus_error()
 
     @contextlib.contextmanager
     def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
         if self.job.rank != source:
-            weights = torch.empty_like(self.flat.vector, device="cpu")
+            weights = self.flat.vector.to("cpu", copy=True)  # if they equal the source's, nothing is sent
         with contextlib.nullcontext() if weights is None else self.flat.replaced(weights):
-            dist.broadcast(self.flat.vector, group=self.group, group_src=source)
+            self._broadcast_vector(source, "the weights to evaluate")
             self.flat.reshard()
             yield
 
@@ -216,7 +248,8 @@ class Collective(Exchange):
         self._record_move(do, turn=self._collective_op_count, **fields)
 
     def _leave(self, timeout_s: float) -> bool:
-        self.average()
+        with self._showing_progress("the final average"):
+            self.average()
         return self._leave_group()
 
     @contextlib.contextmanager

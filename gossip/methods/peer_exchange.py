@@ -12,6 +12,7 @@ from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.methods.base import Exchange, log
 from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
 from gosgd.gossip.runtime.traits.peers import GossipTraits
@@ -67,7 +68,8 @@ class PeerExchange(Exchange):
         self._interrupted = interrupted
         if self.status.state == State.ACTIVE:  # already started by the first forward pass
             return False
-        deadline = time.monotonic() + self.options.start_timeout_s * oversubscription_factor(len(self.job.local_ranks))
+        timeout_s = self.options.start_timeout_s * oversubscription_factor(len(self.job.local_ranks))
+        deadline = TransferTimeout(self.transport, timeout_s)
         poll_s = polling_period(self.job)
         is_initial_worker = self.initial > 0 and not self.view.has_begun()
         if is_initial_worker:
@@ -87,7 +89,8 @@ class PeerExchange(Exchange):
             self.status.become_joining()
             self.transport.appear()
         wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s)
-        received_weights = not is_initial_worker and self._join(interrupted)
+        with show_progress("a peer's weights", self.flat.vector.nbytes, enabled=self.job.hosts is not None):
+            received_weights = not is_initial_worker and self._join(interrupted)
         if self.status.state == State.JOINING:
             return False  # interrupted before any weights arrived
         self.status.set_job_phase(JobPhase.BEGUN)
@@ -100,7 +103,7 @@ class PeerExchange(Exchange):
     def _join(self, interrupted: Callable[[], bool]) -> bool:
         """Wait for a peer's weights and return True. If no peer has any, restart from a snapshot or local weights."""
         start_time = time.monotonic()
-        last_warning_time = start_time
+        warning_timeout = TransferTimeout(self.transport, 10.0)
         weights_last_seen = start_time
         while not interrupted():
             self._maintain()
@@ -122,8 +125,8 @@ class PeerExchange(Exchange):
                         "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                         " failed, resume the job from the run directory of any one host"
                     )
-            if now - last_warning_time > 10:
-                last_warning_time = now
+            if warning_timeout.has_expired():
+                warning_timeout.restart()
                 log.warning(
                     "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - start_time
                 )
@@ -208,8 +211,8 @@ class PeerExchange(Exchange):
         super()._close_transport()
 
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        while condition() and time.monotonic() < deadline:
+        timeout = TransferTimeout(self.transport, timeout_s, extends=self.status.finish == StopReason.ALL_STEPS_DONE)
+        while condition() and not timeout.has_expired():
             self._maintain()
             self.queue.remove_dead()  # detect failed peers now, without waiting for the periodic check
             self.job.clock.idle(0.001)

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import socketserver
+import subprocess
 import threading
 import time
 from collections import Counter
@@ -447,11 +448,8 @@ def test_missing_master_or_busy_port_fails_all_hosts(job, cluster):
 
 @needs_nixl
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "eval_every"), [("gosgd", 0), ("async_diloco", 2)])
-@pytest.mark.in_ci("gosgd-*")
-def test_the_consensus_error_of_a_single_host_is_never_reported(job, cluster, method, eval_every):
-    """These jobs reserve no memory for the weights of other hosts."""
-    assert set(consensus_errors_on_two_hosts(job, cluster, f"{{method: {method}}}", eval_every)) == {None}
+def test_the_consensus_error_of_a_single_host_is_never_reported(job, cluster):
+    assert set(consensus_errors_on_two_hosts(job, cluster, "{method: async_diloco}", eval_every=2)) == {None}
 
 
 @needs_nixl
@@ -463,7 +461,7 @@ def test_the_consensus_error_of_a_single_host_is_never_reported(job, cluster, me
 )
 @pytest.mark.in_ci("gosgd")
 def test_the_final_consensus_error_has_the_last_weights_of_all_hosts(job, cluster, exchange):
-    errors = consensus_errors_on_two_hosts(job, cluster, exchange, eval_every=20)
+    errors = consensus_errors_on_two_hosts(job, cluster, exchange, eval_every=0)
     one, other = (load_file(path)["vector"] for path in job.glob("run/checkpoints/worker-*/step-*5.safetensors"))
     assert errors == pytest.approx([float((one - other).square().sum()) / 2] * 2, rel=1e-5)
 
@@ -478,3 +476,52 @@ def consensus_errors_on_two_hosts(job, cluster, exchange, eval_every):
     assert hosts.ended() == [0, 0]
     records = [*lines(job / "run/metrics.jsonl"), json.loads((job / "run/final/summary.json").read_text())]
     return [record["consensus_error"] for record in records]
+
+
+WIDE = """\
+import os
+
+import torch
+from torch import nn
+
+
+def model(differs):
+    torch.manual_seed(int(os.environ.get("RANK", 0)) if differs else 0)
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10_000), nn.ReLU(), nn.Linear(10_000, 10))
+"""
+WIDE_BYTES = 3e6
+
+
+def train_wide_model(job, cluster, exchange, differs=False, mbits=None):
+    """Take two steps on two hosts. Return their output, and the model copies that the second has received."""
+    (job / "wide.py").write_text(WIDE)
+    overrides = f"model={{name: 'wide:model', differs: {differs}}}", f"exchange={exchange}", "train.steps=2"
+    with network(2) as net:
+        if mbits:
+            net.limit(0, mbits, queue_ms=50)
+        hosts = cluster(2, net)
+        hosts.start_all("small.yaml", *overrides, "run.eval_every=0")
+        assert hosts.ended() == [0, 0], hosts.errors(1)
+        received = subprocess.check_output([*net.inside(1), "cat", "/sys/class/net/eth0/statistics/rx_bytes"])
+    return hosts.errors(0) + hosts.errors(1), int(received) / WIDE_BYTES
+
+
+@needs_network
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("exchange", "all_reduces"),
+    [("{method: persyn, tau: 5}", 1), ("{method: balanced_sync}", 2)],
+    ids=["persyn", "balanced"],
+)
+def test_synchronous_hosts_send_no_models_for_the_start_or_for_metrics(job, cluster, exchange, all_reduces):
+    _, copies = train_wide_model(job, cluster, exchange)
+    assert all_reduces < copies < all_reduces + 0.5
+
+
+@needs_network
+@pytest.mark.slow
+def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
+    """It takes 20 s, which is more than both timeouts."""
+    output, _ = train_wide_model(job, cluster, "{method: gosgd, rho: 0, start_timeout_s: 15}", differs=True, mbits=1.2)
+    assert re.search(r"transferring the initial weights: .+B of 3 MB, [\d:]+ left", output)
+    assert "starting without" not in output and "may hang" not in output

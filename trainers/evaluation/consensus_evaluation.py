@@ -13,11 +13,13 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
-from gosgd.gossip.communication.transports.remote.final_snapshots import FinalSnapshots
+from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
+from gosgd.gossip.weights.weight_sample import sample_stride
 from gosgd.trainers.checkpoints.model_export import ModelExporter
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
@@ -82,7 +84,9 @@ class ConsensusEvaluation:
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self._consensus_sent_bytes: float | None = None
         self._consensus_step, self._consensus_time = 0, 0.0  # global step and Unix time of the evaluated weights
-        self._final_snapshots: FinalSnapshots | None = None
+        self._final_samples: FinalSamples | None = None
+        self._missing_workers = 0  # in the evaluated weights
+        self._sample_is_partial = writers.shard.any(sample_stride(exchange.flat) > 1)
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
         self._exporter = ModelExporter(run, local.bare_model, data, writers)
@@ -165,9 +169,17 @@ class ConsensusEvaluation:
         return self._error_before_exchange
 
     def _consensus_error_metrics(self, consensus: Consensus) -> dict[str, float]:
-        if self._error_before_exchange is None:
-            return {"consensus_error": consensus.error}
-        return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
+        metrics = {"consensus_error": consensus.error}
+        is_sampled = self._final_samples is not None
+        if self._error_before_exchange is not None:
+            metrics = {
+                "consensus_error": self._error_before_exchange,
+                "consensus_error_after_exchange": consensus.error,
+            }
+            is_sampled = self._exchange.job.hosts is not None
+        if is_sampled and self._sample_is_partial and math.isfinite(metrics["consensus_error"]):
+            metrics["consensus_error_estimated"] = True
+        return metrics
 
     def evaluate_local_model(self, step: int, is_final: bool) -> dict[str, Any]:
         """Evaluate this worker's own, unaveraged model if `run.eval_local` is on, and return the metrics to log.
@@ -204,6 +216,8 @@ class ConsensusEvaluation:
         self._sent_bytes.share()  # a gossip worker also sends while it evaluates
         self._sent_bytes.gather()
         exchange.publish()
+        options = self._run.run  # checkpoints also replace the snapshots
+        exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
         if self._evaluate_sharded(step, self._consensus if is_evaluator else lambda: None):
             return
@@ -324,8 +338,18 @@ class ConsensusEvaluation:
             self._consensus_step = max(steps) if exchange.kind.rejoins else sum(steps) // len(steps)
             self._consensus_time = max(source.time for source in sources)
         error = 0.0 if consensus is None else consensus.error
-        if self._lacks_workers(is_final):
+        self._missing_workers = 0
+        if self._final_samples is not None:
+            workers = exchange.publishing.expected_workers() or [exchange.me]
+            error, steps = self._final_samples.estimate_error(workers)
+            consensus = Consensus(exchange.flat.vector, error, steps or [exchange.job_step])
+        elif self._lacks_workers(is_final):
             error = math.nan
+            if not is_final and not exchange.publishing.used_central_weights:
+                expected = (
+                    len(exchange.publishing.expected_workers()) if exchange.kind.rejoins else exchange.job.workers
+                )
+                self._missing_workers = max(0, expected - len(sources))
         num_missing, error = self._shard.sum(consensus is None, error)
         return None if consensus is None or num_missing else consensus._replace(error=error)
 
@@ -349,6 +373,8 @@ class ConsensusEvaluation:
             "newest_step": max(consensus.steps),
             **self._simulation.consensus_time_metrics(),
         }
+        if self._missing_workers:
+            metrics["missing_workers"] = self._missing_workers
         if not self._exchange.job.clock.simulated:
             metrics["weights_step"] = self._consensus_step
             metrics["weights_age_s"] = time.time() - self._consensus_time
@@ -419,22 +445,34 @@ class ConsensusEvaluation:
             "balanced": mass_audit.balanced,
         }
 
+    def begin_training(self) -> None:
+        if (budget := self._exchange.publishing.budget) is not None:
+            budget.start_interval(time.monotonic())  # the link was idle during the start
+
     def end_training(self) -> None:
         """Let a stop signal abort evaluation without a grace period. Resuming the run repeats the final evaluation."""
         self._deadline = -math.inf
 
+    def publish_last_weights(self) -> None:
+        """Provide the weights for the final consensus error. Whole models do not cross the network for this."""
+        exchange = self._exchange
+        if isinstance(exchange.transport, MultiHost):
+            exchange.transport.stop_fetching_snapshots()
+        if isinstance(exchange, Collective) and exchange.job.hosts is not None:
+            exchange.publish_error_estimate()
+        else:
+            exchange.publish()
+
     def request_final_snapshots(self, interrupted: Callable[[], bool]) -> None:
-        """Before leaving, ask remote workers to keep their last weights available for the final consensus error."""
+        """Before leaving, ask remote workers to keep a sample of their last weights available."""
         exchange, transport = self._exchange, self._exchange.transport
-        # With `eval_every=0`, the memory check has reserved no room for the weights of other hosts.
-        has_memory = exchange.options.evaluates_other_hosts and self._run.run.eval_every > 0
-        if has_memory and isinstance(transport, MultiHost) and transport.can_fetch_snapshots:
-            self._final_snapshots = FinalSnapshots(transport, interrupted)
+        if exchange.options.evaluates_other_hosts and isinstance(transport, MultiHost) and not exchange.job.elastic:
+            self._final_samples = FinalSamples(transport, exchange.flat, interrupted)
 
     def serve_final_snapshot(self) -> None:
-        """After leaving, wait until the last worker has read this worker's last weights."""
-        if self._final_snapshots is not None:
-            self._final_snapshots.serve()
+        """After leaving, wait until the last worker has read this worker's sample."""
+        if self._final_samples is not None:
+            self._final_samples.serve()
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
@@ -477,8 +515,6 @@ class ConsensusEvaluation:
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         self._exporter.write(self._directory.final, {})
-        if self._final_snapshots is not None:
-            self._final_snapshots.download()
         consensus = self._consensus(is_final=True)
         self._consensus_time = end_time
         mass_audit = self._audit_mass()
@@ -497,7 +533,10 @@ class ConsensusEvaluation:
             summary["sent_bytes_per_worker"] = self._consensus_sent_bytes
         summary["mass_total"] = mass_audit.get("total")
         summary["mass_lost"] = mass_audit.get("lost")
-        summary["consensus_error"] = self._consensus_error_metrics(consensus)["consensus_error"] if consensus else None
+        error_metrics = self._consensus_error_metrics(consensus) if consensus else {}
+        summary["consensus_error"] = error_metrics.get("consensus_error")
+        if "consensus_error_estimated" in error_metrics:
+            summary["consensus_error_estimated"] = True
         summary["interrupted"] = test_metrics is None
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
         if self._held_out_sets.differ_by_worker:

@@ -48,6 +48,7 @@ class RunSummary(TypedDict):
     job: int  # number of times that the run was resumed
     diverged: bool
     sent_bytes_per_worker: NotRequired[float]
+    consensus_error_estimated: NotRequired[bool]  # whether it comes from a sample of the weights
     simulated_seconds: NotRequired[float]
     deviations: NotRequired[list[Deviation]]
     best: NotRequired[dict[str, Any] | None]

@@ -35,10 +35,15 @@ class JoinPolicy:
     def offer_initial_weights(self, weights: Tensor) -> None:
         """Make the job's initial weights readable by other hosts. A no-op on a single host."""
 
-    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
-        """Start downloading the job's initial weights from another host. A no-op on a single host.
+    def remote_initial_weights(self) -> int | None:
+        """Return the digest of the initial weights that another host offers, if any. None on a single host."""
+        return None
+
+    def fetch_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
+        """Obtain these weights for this host, and return whether they are in place. Call it until they are.
 
         Args:
-            place: allocates the destination tensor.
-            on_complete: called from another thread when the download completes.
+            own: this worker's weights, which are copied instead if they have the same digest.
+            place: allocates a new destination tensor.
         """
+        return False

@@ -9,7 +9,7 @@ from typing import ClassVar, Protocol
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
-from gosgd.gossip.communication.membership.member import State
+from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.consensus.publishing import Publishing
@@ -37,6 +37,9 @@ class ConsensusSource(Protocol):
 
     @property
     def job_step(self) -> int: ...
+
+    @property
+    def me(self) -> WorkerId: ...
 
     def start(self) -> bool: ...
 
@@ -83,16 +86,23 @@ class ConsensusReader:
             exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
 
     def publish_if_due(self) -> None:
-        self.schedule.after_step(lambda: self._exchange.job_step, self.publish)
+        self.schedule.after_step(lambda: self._exchange.job_step, self._publish_on_schedule)
+
+    def _publish_on_schedule(self) -> None:
+        self.publish()
+        self._exchange.publishing.plan_downloads()
 
     def all_published(self, job_step: int) -> bool:
         """Return whether all active, reachable workers have published weights at or after this global step."""
         exchange = self._exchange
         if not exchange.kind.rejoins and exchange.view.awaited_founders():
             return False  # some workers have not started yet, so their weights are still missing
+        budget = exchange.publishing.budget
+        if budget is not None and budget.step is None:  # a custom training loop that waits wants all workers' weights
+            budget.lift()
         if exchange.kind.pushes and exchange.job.hosts is not None:
             exchange.published()  # called for its side effect: it starts fetching weights from other hosts
-        complete = exchange.view.all_published(job_step)
+        complete = exchange.view.all_published(job_step, exchange.me if exchange.publishing.skips_other_hosts else None)
         if complete:
             self.confirm(job_step)
         return complete

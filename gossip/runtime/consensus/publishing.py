@@ -20,6 +20,7 @@ from gosgd.gossip.communication.membership.published_weights import (
     try_create_publisher,
 )
 from gosgd.gossip.communication.transports.base import Transport
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.usable_memory import available_memory
@@ -48,6 +49,7 @@ class Publishing:
         self._publisher: Publisher | None = None
         self._reader = PublicationReader(transport)
         self._allocation_failed = False
+        self.budget = transport.snapshot_budget if isinstance(transport, MultiHost) else None
         self.sources: list[SnapshotSource] = []
         self.used_central_weights = False
 
@@ -75,9 +77,22 @@ class Publishing:
             self._publisher.publish(self._flat.vector, step, masses, job_step)
         self._transport.status.set_published_at(job_step)  # peers wait for this, so set it even without a snapshot
 
+    def plan_downloads(self, step: int | None = None, lifetime: float = 1.0) -> None:
+        """Let the next average include other hosts only if the link has room for that; see `SnapshotBudget.plan`."""
+        if self.budget is not None:
+            num_remote = sum(not self._transport.is_local(worker_id) for worker_id in self._view.contributors())
+            self.budget.plan(num_remote * self._flat.vector.nbytes, time.monotonic(), step, lifetime)
+
+    @property
+    def skips_other_hosts(self) -> bool:
+        return self.budget is not None and self.budget.is_exceeded
+
     def published(self, block: int) -> list[PublishedWeights]:
         """Return each live or finished worker's latest snapshot of the weight slice with index `block`."""
-        snapshots = [self._reader.newest(worker_id, block) for worker_id in self._view.contributors()]
+        worker_ids = self._view.contributors()
+        if self.skips_other_hosts:  # earlier downloads are out of date
+            worker_ids = [*filter(self._transport.is_local, worker_ids)]
+        snapshots = [self._reader.newest(worker_id, block) for worker_id in worker_ids]
         return [snapshot for snapshot in snapshots if snapshot is not None]
 
     def newest_weights(self) -> PublishedWeights | None:
@@ -140,13 +155,17 @@ class Publishing:
             at_last_step: whether a worker also counts as left out if it has taken steps since its snapshot.
         """
         steps = {source.member: source.step for source in self.sources}
-        for worker_id in self._view.contributors(on_all_hosts=True):
-            status = self._view.status(worker_id)
-            if status.state != State.ACTIVE and not status.process_steps:  # it has no weights yet
-                continue
-            if worker_id not in steps or (at_last_step and steps[worker_id] < status.step):
-                return True
-        return False
+        return any(
+            worker_id not in steps or (at_last_step and steps[worker_id] < self._view.status(worker_id).step)
+            for worker_id in self.expected_workers()
+        )
+
+    def expected_workers(self) -> list[WorkerId]:
+        """Return the live or finished workers of all hosts, except those that have no weights yet."""
+        statuses = {worker_id: self._view.status(worker_id) for worker_id in self._view.contributors(on_all_hosts=True)}
+        return [
+            worker_id for worker_id, status in statuses.items() if status.state == State.ACTIVE or status.process_steps
+        ]
 
     def _read_blocks(
         self,

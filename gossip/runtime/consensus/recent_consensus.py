@@ -135,13 +135,16 @@ class RecentConsensus:
         expected |= set(view.awaited_founders())
         missing = sorted(expected - set(ranks))
         if missing and missing != self._reported:
+            hint = "If they are still running, call exchange.publish_regularly() on every worker before training"
+            if self._publishing.skips_other_hosts:
+                hint = "The link is too slow to download them during training"
             _log.warning(
                 "worker %d: the consensus at step %d is the mean of workers %s only; no recent weights of workers %s"
-                " have arrived. If they are still running, call exchange.publish_regularly() on every worker before"
-                " training",
+                " have arrived. %s",
                 self._job.rank,
                 job_step,
                 ranks,
                 missing,
+                hint,
             )
         self._reported = missing

@@ -5,7 +5,6 @@ This one-time barrier keeps the first process from training alone for several se
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import time
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.runtime.job import Job
 from gosgd.utils.atomic_files import rename_if_absent
 from gosgd.utils.usable_processors import usable_processors
@@ -37,7 +37,7 @@ def broadcast_initial_weights(
     joining: JoinPolicy,
     vector: Tensor,
     keep: bool,
-    deadline: float,
+    deadline: float | TransferTimeout,
     interrupted: Callable[[], bool],
     poll_s: float = _MIN_POLL_S,
 ) -> None:
@@ -45,7 +45,7 @@ def broadcast_initial_weights(
 
     Args:
         keep: whether to keep the local weights instead, as when resuming a run.
-        deadline: `time.monotonic()` value after which workers that have not started are ignored.
+        deadline: timeout or `time.monotonic()` value after which workers that have not started are ignored.
         interrupted: ends the wait when it returns True.
 
     Raises:
@@ -54,25 +54,26 @@ def broadcast_initial_weights(
     spec = transport.spec
     initial = transport.directory.tensors / "initial"
     temp_path = transport.directory.file(transport.me, "initial")
-    fetched_path = transport.directory.file(transport.me, "fetched")
 
-    def on_fetched() -> None:
-        with contextlib.suppress(FileNotFoundError):  # the download is obsolete: this worker stopped waiting for it
-            rename_if_absent(fetched_path, initial)
+    def place() -> Tensor:
+        temp_path.unlink(missing_ok=True)  # an abandoned download may still write to the old file
+        return map_tensor(temp_path, spec.dimension, spec.dtype, create=True)
 
-    while not initial.exists() and not interrupted():
-        lowest = _is_lowest_live_rank(transport, wait=time.monotonic() < deadline)
-        if keep and not lowest:
-            return
-        if lowest:
-            map_tensor(temp_path, spec.dimension, spec.dtype, create=True).copy_(vector)
-            rename_if_absent(temp_path, initial)
-        else:
-            joining.fetch_initial_weights(
-                lambda: map_tensor(fetched_path, spec.dimension, spec.dtype, create=True), on_fetched
-            )
-            time.sleep(poll_s)
-    fetched_path.unlink(missing_ok=True)
+    with show_progress("the initial weights", vector.nbytes, enabled=not transport.reaches_all):
+        while not initial.exists() and not interrupted():
+            lowest = _is_lowest_live_rank(transport, wait=not _has_passed(deadline))
+            if keep and not lowest:
+                return
+            # If a lower rank has failed, a higher one may already have its weights.
+            remote_digest = None if keep else joining.remote_initial_weights()
+            if lowest and remote_digest is None:
+                place().copy_(vector)
+                rename_if_absent(temp_path, initial)
+            elif remote_digest is not None and joining.fetch_initial_weights(remote_digest, vector, place):
+                rename_if_absent(temp_path, initial)
+            else:
+                time.sleep(poll_s)
+    temp_path.unlink(missing_ok=True)
     if initial.exists():
         check_models(transport)
         initial_weights = map_tensor(initial, spec.dimension, spec.dtype)
@@ -81,13 +82,22 @@ def broadcast_initial_weights(
             vector.copy_(initial_weights)
 
 
+def _has_passed(deadline: float | TransferTimeout) -> bool:
+    return deadline.has_expired() if isinstance(deadline, TransferTimeout) else time.monotonic() > deadline
+
+
+def _is_alive(transport: Transport, worker_id: WorkerId) -> bool:
+    """Return whether a worker is worth waiting for. If its whole host fails, nobody reports it as dead."""
+    return not transport.dead(worker_id) and not transport.long_unreachable(worker_id)
+
+
 def _is_lowest_live_rank(transport: Transport, wait: bool) -> bool:
     """Return whether no lower rank's original process is alive. With `wait`, ranks yet to start count as alive."""
     view = JobView(transport, transport.directory)
     awaited = view.awaited_founders() if wait else []
     for rank in range(transport.me.rank):
         worker_id = WorkerId(rank, 0)
-        if rank in awaited or (view.newest(rank) == worker_id and not view.dead(worker_id)):
+        if rank in awaited or (view.newest(rank) == worker_id and _is_alive(transport, worker_id)):
             return False
     return True
 
@@ -95,7 +105,7 @@ def _is_lowest_live_rank(transport: Transport, wait: bool) -> bool:
 def wait_for_initial_workers(
     transport: Transport,
     joining: JoinPolicy,
-    deadline: float,
+    deadline: float | TransferTimeout,
     interrupted: Callable[[], bool],
     poll_s: float = _MIN_POLL_S,
     ready: bool = True,
@@ -103,7 +113,7 @@ def wait_for_initial_workers(
     """Wait until every worker launched with the job has either registered with its peers or failed.
 
     Args:
-        deadline: `time.monotonic()` value at which to stop waiting.
+        deadline: timeout or `time.monotonic()` value at which to stop waiting.
         ready: whether to also wait until all have loaded the initial weights, and then delete the shared copy.
 
     Raises:
@@ -115,13 +125,15 @@ def wait_for_initial_workers(
         check_models(transport)
         missing_ranks = view.awaited_founders()
         if ready:
-            starting = [rank for rank in range(transport.directory.founders) if _is_starting(view, rank)]
+            starting = [
+                rank for rank in range(transport.directory.founders) if _is_starting(transport, view.newest(rank))
+            ]
             missing_ranks = sorted({*missing_ranks, *starting})
         if ready and not missing_ranks:
             (transport.directory.tensors / "initial").unlink(missing_ok=True)
         if not missing_ranks or view.has_begun():
             return
-        if time.monotonic() > deadline:
+        if _has_passed(deadline):
             _log.warning(
                 "worker %d: starting without workers %s, which have not started", transport.me.rank, missing_ranks
             )
@@ -136,7 +148,7 @@ def check_models(transport: Transport) -> None:
             transport.check(worker_id)
 
 
-def _is_starting(view: JobView, rank: int) -> bool:
-    """Return whether the worker with this rank is alive and still initializing."""
-    worker_id = view.newest(rank)
-    return worker_id is not None and view.status(worker_id).state == State.STARTING and not view.dead(worker_id)
+def _is_starting(transport: Transport, worker_id: WorkerId | None) -> bool:
+    if worker_id is None:
+        return False
+    return transport.status_of(worker_id).state == State.STARTING and _is_alive(transport, worker_id)

@@ -299,17 +299,12 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
             MultiHostJoinPolicy(member).offer_initial_weights(torch.full((D,), 2.0))
         for member in offering:
             until(lambda member=member: reader._remote(member.me) and reader.reachable(member.me))
-            until(lambda member=member: reader._remote(member.me).address.initial)
-        sizes, weights, arrived = count_reads(reader, monkeypatch), torch.zeros(D), threading.Event()
-        joining = MultiHostJoinPolicy(reader)
-        joining.fetch_initial_weights(lambda: weights, arrived.set)
-        assert arrived.wait(PATIENCE_S)
+            until(lambda member=member: reader._remote(member.me).address.offers)
+        sizes, weights = count_reads(reader, monkeypatch), torch.zeros(D)
+        joining, places = MultiHostJoinPolicy(reader), [weights]
+        until(lambda: joining.fetch_initial_weights(joining.remote_initial_weights(), torch.ones(D), places.pop))
         assert weights.tolist() == [2.0] * D
         assert len(sizes) == 1
-        # The worker keeps asking until the weights have been renamed, which happens just after they have arrived.
-        joining.fetch_initial_weights(
-            lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set
-        )
 
 
 def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
@@ -319,7 +314,6 @@ def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
     assert weights.tolist() == [2.0] * D
     assert there._fetcher.pending_request is None
     assert {path.name for path in there.directory.path.glob("*initial*")} == {"initial"}
-    assert not list(there.directory.path.glob("*.fetched"))
 
 
 @pytest.fixture

@@ -18,11 +18,13 @@ from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, W
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.nixl import page_aligned_tensor
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 
 _log = logging.getLogger("gosgd")
 _POLL_INTERVAL_S = 0.005
 _FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
+_OFFER_NAME = "final model"
 _SERVE_TIMEOUT_S = 60.0
 _MIN_BYTES_PER_S = 1e5
 """Worst-case bandwidth. Other hosts get `_SERVE_TIMEOUT_S` + model size / this rate to download the final model."""
@@ -64,7 +66,8 @@ class FinalModelSharing:
         self._status.become_gone()
         if self._status.final_model != FinalModel.WANTED:
             return False
-        has_model = self._wait_for_model(timeout_s)
+        with show_progress("the final model", self._weights.nbytes):
+            has_model = self._wait_for_model(timeout_s)
         if not has_model:
             self._status.set_final_model(FinalModel.NOT_WANTED)
         return has_model
@@ -72,7 +75,7 @@ class FinalModelSharing:
     def _wait_for_model(self, timeout_s: float) -> bool:
         transport = self._transport
         last_progress = None
-        deadline = 0.0
+        timeout = TransferTimeout(transport, 2 * timeout_s)  # the model's sender may itself wait for `timeout_s`
         while not self._interrupted() and not self._held_on_this_host():
             if self._download_done.is_set():
                 assert self._model_buffer is not None
@@ -86,8 +89,8 @@ class FinalModelSharing:
             peer_states = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
             if (peer_states, model_available) != last_progress:
                 last_progress = peer_states, model_available
-                deadline = time.monotonic() + 2 * timeout_s  # the model's sender may itself wait for `timeout_s`
-            timed_out = time.monotonic() > deadline
+                timeout.restart()
+            timed_out = timeout.has_expired()
             if model_available:
                 lower_ranked_peers = [
                     peer for peer in waiting_peers if peer < transport.me and transport.same_host(peer, transport.me)
@@ -121,7 +124,7 @@ class FinalModelSharing:
     def _start_download(self) -> None:
         if self._model_buffer is None:
             self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype)
-            self._transport.fetch_vector(self._model_buffer, self._download_done.set, final=True)
+            self._download_done = self._transport.fetch(_OFFER_NAME, self._model_buffer)
 
     def _offer_final_model(self, own: bool = False) -> bool:
         """Offer this worker's weights for download as the final model. Returns True for the first worker per host."""
@@ -130,7 +133,7 @@ class FinalModelSharing:
                 self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(
                     self._weights
                 )
-            self._transport.offer_vector(self._model_buffer, final=True)
+            self._transport.offer(_OFFER_NAME, self._model_buffer)
         self._status.set_job_phase(JobPhase.OVER)
         self._status.set_final_model(FinalModel.HELD)
         return self._transport.directory.claim(_FINAL_MODEL_MARKER)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable
 
@@ -14,12 +15,14 @@ from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_TIMEOUT_S
 from gosgd.gossip.communication.transports.remote.sponsor import BootstrapPeerSelector
+from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.errors import UserError
 
 _JOIN_S = 20.0
 """Timeout for the first response from a remote peer when a worker joins from a new host."""
 _SLOW_STEP_S = 0.25
 """If steps take longer than this, allocate enough buffers to send all weight blocks to a joining worker at once."""
+_OFFER_PREFIX = "initial weights "
 _INITIAL_HOST_MARKER = "founded"
 """Marker file in the shared-memory directory of a host that has run one of the job's initial workers."""
 
@@ -35,7 +38,8 @@ class MultiHostJoinPolicy(JoinPolicy):
         self._transport = transport
         self._status = transport.status
         self._peer_responded = False
-        self._download_started = False
+        self._requested_digest: int | None = None
+        self._has_arrived = threading.Event()
         self._last_step_and_time = 0, 0.0
         worker_id = transport.me
         if worker_id.generation == 0 and worker_id.rank < transport.directory.founders:
@@ -88,19 +92,28 @@ class MultiHostJoinPolicy(JoinPolicy):
         transport = self._transport
         remote_initial_ranks = set(range(transport.directory.founders)) - set(transport.hosts.local_ranks)
         if remote_initial_ranks:  # offer only if needed, because the transport keeps the tensor alive
-            transport.offer_vector(weights)
+            transport.offer(f"{_OFFER_PREFIX}{digest(weights)}", weights)
         transport.cancel_fetch()
 
-    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
-        """Download the job's initial weights, if this worker is the lowest live rank on its host."""
+    def remote_initial_weights(self) -> int | None:
+        names = (name for _, name in self._transport.remote_offers() if name.startswith(_OFFER_PREFIX))
+        return next((int(name.removeprefix(_OFFER_PREFIX)) for name in names), None)
+
+    def fetch_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
+        """Copy or download the job's initial weights, if this worker is the lowest live rank on its host."""
         transport = self._transport
         worker_id = transport.me
         lower_ranked_peers = (
             member for member in transport.members() if member < worker_id and transport.same_host(member, worker_id)
         )
-        if not self._download_started and all(map(transport.dead, lower_ranked_peers)):
-            self._download_started = True
-            transport.fetch_vector(place(), on_complete)
+        # The digest changes if the source fails, and the next rank offers its own weights.
+        if weights_digest != self._requested_digest and all(map(transport.dead, lower_ranked_peers)):
+            self._requested_digest = weights_digest
+            if digest(own) == weights_digest:
+                place().copy_(own)
+                return True
+            self._has_arrived = transport.fetch(f"{_OFFER_PREFIX}{weights_digest}", place())
+        return self._has_arrived.is_set()
 
     def _update_bootstrap(self, now: float) -> None:
         """Choose the peer to get weights from, and add message buffers if a joining worker wants our weights."""

@@ -6,6 +6,7 @@ A worker is local if its lock file is in this host's shared-memory directory.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
 
@@ -32,7 +33,7 @@ from gosgd.gossip.communication.transports.remote.nixl import (
 from gosgd.gossip.communication.transports.remote.registrar import PeerDiscoveryThread
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import Codec, NoteUpdate, WorkerAddress
-from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFetcher
+from gosgd.gossip.communication.transports.remote.weight_fetcher import Download, WeightFetcher
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.utils.errors import UserError
@@ -81,9 +82,8 @@ class MultiHost(SharedMemory):
         self.reaches_all = False
         self.hosts = hosts
         self._published_weights: Tensor | None = None
-        self._initial_weights: Tensor | None = None
+        self._offers: dict[str, Tensor] = {}
         self._registered_addresses: dict[str, int] = {}
-        self._final_weights: Tensor | None = None
         self.poll_callbacks: list[Callable[[float], None]] = []
         self.reads_remote_publications = True
         self._metadata = b""
@@ -98,6 +98,7 @@ class MultiHost(SharedMemory):
             self._receive_buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._receive_buffers)
+            self.snapshot_budget = self._fetcher.snapshot_budget
             self._network = NetworkThread(
                 codec, self._fetcher, self.address, self._local_host, self._run_poll_callbacks
             )
@@ -157,8 +158,8 @@ class MultiHost(SharedMemory):
             LinkError: registration failed before the network thread started. Later failures are only logged.
         """
         # The network thread asks on every poll. Memory is only ever added, so these counts identify the address.
-        vectors = self._published_weights, self._initial_weights, self._final_weights
-        key = self._host_slots.count, self._gpu.count if self._gpu else 0, *(vector is not None for vector in vectors)
+        gpu_slots = self._gpu.count if self._gpu else 0
+        key = self._host_slots.count, gpu_slots, self._published_weights is not None, len(self._offers)
         if self._cached_address is None or self._cached_address[0] != key:
             self._cached_address = key, self._build_address()
         return self._cached_address[1]
@@ -170,14 +171,11 @@ class MultiHost(SharedMemory):
         slots = host_slots | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
         control_ptr = self._register("words", self._control_tensor)
         published_ptr = self._register("snapshots", self._published_weights)
-        initial_ptr = self._register("weights", self._initial_weights)
-        final_ptr = self._register("final model", self._final_weights)
+        offers = {name: self._register(name, tensor) for name, tensor in self._offers.copy().items()}
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._receive_buffers[0].get_device()
-        return WorkerAddress(
-            self.me, self._metadata, control_ptr, slots, published_ptr, initial_ptr, device, final=final_ptr
-        )
+        return WorkerAddress(self.me, self._metadata, control_ptr, slots, published_ptr, offers, device)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
         """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
@@ -186,7 +184,9 @@ class MultiHost(SharedMemory):
         if name not in self._registered_addresses:
             assert self._agent is not None
             try:
-                if not self._fetcher.has_registered(memory):  # pages must not be pinned twice
+                if name in self._offers:  # it may also be the destination of a download
+                    self._fetcher.register(memory)
+                else:
                     self._agent.register(memory)
                 self._registered_addresses[name] = memory.data_ptr()
             except LinkError as error:
@@ -417,17 +417,44 @@ class MultiHost(SharedMemory):
         """From now on, download the weight snapshots of remote workers, if this job evaluates them."""
         self._fetcher.fetches_snapshots = self.can_fetch_snapshots
 
-    def offer_vector(self, weights: Tensor, final: bool = False) -> None:
-        """Expose the job's initial weights to other hosts, or the final model if `final` is set."""
-        if final:
-            self._final_weights = weights
-        else:
-            self._initial_weights = weights
+    def stop_fetching_snapshots(self) -> None:
+        self.reads_remote_publications = self._fetcher.fetches_snapshots = False
 
-    def fetch_vector(self, weights: Tensor, on_complete: Callable[[], None], final: bool = False) -> None:
-        """Download the initial or final weights from any host. The network thread calls `on_complete` on completion."""
-        self._fetcher.wants_final_model = final
-        self._fetcher.pending_request = weights, on_complete
+    def published_step(self, member: WorkerId) -> int:
+        """Return the global step of a worker's latest snapshot, even if it has not been downloaded."""
+        remote = self._remote(member)
+        return self.status_of(member).published_at if remote is None else remote.published_step
+
+    def send_status(self, member: WorkerId) -> None:
+        """Send this worker's status to a peer now, instead of with the next periodic update."""
+        if (remote := self._remote(member)) is not None:
+            remote.answer = True
+
+    def offer(self, name: str, tensor: Tensor) -> None:
+        """Let other hosts `fetch` a tensor in host memory. Each name can be offered only once."""
+        self._offers[name] = tensor
+
+    def remote_offers(self) -> list[tuple[WorkerId, str]]:
+        """Return the owner and name of all tensors that live remote workers offer, sorted by rank."""
+        return sorted(
+            (remote.member, name)
+            for remote in self.remotes()
+            if remote.address is not None and self.is_present(remote.member)
+            for name, pointer in remote.address.offers.items()
+            if pointer
+        )
+
+    def fetch(
+        self, name: str, tensor: Tensor, source: WorkerId | None = None, span: slice = slice(0, None)
+    ) -> threading.Event:
+        """Start downloading an offered tensor, in place of any earlier request. Return the event of its arrival.
+
+        Args:
+            source: the worker to read from; by default any that offers `name`.
+            span: the elements to read.
+        """
+        download = self._fetcher.pending_request = Download(name, tensor, source, span, threading.Event())
+        return download.has_arrived
 
     def cancel_fetch(self) -> None:
         self._fetcher.pending_request = None

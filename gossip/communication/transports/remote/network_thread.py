@@ -63,6 +63,8 @@ _URGENT_FIELDS = (
     control_block.FINAL_MODEL,
     control_block.BOOTSTRAP_PEER,
     control_block.WANTS_SNAPSHOTS,
+    control_block.CHAIN_ID,
+    control_block.IN_FINAL_AVERAGE,
 )
 """Status fields whose changes are sent to peers immediately instead of with the next periodic update."""
 _ERROR_BACKOFF_S = 1.0
@@ -201,7 +203,7 @@ class NetworkThread(threading.Thread):
                     self._send_update_if_due(remote, now)
                 if remote.reachable:
                     is_transferring |= self._fetcher.fetch(remote) or remote.has_unread
-                    is_transferring |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
+                    is_transferring |= bool(address.offers) and remote.status.state != State.ACTIVE
             except LinkError as error:
                 self._disconnect(remote, now, str(error))
         return is_transferring
@@ -401,7 +403,7 @@ class NetworkThread(threading.Thread):
         # Before exiting, send all counters, because peers need them to check that the push-sum weight is conserved.
         has_left = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
-        complete = has_final_model or (has_left and remote in self._lowest_ranked_peers())
+        complete = has_final_model or (has_left and remote in self._auditors())
         if complete:
             control_words = self._nonzero_words(self._control_block) | control_words
         times = time.monotonic(), remote.clock.offset_s
@@ -414,8 +416,10 @@ class NetworkThread(threading.Thread):
             int(index): control_words[index] for index in np.flatnonzero(np.frombuffer(control_words, dtype=np.uint64))
         }
 
-    def _lowest_ranked_peers(self) -> list[RemotePeer]:
-        return sorted(self._reachable_peers(), key=lambda remote: remote.member)[:_MAX_AUDITORS]
+    def _auditors(self) -> list[RemotePeer]:
+        """Return the peers that may report the final model: the lowest ranks, and those that will download it."""
+        peers = sorted(self._reachable_peers(), key=lambda remote: remote.member)
+        return [remote for index, remote in enumerate(peers) if index < _MAX_AUDITORS or remote.status.final_model]
 
     def _final_update(
         self, remote: RemotePeer, worker_id: WorkerId, control_words: ControlBlock, complete: bool
@@ -441,7 +445,7 @@ class NetworkThread(threading.Thread):
 
     def _broadcast_final_state(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
         """Tell all peers that a local worker has exited. The lowest ranks also get all of its message counters."""
-        auditors = self._lowest_ranked_peers()
+        auditors = self._auditors()
         for remote in self._reachable_peers():
             update = self._final_update(remote, worker_id, control_words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))

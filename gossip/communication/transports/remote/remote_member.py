@@ -52,6 +52,7 @@ class RemotePeer:
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
     downloading: set[int] = field(default_factory=set, kw_only=True)  # blocks of the messages that are being read
     published: int = 0  # number of blocks that the peer has written to its weight snapshot so far
+    published_step: int = field(default=0, kw_only=True)  # global step of that snapshot
     fetched_sequence: int = 0  # value of `published` at the end of the last snapshot that was downloaded whole
     fetched_numbers: dict[int, int] = field(default_factory=dict, kw_only=True)  # snapshot number of each local block
     snapshots: Tensor | None = None  # local buffer for the peer's published weights
@@ -107,6 +108,7 @@ class RemotePeer:
                 # Keep the metadata of messages that we do not download, to check push-sum weight conservation.
                 self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
         self.published = max(self.published, update.words[control_block.PUBLISH_COUNT])
+        self.published_step = update.words.get(control_block.PUBLISHED_STEP, 0)
         self.complete = self.complete or update.complete
         self.ended = self.ended or update.ended
         return True

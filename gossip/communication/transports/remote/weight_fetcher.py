@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from statistics import median
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,9 +19,28 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.published_weights import BlockMetadata, latest_sequence
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
+from gosgd.gossip.communication.transports.remote.snapshot_budget import PROBE_BYTES, SnapshotBudget
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 _THROUGHPUT_WINDOW = 7
+_SNAPSHOT = -1
+"""Stands for a snapshot among the blocks in `RemotePeer.downloading`, so that it takes turns with the messages."""
+
+
+class Download(NamedTuple):
+    """A request for a tensor that remote workers offer; see `MultiHost.fetch`."""
+
+    name: str
+    tensor: Tensor
+    source: WorkerId | None
+    span: slice
+    has_arrived: threading.Event
+
+    def pointer_at(self, remote: RemotePeer) -> int:
+        """Return the tensor's address in a peer's memory, or 0 if there is nothing to read from that peer."""
+        if self.has_arrived.is_set() or self.source not in (None, remote.member) or remote.address is None:
+            return 0
+        return remote.address.offers.get(self.name, 0)
 
 
 class WeightFetcher:
@@ -50,13 +71,13 @@ class WeightFetcher:
         self._buffers = buffers
         self._buffer_owners: list[tuple[RemotePeer, int] | None] = [None] * len(buffers)
         self._snapshots: dict[int, tuple[RemotePeer, Tensor, Tensor]] = {}
-        self._registered_tensor: Tensor | None = None
+        self._registered_tensors: list[Tensor] = []  # kept alive, because a read cannot be cancelled
         self._source_peer: RemotePeer | None = None
         self._throughputs: deque[float] = deque(maxlen=_THROUGHPUT_WINDOW)
         self.throughput: float | None = None  # median bytes per second of recent messages
         self.fetches_snapshots = False
-        self.wants_final_model = False  # whether the pending request is for the final model, not the initial weights
-        self.pending_request: tuple[Tensor, Callable[[], None]] | None = None  # (destination, completion callback)
+        self.snapshot_budget = SnapshotBudget(time.monotonic())
+        self.pending_request: Download | None = None
 
     def fetch(self, remote: RemotePeer) -> bool:
         """Start the pending downloads from a reachable peer. Returns whether a read is in progress.
@@ -70,16 +91,18 @@ class WeightFetcher:
         for block in [block for block in remote.announcements if block not in remote.downloading]:
             if address is not None and self._may_add_download(remote):
                 self._fetch_message(remote, block, address.slots, address.device)
-        if not remote.connection.is_reading and address is not None:
+        if _SNAPSHOT not in remote.downloading and address is not None:
             request = self.pending_request
-            weights_ptr = address.final if self.wants_final_model else address.initial
-            if request is not None and weights_ptr:
+            if request is not None and (pointer := request.pointer_at(remote)):
                 source = self._source_peer  # several peers may offer the same weights, so read from only one
                 if source is None or source.ended or not (source.reachable and source.connection.is_reading):
                     self._source_peer = remote
-                    self._fetch_full_weights(remote, weights_ptr, *request)
+                    self._fetch_offer(remote, pointer, request)
             elif self.fetches_snapshots and address.published and remote.has_newer_snapshot:
-                self._fetch_snapshot(remote, address.published, address.words)
+                if self.snapshot_budget.needs_probe:
+                    self._probe_link(remote, address.published)
+                elif self._wants_snapshot(remote):
+                    self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.is_reading
 
     def _may_add_download(self, remote: RemotePeer) -> bool:
@@ -107,6 +130,7 @@ class WeightFetcher:
         def on_complete() -> None:
             now = time.monotonic()
             self._writer.report_transfer_end(remote.member.rank, block, remote.clock.transfer_end(now))
+            self.snapshot_budget.record_message(vector.nbytes, start_time, now)
             elapsed_s = (now - start_time) * vector.nbytes / (bytes_ahead + vector.nbytes)
             announcement[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(elapsed_s * 1e9)
             self._throughputs.append(vector.nbytes / elapsed_s)
@@ -143,23 +167,42 @@ class WeightFetcher:
             owner.member, block, sequence
         )
 
-    def has_registered(self, vector: Tensor) -> bool:
-        """Return whether this tensor is already registered with NIXL as a download destination."""
-        return vector is self._registered_tensor
+    def register(self, tensor: Tensor) -> None:
+        """Register a tensor with NIXL unless it is registered, because pages must not be pinned twice."""
+        if not any(tensor is registered for registered in self._registered_tensors):
+            self.agent.register(tensor)
+            self._registered_tensors.append(tensor)
 
-    def _fetch_full_weights(
-        self, remote: RemotePeer, address: int, vector: Tensor, callback: Callable[[], None]
-    ) -> None:
-        if vector is not self._registered_tensor:
-            self.agent.register(vector)
-            self._registered_tensor = vector
+    def _fetch_offer(self, remote: RemotePeer, pointer: int, request: Download) -> None:
+        self.register(request.tensor)
+        part = request.tensor[request.span]
+        pointer += request.span.start * part.itemsize
+        remote.connection.read(part, pointer, part.nbytes, request.has_arrived.set, HOST_DEVICE_INDEX)
+
+    def _wants_snapshot(self, remote: RemotePeer) -> bool:
+        step = self.snapshot_budget.step
+        if self.snapshot_budget.is_exceeded:
+            return False
+        if step is None:
+            return True
+        # Workers also take snapshots at checkpoints, which only their own host needs.
+        return remote.status.published_at < step and (remote.published_step >= step or remote.status.finished)
+
+    def _probe_link(self, remote: RemotePeer, snapshots_ptr: int) -> None:
+        """Measure the bandwidth by reading the first bytes of one peer's snapshot."""
+        if self._source_peer is not None and self._source_peer.reachable and self._source_peer.connection.is_reading:
+            return
+        self._source_peer = remote
+        probe = page_aligned_tensor(
+            min(PROBE_BYTES, self._spec.dimension * self._spec.dtype.itemsize), dtype=torch.uint8
+        )
+        self.register(probe)
+        start_time = time.monotonic()
 
         def on_complete() -> None:
-            if self.pending_request is not None:  # another host may have been faster
-                self.pending_request = None
-                callback()
+            self.snapshot_budget.record_probe(probe.nbytes, time.monotonic() - start_time)
 
-        remote.connection.read(vector, address, vector.nbytes, on_complete, HOST_DEVICE_INDEX)
+        remote.connection.read(probe, snapshots_ptr, probe.nbytes, on_complete, HOST_DEVICE_INDEX)
 
     def _fetch_snapshot(self, remote: RemotePeer, snapshots_ptr: int, header_ptr: int) -> None:
         """Download one block of a peer's weight snapshot, then the peer's write counter to detect a torn read.
@@ -176,11 +219,13 @@ class WeightFetcher:
         block = snapshots[local_sequence % ring_size]
         remote.words[control_block.PUBLISH_STARTED] = local_sequence
         start_time_ns = time.time_ns()
+        remote.downloading.add(_SNAPSHOT)
 
         def read_header() -> None:
             remote.connection.read(header, header_ptr, header.nbytes, on_complete, HOST_DEVICE_INDEX)
 
         def on_complete() -> None:
+            remote.downloading.discard(_SNAPSHOT)
             header_values = header.tolist()
             if header_values[control_block.PUBLISH_STARTED] < remote_sequence + ring_size:
                 metadata = BlockMetadata.read(header_values, remote_sequence % ring_size)
