@@ -18,6 +18,7 @@ from gosgd.launch.report.curves import Curve, ErrorBand, average_curves, evaluat
 from gosgd.launch.report.groups import SeedGroup, evaluation_split
 from gosgd.launch.report.local_models import LOCAL_PREFIX
 from gosgd.launch.report.run_reader import RunData
+from gosgd.trainers.data.summary_line import name_list
 
 _CHAR_WIDTH_EM = 0.62
 _MARKERS = "os^vDP<>X*"
@@ -171,6 +172,7 @@ def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], 
 
 def _draw_losses(axis: Axes, rows: Sequence[_PlotRow], shown_groups: Sequence[SeedGroup]) -> None:
     for row, linestyle in zip(rows, ("-", "--"), strict=True):
+        _note_limitations(axis, row.key, shown_groups)
         axis.plot([], [], color="#5b6675", label=row.title, linestyle=linestyle)
         for group in shown_groups:
             if band := row.bands.get(group.number):
@@ -299,8 +301,25 @@ def _draw_row(
             if column.field == "seconds" and group.number in column.groups:
                 for run in group.plotted_runs:
                     axes.mark_failures(axis, run, group_color(group.number))
+    _note_limitations(panels[0], row.key, shown_groups)
     panels[0].set_ylabel(_wrap_title(row.title))
     axes.set_y_scale(panels[0], row.title, [band.mean.values for band in row.bands.values()])
+
+
+def _note_limitations(axis: Axes, key: str, groups: Sequence[SeedGroup]) -> None:
+    """Say above a subplot which of its curves cover only some workers or some weights."""
+    if key.startswith("consensus_error"):
+        note = "estimated from a sample"
+        labels = [group.label for group in groups if any(run.has_estimated_error for run in group.plotted_runs)]
+    else:
+        note = "intermediate points average only some workers"
+        labels = [
+            group.label
+            for group in groups
+            if any(key in line for run in group.plotted_runs for line in run.partial_evaluations)
+        ]
+    if labels:
+        axis.set_title(axes.wrap_label(f"{note}: {name_list(labels)}", 48), loc="left", fontsize=7)
 
 
 def _draw_workers(panels: Sequence[Axes], columns: Sequence[_PlotColumn], run: RunData, key: str) -> None:

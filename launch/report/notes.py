@@ -75,6 +75,10 @@ def _evaluation_notes(runs: Sequence[RunData]) -> Iterator[str]:
             "evaluations are missing, for example because a worker was stalled, so a target may have been reached"
             f" earlier than shown: {name_list(counts)}"
         )
+    if counts := [f"{len(run.partial_evaluations)} in {run.name}" for run in runs if run.partial_evaluations]:
+        yield f"warning: curves and targets include evaluations that average only some workers: {name_list(counts)}"
+    if estimated_runs := [run.name for run in runs if run.has_estimated_error]:
+        yield f"the consensus error is estimated from a sample of the weights: {name_list(estimated_runs)}"
     if counts := [f"{count} in {run.name}" for run in runs if (count := _count_partial_evaluations(run))]:
         yield f"evaluations that lack the weights of some workers have no consensus error: {name_list(counts)}"
 

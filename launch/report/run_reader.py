@@ -161,6 +161,16 @@ class RunData:
         """Whether byte counts come from the workers' log lines, because an earlier release trained part of the run."""
         return bool(self.sent_bytes) and any(SENT_BYTES_KEY not in line for line in self.evaluations)
 
+    @property
+    def has_estimated_error(self) -> bool:
+        """Whether a consensus error comes from a sample of the weights."""
+        return any(line.get("consensus_error_estimated") for line in [*self.evaluations, self.summary])
+
+    @property
+    def partial_evaluations(self) -> list[MetricsLine]:
+        """The evaluations of an average that leaves out some workers."""
+        return [line for line in self.evaluations if line.get("missing_workers")]
+
     def seconds(self, lines: Iterable[MetricsLine]) -> list[float]:
         """Return each record's time in seconds since training started, using simulated time in a simulated run."""
         return [line[SIMULATED_TIME_KEY] if self.is_simulated else line["time"] - self.began for line in lines]

@@ -198,7 +198,10 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
     rows = [list(headings), list(subtitles)]
     for group in groups:
         cells = [*(_tuned_cell(group, key) for key in tuned_keys), *(_format_mean_std(group, col) for col in columns)]
-        rows.append([printable(group.label), _format_run_count(group), *cells])
+        # The final metrics cover all workers, but a target or a best model comes from an earlier evaluation.
+        is_partial = any(run.partial_evaluations and (run.target or run.best) for run in group.runs)
+        label = printable(group.label) + (" (evaluations lack workers)" if is_partial else "")
+        rows.append([label, _format_run_count(group), *cells])
     return rows
 
 

@@ -27,7 +27,7 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.new_metrics import MetricsTailer
 from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.summary_line import pluralize
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_lines
 from gosgd.trainers.run_files.run_summary import WorkerCoverage, task_metrics
 from gosgd.utils.errors import clip
 
@@ -246,10 +246,13 @@ def format_evaluation(record: dict[str, Any], split: str = "test") -> str:
 
 def _format_test_metrics(record: dict[str, Any]) -> list[str]:
     metrics = {name.removeprefix("test_"): value for name, value in record.items() if name.startswith("test_")}
-    return [
+    texts = [
         f"{name.replace('_', ' ')} {'not finite' if value is None else number(value, metric_format(name))}"
         for name, value in metrics.items()
     ]
+    if texts and (missing := record.get("missing_workers")):  # a narrow terminal shows only the first metric
+        texts[0] += f" (only {record['workers']} of {record['workers'] + missing} workers)"
+    return texts
 
 
 def _time_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
@@ -311,17 +314,20 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         metric_rows["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
     directory = RunDirectory(where)
     post_exchange_error = read_last_line(directory.metrics).get("consensus_error_after_exchange")
+    num_partial = sum("missing_workers" in line for line in read_lines(directory.metrics))
+    estimate_note = " (estimated)" if summary.get("consensus_error_estimated") else ""
     rows = [
         ("method", summary["method"]),
         ("workers", str(summary["workers"])),
         ("steps/worker", f"{summary['steps']:,}"),
         *metric_rows.items(),
         *_early_stopping_rows(summary),
+        ("partial evaluations", f"{num_partial} during training averaged only some workers" if num_partial else "-"),
         ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
         *_time_rows(summary),
         *_push_sum_rows(summary),
-        ("consensus error", number(summary["consensus_error"], ".3e")),
-        ("after the exchange", number(post_exchange_error, ".3e")),
+        (f"consensus error{estimate_note}", number(summary["consensus_error"], ".3e")),
+        (f"after the exchange{estimate_note}", number(post_exchange_error, ".3e")),
         ("run directory", str(where)),
     ]
     if summary["method"] == "none" and not summary["steps"]:  # gosgd only launched the script, so it has no metrics

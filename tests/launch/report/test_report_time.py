@@ -10,6 +10,7 @@ from gosgd.launch.report.curves import evaluation_curve
 from gosgd.launch.report.groups import group_runs
 from gosgd.launch.report.latex_table import latex_table
 from gosgd.launch.report.target import Target
+from gosgd.launch.supervisor.progress import format_evaluation
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.launch.sweep.comparison import read_runs
 
@@ -146,3 +147,17 @@ def test_the_partial_consensus_error_of_an_earlier_release_is_hidden(tmp_path):
     assert [row["consensus_error"] for row in rows_of(tables.curves_csv(runs))] == ["0.5", "0.5", ""]
     assert [row["consensus_error"] for row in rows_of(tables.runs_csv(runs))] == [""]
     assert "have no consensus error: 1 in run" in tables.terminal_table(group_runs(runs))
+
+
+def test_partial_evaluations_and_estimates_are_labelled_everywhere(tmp_path):
+    write_run(tmp_path / "run")
+    *earlier, final = lines(tmp_path / "run/metrics.jsonl")
+    partial = [line | {"workers": 1, "missing_workers": 3, "consensus_error": None} for line in earlier]
+    write_lines(tmp_path / "run/metrics.jsonl", [*partial, final | {"consensus_error_estimated": True}])
+    assert "(only 1 of 4 workers)" in format_evaluation(partial[0])
+    groups = group_runs(read_runs([tmp_path], Target.parse("loss=2")))
+    for text in tables.terminal_table(groups), latex_table(groups).decode():
+        assert "(evaluations lack workers)" in text and "estimated from a sample" in text
+    for name, note in ("losses", "only some workers"), ("consensus-error", "estimated"):
+        (figure,) = figures(name, tmp_path)
+        assert note in figure.axes[0].get_title("left")
