@@ -101,7 +101,7 @@ def compute_ledger(
                 in_flight += sent.unread_mass
             else:
                 lost_mass += sent.unread_mass
-        if worker_id in live_workers:
+        if worker_id in live_workers or status.is_in_final_average:
             held_mass[worker_id] = worker_mass & UINT64_MASK
         else:
             lost_mass += worker_mass & UINT64_MASK

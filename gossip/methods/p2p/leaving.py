@@ -9,7 +9,9 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import FinalModel, State, StopReason
+from gosgd.gossip.communication.queue.chain_average import ChainAverage
 from gosgd.gossip.communication.queue.channels import Channel, Channels, seconds_per_byte
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.p2p import records
 from gosgd.gossip.methods.p2p.options import HEADER_ROOM, MESSAGE_BUFFERS
@@ -52,7 +54,9 @@ class Shutdown:
                 self._drain(number)
             self._status.become_leaving()
             self._wait_for(lambda: self._peers(State.ACTIVE))
-            return self._average()
+            is_root = self._average_along_chain() if isinstance(self._transport, MultiHost) else None
+            return self._average() if is_root is None else is_root
+        self._status.withdraw_from_chain()
         self._status.become_leaving()
         deadline = time.monotonic() + min(_JOINT_STOP_S, self._timeout_s)
         while self._peers(State.ACTIVE):
@@ -68,6 +72,16 @@ class Shutdown:
         self._transport.post_note(str(number))
         note_of = self._transport.note_of
         self._wait_for(lambda: [peer for peer in self._peers(State.ACTIVE) if int(note_of(peer.member) or 0) < number])
+
+    def _average_along_chain(self) -> bool | None:
+        def drain() -> bool:
+            self._poll()
+            return True  # a leaving worker passes no messages to its rule, so its weights are final
+
+        is_root = ChainAverage(self._channels, self._flat, [1] * self._transport.blocks, self._timeout_s).run(drain)
+        if is_root:
+            self._status.set_final_model(FinalModel.HELD)
+        return is_root
 
     def _average(self) -> bool:
         """Send the weights to the lowest rank that is leaving, or collect them if that is this worker."""

@@ -1,0 +1,190 @@
+"""The final average of a multi-host job, as a pipelined reduction along the chain of ranks.
+
+The running mean passes from the highest rank to the lowest, the *root*, in pieces. The workers of a host update it in
+one shared buffer, so each link carries one copy of the model, and all links work at the same time.
+
+No weights or masses change until the root has the whole result and commits it. After a failure, the survivors can
+therefore still finish with their method's own protocol. A worker that withdraws before its last piece knows that the
+root cannot commit, and any other worker waits for the root's decision.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.communication.membership.member import MAX_BLOCKS, StopReason, WorkerId
+from gosgd.gossip.communication.membership.memory_fence import load as load_fence
+from gosgd.gossip.communication.queue.peers import Peers
+from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.slot_storage import map_tensor
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.utils.errors import UserError
+
+_log = logging.getLogger("gosgd")
+_BUFFER_NAME = "average"
+_HEADER_BYTES = MAX_BLOCKS * torch.int64.itemsize
+"""The buffer begins with the total mass of each block of the running mean."""
+_PIECES_PER_WORKER, _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 8, 64 << 10, 32 << 20
+"""Each worker delays the pipeline by one piece, but each piece costs a round trip."""
+_POLL_S = 0.003
+
+
+class _BrokenChainError(Exception):
+    """A worker has failed, or does not take part."""
+
+
+class ChainAverage:
+    """One worker's part in the final average. A worker that cannot take part calls `status.withdraw_from_chain`.
+
+    Args:
+        masses: this worker's averaging weight for each block of the model. It is read after the last call of `drain`.
+            The commit moves all masses to the root's list.
+        timeout_s: how long to wait while no data moves.
+    """
+
+    def __init__(self, peers: Peers[Any], flat: FlatParameters, masses: list[int], timeout_s: float) -> None:
+        assert isinstance(peers.transport, MultiHost)
+        self._transport = peers.transport
+        self._status = peers.status
+        self._peers = peers
+        self._flat = flat
+        self._masses = masses
+        self._timeout = TransferTimeout(self._transport, timeout_s)
+        self._fence = load_fence()
+
+    def run(self, drain: Callable[[], bool]) -> bool | None:
+        """Return whether this worker now holds the average, or None if the workers must compute it in another way.
+
+        Args:
+            drain: handles arriving messages, and returns whether the peers have read all messages of this worker.
+        """
+        transport = self._transport
+        self._status.become_leaving()
+        try:
+            chain = self._agree_on_chain(drain)
+            root = chain[-1]
+            root_status, vector = transport.status_of(root), self._flat.vector
+            with show_progress(
+                "the final average",
+                vector.nbytes,
+                enabled=transport.me == min(filter(transport.is_local, chain)),
+                done_bytes=lambda: root_status.averaged_elements * vector.itemsize,
+            ):
+                mean, total_masses = self._reduce(chain)
+                if transport.me != root:
+                    self._wait_until(lambda: root_status.is_in_final_average, root)
+        except _BrokenChainError as error:
+            _log.info("worker %d: the final average is not pipelined, because %s", transport.me.rank, error)
+            transport.cancel_fetch()
+            self._status.withdraw_from_chain()
+            return None
+        self._status.commit_final_average()
+        self._masses[:] = total_masses.tolist() if transport.me == root else [0] * len(self._masses)
+        if transport.me != root:
+            self._status.become_gone()
+            return False
+        self._flat.load(mean)
+        for worker_id in chain[:-1]:  # the mass audit needs the counters that they send when they leave
+            self._await_departure(worker_id)
+        return True
+
+    def _agree_on_chain(self, drain: Callable[[], bool]) -> list[WorkerId]:
+        """Wait until no message is in flight and all workers see the same members. Return these, with the root last."""
+        while not self._timeout.has_expired():
+            is_drained = drain()
+            peers = self._peers.expected()
+            if all(self._transport.is_local(peer.member) for peer in peers):
+                raise _BrokenChainError("no other host is left")
+            for peer in peers:
+                if not peer.valid or peer.status.finish != StopReason.ALL_STEPS_DONE or peer.status.has_left_chain:
+                    raise _BrokenChainError(f"worker {peer.member.rank} does not take part")
+            if is_drained:
+                chain = sorted([self._transport.me, *(peer.member for peer in peers)], reverse=True)
+                self._status.set_chain_id(1 + zlib.crc32(repr(chain).encode()))
+                if all(peer.status.chain_id == self._status.chain_id for peer in peers):
+                    return chain
+            time.sleep(_POLL_S)
+        raise _BrokenChainError("a worker is unresponsive")
+
+    def _reduce(self, chain: list[WorkerId]) -> tuple[Tensor, Tensor]:
+        """Add this worker's weights to the running mean piece by piece, and return the mean and its masses."""
+        transport, vector = self._transport, self._flat.vector
+        position = chain.index(transport.me)
+        buffer = self._open_buffer(chain)
+        total_masses = buffer[:_HEADER_BYTES].view(torch.int64)[: len(self._masses)]
+        mean = buffer[_HEADER_BYTES:].view(vector.dtype)
+        successor = chain[min(position + 1, len(chain) - 1)]
+        if not transport.is_local(successor):
+            transport.offer(_BUFFER_NAME, buffer)
+        piece_bytes = vector.nbytes // (_PIECES_PER_WORKER * (len(chain) - 1))
+        length = min(max(piece_bytes, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES) // vector.itemsize
+        fractions: list[float] = []
+        for start in range(0, len(vector), length):
+            stop = min(start + length, len(vector))
+            if position > 0:
+                self._receive(buffer, start, stop, chain[position - 1], root=chain[-1])
+            if start == 0:
+                masses = total_masses.new_tensor(self._masses)
+                fractions = (masses.double() / total_masses.add_(masses)).nan_to_num(1.0).tolist()
+            for block, fraction in enumerate(fractions):
+                part = transport.spec.part(block)
+                if (span := slice(max(start, part.start), min(stop, part.stop))).start < span.stop:
+                    mean[span].lerp_(vector[span].cpu(), fraction)
+            self._fence()
+            self._status.set_averaged_elements(stop)
+            transport.send_status(successor)
+            self._timeout.restart()
+        return mean, total_masses
+
+    def _open_buffer(self, chain: list[WorkerId]) -> Tensor:
+        transport = self._transport
+        creator = next(filter(transport.is_local, chain))
+        if creator != transport.me:
+            self._wait_until(lambda: transport.status_of(creator).averaged_elements > 0, creator, chain[-1])
+        path, nbytes = transport.directory.tensors / _BUFFER_NAME, _HEADER_BYTES + self._flat.vector.nbytes
+        try:
+            return map_tensor(path, nbytes, torch.uint8, create=creator == transport.me)
+        except (UserError, OSError) as error:
+            _log.warning("worker %d: the final average takes longer without a buffer: %s", transport.me.rank, error)
+            raise _BrokenChainError("it has no buffer") from None
+
+    def _receive(self, buffer: Tensor, start: int, stop: int, sender: WorkerId, root: WorkerId) -> None:
+        """Wait until the elements from `start` to `stop` in this host's buffer include the weights of `sender`."""
+        transport = self._transport
+        status, chain_id = transport.status_of(sender), self._status.chain_id
+        self._wait_until(lambda: status.averaged_elements >= stop and status.chain_id == chain_id, sender, root)
+        self._fence()
+        if not transport.is_local(sender):
+            itemsize = self._flat.vector.itemsize
+            span = slice(_HEADER_BYTES + start * itemsize if start else 0, _HEADER_BYTES + stop * itemsize)
+            self._wait_until(transport.fetch(_BUFFER_NAME, buffer, sender, span).is_set, sender, root)
+
+    def _await_departure(self, worker_id: WorkerId) -> None:
+        with contextlib.suppress(_BrokenChainError):
+            self._wait_until(lambda: self._transport.status_of(worker_id).gone, worker_id)
+
+    def _wait_until(self, condition: Callable[[], bool], *needed: WorkerId) -> None:
+        while True:
+            # Look for failures first, or a worker could fulfil the condition and exit in between.
+            failed_ranks = [worker_id.rank for worker_id in needed if not self._takes_part(worker_id)]
+            if condition():
+                return
+            if failed_ranks:
+                raise _BrokenChainError(f"worker {failed_ranks[0]} has failed or withdrawn")
+            if self._timeout.has_expired():
+                raise _BrokenChainError("a worker is unresponsive")
+            time.sleep(_POLL_S)
+
+    def _takes_part(self, worker_id: WorkerId) -> bool:
+        transport = self._transport
+        is_present = worker_id == transport.me or transport.is_present(worker_id)
+        return is_present and transport.status_of(worker_id).chain_id == self._status.chain_id
