@@ -33,6 +33,7 @@ _DOCKER_DEFAULT_SHM_BYTES = 64 * 2**20
 _MIN_REGULAR_UID = 1000
 """Lower UIDs belong to root and system services, whose shared memory systemd does not delete at logout."""
 _BUSCTL_TIMEOUT_S = 5.0
+_TCP_SETTINGS = Path("/proc/sys/net/ipv4")
 _REPORTED_ENV_VARS = (
     "OMP_NUM_THREADS",
     "CUDA_VISIBLE_DEVICES",
@@ -153,6 +154,7 @@ def devices() -> Iterator[CheckResult]:
     else:
         yield CheckResult("NCCL", "not in this build of torch", num_gpus > 0, "install torch for CUDA" * (num_gpus > 0))
     yield _check_rdma()
+    yield _check_tcp()
 
 
 def _check_rdma() -> CheckResult:
@@ -165,6 +167,19 @@ def _check_rdma() -> CheckResult:
     return CheckResult(
         "RDMA", f"a device is up, but only {size(memlock_limit)} can be locked", True, "ulimit -l unlimited"
     )
+
+
+def _check_tcp() -> CheckResult:
+    """Check whether a connection loses its congestion window between two messages. BBR keeps it in any case."""
+    try:
+        algorithm = (_TCP_SETTINGS / "tcp_congestion_control").read_text().strip()
+        restarts = (_TCP_SETTINGS / "tcp_slow_start_after_idle").read_text().strip() != "0"
+    except OSError:
+        return CheckResult("TCP", "its settings cannot be read")
+    if not restarts or algorithm.startswith("bbr"):
+        return CheckResult("TCP", algorithm)
+    advice = "between distant hosts, messages arrive sooner with sysctl net.ipv4.tcp_slow_start_after_idle=0"
+    return CheckResult("TCP", f"{algorithm}, with a slow start after each pause", False, advice)
 
 
 def shared_memory() -> Iterator[CheckResult]:

@@ -104,6 +104,17 @@ def test_rdma_check_requires_sufficient_memlock_limit(monkeypatch, up, limit, br
     assert (found.broken, said in found.value) == (broken, True), found.value
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "restart", "advises"), [("cubic", 1, True), ("cubic", 0, False), ("bbr", 1, False)]
+)
+def test_tcp_check_advises_against_slow_start_after_idle(monkeypatch, tmp_path, algorithm, restart, advises):
+    (tmp_path / "tcp_congestion_control").write_text(f"{algorithm}\n")
+    (tmp_path / "tcp_slow_start_after_idle").write_text(f"{restart}\n")
+    monkeypatch.setattr(checks, "_TCP_SETTINGS", tmp_path)
+    found = {one.name: one for one in checks.devices()}["TCP"]
+    assert (found.broken, "tcp_slow_start_after_idle=0" in found.advice) == (False, advises)
+
+
 def test_an_exception_in_one_check_is_reported_and_the_other_checks_run(monkeypatch):
     def fail() -> bool:
         raise RuntimeError("CUDA error: out of memory\nCompile with TORCH_USE_CUDA_DSA")
