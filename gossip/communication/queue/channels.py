@@ -17,24 +17,35 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from torch import Event
+import numpy as np
+import torch
+from torch import Event, Tensor
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxWriter, MessageDetails
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
+from gosgd.gossip.communication.queue.copy_backends import MemoryPinner
 from gosgd.gossip.communication.queue.peers import KnownPeer, Peers
 from gosgd.gossip.communication.transports.base import Slot, Transport
 from gosgd.gossip.communication.transports.vector_layout import with_length
 
 Bytes = Any
-"""Any one-dimensional byte array that supports the buffer protocol."""
+"""Any one-dimensional byte array that supports the buffer protocol. A payload to send may also be a GPU tensor."""
 _LENGTH_PREFIX = struct.Struct("<Q")
 _THROUGHPUT_WINDOW = 9
 
 
 class _Header(bytes):
     """The start of a record. Unlike the payload, it does not grow with the size of a simulated model."""
+
+
+def _copy_bytes(destination: memoryview, source: Bytes) -> None:
+    """Copy without holding the GIL, which the network thread needs."""
+    if isinstance(source, Tensor):
+        torch.frombuffer(destination, dtype=torch.uint8).copy_(source)
+    else:
+        np.copyto(np.frombuffer(destination, np.uint8), np.frombuffer(source, np.uint8))
 
 
 class _PendingFragment(NamedTuple):
@@ -54,7 +65,7 @@ class Channel(KnownPeer):
     fragments_sent: int = 0
     fragments_received: int = 0  # excludes fragments that arrived out of order
     unread: dict[int, _PendingFragment] = field(default_factory=dict)  # unacknowledged fragments, by mailbox
-    early: dict[int, bytes] = field(default_factory=dict)  # fragments that arrived out of order, by fragment number
+    early: dict[int, Bytes] = field(default_factory=dict)  # fragments that arrived out of order, by fragment number
     received: Bytes = field(default_factory=lambda: bytearray(_LENGTH_PREFIX.size))  # the next length, or its record
     received_count: int = 0  # bytes of `received` that are filled
     awaits_length: bool = True
@@ -92,7 +103,8 @@ class Channels(Peers[Channel]):
     Args:
         deliver: called with the sender and the record whenever a complete record arrives.
         timed_bytes: minimum fragment size for bandwidth measurements, since latency dominates smaller fragments.
-        allocate: returns writable memory for an incoming record of a given length.
+        allocate: returns writable memory of a given length, for an incoming record or for data that have to wait.
+        pinner: pins the send buffers, if payloads come from a GPU.
     """
 
     def __init__(
@@ -102,11 +114,13 @@ class Channels(Peers[Channel]):
         deliver: Callable[[Channel, Bytes], None],
         timed_bytes: int = 1,
         allocate: Callable[[int], Bytes] = bytearray,
+        pinner: MemoryPinner | None = None,
     ) -> None:
         super().__init__(transport, Channel)
         self._slot_bytes = slot_bytes
         self._on_record = deliver
         self._allocate = allocate
+        self._pinner = pinner
         self._min_timed_bytes = timed_bytes
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
@@ -124,7 +138,12 @@ class Channels(Peers[Channel]):
         self.flush(peer)
         unsent_payloads = min(len(parts) - 1, len(peer.unsent))
         for index in range(-unsent_payloads, 0):
-            peer.unsent[index] = bytes(peer.unsent[index][0]), None
+            peer.unsent[index] = self._copy_of(peer.unsent[index][0]), None
+
+    def _copy_of(self, data: Bytes) -> Bytes:
+        copy = self._allocate(len(data))
+        _copy_bytes(memoryview(copy), data)
+        return copy
 
     def flush(self, peer: Channel) -> None:
         """Send queued data to a peer without blocking, until buffers run out or too many fragments are unread."""
@@ -148,7 +167,7 @@ class Channels(Peers[Channel]):
                 peer.member, mailbox, previous_sequence + 1, MessageDetails(length, 0, slot_descriptor), 0
             )
             if self.transport.clock.simulated:
-                header_bytes = sum(len(chunk) for chunk in chunks if isinstance(chunk.obj, _Header))
+                header_bytes = sum(len(chunk) for chunk in chunks if isinstance(getattr(chunk, "obj", None), _Header))
                 key = _transfer_key(self.transport.me, peer.member, mailbox)
                 self.transport.clock.send(key, peer.member.rank, length - header_bytes, header_bytes)
 
@@ -167,12 +186,12 @@ class Channels(Peers[Channel]):
                 return len(occupied_slots)  # allocation takes no simulated time
         return slot
 
-    def _take_fragment(self, peer: Channel) -> list[memoryview]:
+    def _take_fragment(self, peer: Channel) -> list[Bytes]:
         chunks = []
         free_bytes = self._slot_bytes
         while free_bytes and peer.unsent and self._is_ready(peer.unsent[0][1]):
             data = peer.unsent[0][0]
-            chunk = memoryview(data)[peer.offset : peer.offset + free_bytes]
+            chunk = (data if isinstance(data, Tensor) else memoryview(data))[peer.offset : peer.offset + free_bytes]
             chunks.append(chunk)
             free_bytes -= len(chunk)
             peer.offset += len(chunk)
@@ -181,11 +200,13 @@ class Channels(Peers[Channel]):
                 peer.offset = 0
         return chunks
 
-    def _write(self, slot: Slot, chunks: list[memoryview]) -> None:
+    def _write(self, slot: Slot, chunks: list[Bytes]) -> None:
+        if self._pinner is not None:
+            self._pinner.request(slot)
         memory = slot.numpy().data
         start = 0
         for chunk in chunks:
-            memory[start : start + len(chunk)] = chunk
+            _copy_bytes(memory[start : start + len(chunk)], chunk)
             start += len(chunk)
 
     # ---- receiving
@@ -261,7 +282,7 @@ class Channels(Peers[Channel]):
     def _reassemble(self, peer: Channel, number: int, fragment: Bytes) -> list[Bytes]:
         """Copy a fragment out of its message buffer, and return the records that it completes."""
         if number != peer.fragments_received:
-            peer.early[number] = bytes(fragment)
+            peer.early[number] = self._copy_of(fragment)
             return []
         records = []
         while fragment is not None:
@@ -274,7 +295,7 @@ class Channels(Peers[Channel]):
         records: list[Bytes] = []
         while True:
             count = min(len(data), len(peer.received) - peer.received_count)
-            memoryview(peer.received)[peer.received_count : peer.received_count + count] = data[:count]
+            _copy_bytes(memoryview(peer.received)[peer.received_count : peer.received_count + count], data[:count])
             peer.received_count += count
             data = data[count:]
             if peer.received_count < len(peer.received):

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.channels import Bytes, Channel, Channels
+from gosgd.gossip.communication.queue.copy_backends import MemoryPinner
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
@@ -53,10 +54,11 @@ class PeerToPeer(PeerExchange):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        pool = MemoryPool(self.flat.vector.nbytes)
+        pinner = None if self.flat.vector.is_cpu else MemoryPinner(self.flat.vector.device)
+        pool = MemoryPool(self.flat.vector.nbytes, pinner)
         self._weights = WorkingCopy(self.flat, pool)
         buffer_bytes = self.transport.spec.slot_bytes
-        self.queue = Channels(self.transport, buffer_bytes, self._receive, buffer_bytes // 2, pool.take)
+        self.queue = Channels(self.transport, buffer_bytes, self._receive, buffer_bytes // 2, pool.take, pinner)
         self._link = ChannelLink(self.queue, self.flat, self._neighbours, self.seed, lambda line: self._show(line))
         self._rule = AsynchronousRule(self.options.update_rule(), self, lambda line: self._show(line))
         self._rule.on_restore = self._disconnect_all

@@ -34,7 +34,7 @@ class Kind(IntEnum):
 
 
 def encode(kind: Kind, fields: dict[str, Any], device: torch.device) -> list[Bytes]:
-    """Return the header and the payloads of a record. CPU tensors are not copied. `device` is the model's.
+    """Return the header and the payloads of a record. Contiguous tensors are not copied. `device` is the model's.
 
     Raises:
         UserError: a field has an unsupported type.
@@ -49,8 +49,9 @@ def encode(kind: Kind, fields: dict[str, Any], device: torch.device) -> list[Byt
 
 
 def _as_bytes(tensor: Tensor) -> Bytes:
-    dense = tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()
-    return dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy()
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    data = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
+    return data.numpy() if data.is_cpu else data
 
 
 def decode(record: Bytes, device: torch.device) -> tuple[Kind, dict[str, Any]]:
