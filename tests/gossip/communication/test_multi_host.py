@@ -28,7 +28,7 @@ from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote import multi_host, network_thread
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
-from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, has_rdma
+from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, control_words_for_peer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -77,9 +77,10 @@ def test_pending_read_from_stalled_peer_keeps_its_buffer_reserved(hosts, monkeyp
     until(lambda: here.reachable(there.me))
 
 
-@pytest.mark.skipif(has_rdma() or not shutil.which("ss"), reason="needs TCP and the command ss")
+@pytest.mark.skipif(not shutil.which("ss"), reason="needs the command ss")
 def test_no_tcp_connection_carries_weights_in_both_directions(monkeypatch):
-    """Read requests would wait behind the weights that travel the other way."""
+    """Read requests would wait behind the weights that travel the other way. UCX may use TCP despite RDMA."""
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.nixl.has_rdma", lambda: True)
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
 

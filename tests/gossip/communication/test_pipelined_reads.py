@@ -53,11 +53,17 @@ def test_reads_fill_a_link_but_not_its_queue(monkeypatch, bytes_per_s, round_tri
     reader, ends = connection.Connection(link), []
     for _ in range(42):
         block = torch.empty(int(min(bytes_per_s / 4, 32e6)), dtype=torch.uint8)
-        reader.read(block, 0, block.nbytes, lambda: ends.append(link.now), -1)
+        reader.read(block, 0, block.nbytes, lambda: ends.append(link.now), -1, is_exclusive=True)
     while not reader.poll_idle():
         link.advance(poll_s)
     assert 20 * block.nbytes / (ends[40] - ends[20]) > 0.9 * bytes_per_s
     assert link.longest_queue_s < 0.15 + round_trip_s + 2 * poll_s
+
+
+def test_a_stalled_read_leaves_weights_intact_that_another_peer_has_delivered():
+    weights = torch.ones(1 << 16)
+    connection.Connection(ModelledLink(1e6, 0)).read(weights, 0, weights.nbytes, pytest.fail, -1)
+    assert weights.unique().tolist() == [1]
 
 
 @pytest.mark.slow

@@ -33,8 +33,9 @@ _REQUESTS_PER_WINDOW = 4
 _PROBE_BYTES = 4096
 """A long read on an idle connection starts with a request of this size, which measures the round trip."""
 _MARKER = bytes.fromhex("9e3779b97f4a7c15")
-"""Written to the end of a request's destination, so that flow control sees the data arrive. NIXL reports that too late:
-it flushes the connection after each request, which over TCP also waits for the later requests."""
+"""Flow control watches the end of a request's destination, to see the data arrive. NIXL reports that too late: it
+flushes the connection after each request, which over TCP also waits for the later requests. This marker is written
+there first, in case the data equal the old content."""
 
 
 @dataclass
@@ -43,6 +44,7 @@ class _Read:
     address: int
     device: int
     on_done: Callable[[], None]
+    is_exclusive: bool
     requested: int = 0  # bytes
 
 
@@ -53,21 +55,14 @@ class _Request(NamedTuple):
     nbytes: int
     bytes_ahead: int
     sent_at: float
-    marker: memoryview | None  # where the marker is, if in host memory
+    tail: memoryview  # the last bytes of the destination; empty in GPU memory
+    old_tail: bytes
     on_done: Callable[[], None] | None  # only in the last request of a read
 
     @property
     def seems_complete(self) -> bool:
         """Whether the last bytes have arrived. Only NIXL can confirm that the others have too."""
-        return self.marker is not None and self.marker != _MARKER
-
-
-def _mark_end(destination: Tensor) -> memoryview | None:
-    if not destination.is_cpu or len(destination) < len(_MARKER):
-        return None
-    marker = destination.numpy().data[-len(_MARKER) :]
-    marker[:] = _MARKER
-    return marker
+        return self.tail != self.old_tail
 
 
 class Connection:
@@ -146,13 +141,22 @@ class Connection:
         """Send a message. Raises `LinkError` if the connection has failed."""
         self._agent.send(self.name, message)
 
-    def read(self, destination: Tensor, address: int, size: int, on_done: Callable[[], None], device: int) -> None:
+    def read(
+        self,
+        destination: Tensor,
+        address: int,
+        size: int,
+        on_done: Callable[[], None],
+        device: int,
+        is_exclusive: bool = False,
+    ) -> None:
         """Start an asynchronous read of `size` bytes of the peer's memory. `poll_idle` calls `on_done` on completion.
 
         Args:
             device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
+            is_exclusive: whether nothing else uses `destination` until the read completes, so that it may be marked.
         """
-        self._reads.append(_Read(destination.view(-1).view(torch.uint8)[:size], address, device, on_done))
+        self._reads.append(_Read(destination.view(-1).view(torch.uint8)[:size], address, device, on_done, is_exclusive))
         self._send_requests()
 
     def _send_requests(self) -> None:
@@ -166,11 +170,14 @@ class Connection:
             if not bytes_ahead and start + nbytes < size:
                 nbytes = min(nbytes, _PROBE_BYTES)
             destination = read.destination[start : start + nbytes]
-            sent_at, marker = time.monotonic(), _mark_end(destination)
+            tail = destination.numpy().data[-len(_MARKER) :] if destination.is_cpu else memoryview(bytearray())
+            if read.is_exclusive:
+                tail[:] = _MARKER[: len(tail)]
+            sent_at, old_tail = time.monotonic(), bytes(tail)
             handle = self._agent.read(self.name, destination, read.address + start, nbytes, read.device)
             read.requested += nbytes
             on_done = self._reads.popleft().on_done if read.requested == size else None
-            self._requests.append(_Request(handle, nbytes, bytes_ahead, sent_at, marker, on_done))
+            self._requests.append(_Request(handle, nbytes, bytes_ahead, sent_at, tail, old_tail, on_done))
             self._in_flight.append(self._requests[-1])
 
     @property

@@ -142,9 +142,8 @@ class WeightFetcher:
             remote.downloading.remove(block)
 
         vector = self._spec.decode(self._buffers[buffer_index], slot_word)
-        remote.connection.read(
-            vector, address, vector.nbytes, on_complete, device if slot_word & ON_GPU else HOST_DEVICE_INDEX
-        )
+        source_device = device if slot_word & ON_GPU else HOST_DEVICE_INDEX
+        remote.connection.read(vector, address, vector.nbytes, on_complete, source_device, is_exclusive=True)
         remote.downloading.add(block)
 
     def _buffer_for(self, message: tuple[RemotePeer, int]) -> int | None:
