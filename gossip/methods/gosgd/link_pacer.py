@@ -25,7 +25,7 @@ BUSY_FRACTION = 0.95
 """Fraction of the time for which a worker keeps its link busy. During the rest, a queue drains."""
 _LINK_DEPTH, _CONNECTION_DEPTH = 3, 2
 """Concurrent transfers that fill a real link, and a single connection."""
-_MAX_FRACTION_IN_TRANSIT = 0.25
+_MAX_FRACTION_IN_TRANSIT = 0.5
 """Limits the depth for weights in few blocks, where each further transfer would hold much of the mass."""
 _BACKLOG_STEPS = 1.5
 """A worker can only send between steps, so it may give a connection enough to send for this many steps."""

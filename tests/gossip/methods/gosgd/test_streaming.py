@@ -181,7 +181,7 @@ def on_real_links(cluster):
 def test_the_automatic_rate_fills_a_link_that_a_single_transfer_leaves_partly_idle(idle_s):
     cluster = on_real_links(Cluster("auto", 16, idle_s)).train(100).train(100)
     assert 0.85 < cluster.copies_per_s(0) * 16 < 1.05
-    assert cluster.transit_s() < 3 * 16 / BLOCKS
+    assert cluster.transit_s() < 4 * 16 / BLOCKS
 
 
 def test_a_real_connection_gets_no_block_while_it_is_behind():
