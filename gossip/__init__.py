@@ -12,6 +12,7 @@ from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from gosgd.gossip.communication.membership.published_weights import consensus_of
+from gosgd.gossip.compression.base import Compressor
 from gosgd.gossip.methods import (
     EASGD,
     METHODS,
@@ -52,6 +53,7 @@ __all__ = [
     "BalancedSync",
     "ChocoSign",
     "ChocoTopK",
+    "Compressor",
     "DiLoCo",
     "DivergedError",
     "Downpour",

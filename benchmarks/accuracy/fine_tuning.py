@@ -23,9 +23,9 @@ from torch.nn import functional
 import gosgd
 from benchmarks.common import command_line, report
 from benchmarks.common.shared_memory import job_directories
+from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
 from gosgd.trainers import models
 from gosgd.trainers.models.gpt import GptConfig
 

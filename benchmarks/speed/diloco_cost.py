@@ -21,7 +21,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.methods.async_diloco import sign_compression
+from gosgd.gossip.compression import rotated_sign
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
@@ -94,7 +94,7 @@ class _Kernels(TorchDispatchMode):  # type: ignore[no-untyped-call]
 def count_operations(network: str, options: dict[str, Any], workers: int, tokens: int) -> dict[str, float]:
     """Return the work of one worker in a period, and the time that a GPU would need for it and for the steps."""
     flat = FlatParameters(NETWORKS[network].build())
-    with mock.patch.object(sign_compression, "_CPU_CHUNK_NUMEL", sign_compression._GPU_CHUNK_NUMEL):
+    with mock.patch.object(rotated_sign, "_CPU_CHUNK_NUMEL", rotated_sign._GPU_CHUNK_NUMEL):
         base = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
     base._compression.skips_unrotated_groups = False
     flat.vector.normal_()

@@ -29,6 +29,7 @@ class CompiledWithFallback:
         fallback: alternative eager implementation, for example to avoid large temporary tensors.
         small: tensors with fewer elements always run eagerly. Defaults to `MIN_COMPILE_NUMEL`.
         after: compilation is deferred until calls on large tensors have processed this many elements in total.
+        options: Inductor options.
     """
 
     def __init__(
@@ -37,11 +38,13 @@ class CompiledWithFallback:
         fallback: Callable[..., Any] | None = None,
         small: int | None = None,
         after: int = 0,
+        options: dict[str, Any] | None = None,
     ) -> None:
         self._function = function
         self._eager = fallback or function
         self._min_numel = small
         self._numel_until_compile = after
+        self._options = options
         self._compiled: Callable[..., Any] | None = None
         self._failed = False
 
@@ -55,7 +58,7 @@ class CompiledWithFallback:
             if self._compiled is None:
                 check_compiler_cache()
                 log_compilation_start(f"a kernel of {self._function.__module__}")
-                self._compiled = torch.compile(self._function, dynamic=True, fullgraph=True)
+                self._compiled = torch.compile(self._function, dynamic=True, fullgraph=True, options=self._options)
             return self._compiled(largest, *others)
         except Exception as error:  # missing and broken compilers raise different errors on each platform
             self._failed = True

@@ -8,6 +8,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.sign import Sign
+from gosgd.gossip.compression.topk import TopK
 from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
 
 InitialEstimate = Literal["zero", "weights"]
@@ -71,16 +73,10 @@ class ChocoSign(Choco):
     """CHOCO-SGD with Q(v) = mean(|v|) sign(v), which takes one bit for each weight. 0 counts as positive."""
 
     def encode(self, vector: Tensor) -> tuple[Tensor, ...]:
-        bits = torch.nn.functional.pad(vector >= 0, (0, -self.size % 8)).view(torch.uint8).view(8, -1)
-        return (bits << self._bit_shifts(bits)).sum(0, dtype=torch.uint8), vector.abs().mean()
+        return Sign().encode(vector)
 
     def decode(self, *message: Tensor) -> Tensor:
-        packed_bits, scale = message
-        bits = ((packed_bits >> self._bit_shifts(packed_bits)) & 1).flatten()[: self.size]
-        return bits.to(scale.dtype).mul_(2 * scale).sub_(scale)
-
-    def _bit_shifts(self, reference: Tensor) -> Tensor:
-        return torch.arange(8, dtype=torch.uint8, device=reference.device)[:, None]
+        return Sign().decode(message, like=torch.empty(self.size, device="meta"))
 
 
 class ChocoTopK(Choco):
@@ -88,14 +84,10 @@ class ChocoTopK(Choco):
 
     def __init__(self, gamma: float = 0.04, fraction: float = 0.01, start: InitialEstimate = "zero") -> None:
         super().__init__(gamma, start)
-        if not 0 < fraction <= 1:
-            raise ValueError(f"got fraction={fraction}, expected above 0 and at most 1")
-        self.fraction = fraction
+        self.fraction = TopK(fraction).fraction
 
     def encode(self, vector: Tensor) -> tuple[Tensor, ...]:
-        indices = vector.abs().topk(max(1, round(self.fraction * self.size)), sorted=False).indices
-        return vector[indices], indices.int() if self.size <= 2**31 else indices
+        return TopK(self.fraction).encode(vector)
 
     def decode(self, *message: Tensor) -> Tensor:
-        values, indices = message
-        return values.new_zeros(self.size).scatter_(0, indices.long(), values)
+        return TopK(self.fraction).decode(message, like=torch.empty(self.size, device="meta"))

@@ -6,11 +6,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from gosgd.gossip.compression.int4 import GROUP_SIZE, dequantize, quantize
 from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
 from gosgd.utils.errors import ConfigError
-
-_GROUP_SIZE = 128
-"""Number of values that share a quantization scale."""
 
 
 class DiLoCo(UpdateRule):
@@ -50,12 +48,12 @@ class DiLoCo(UpdateRule):
 
     def _quantized_mean(self, update: Tensor, bits: int, mix: MixFunction) -> Tensor:
         """Reduce-scatter and all-gather, so that a worker sends less than two quantized vectors in any job size."""
-        padding = -len(update) % (self.workers * _GROUP_SIZE)
-        parts = functional.pad(update.float(), (0, padding)).view(self.workers, -1, _GROUP_SIZE)
-        received = mix.gather({peer: _quantize(parts[peer], bits) for peer in mix.peers})
-        total = parts[self.rank] + sum(_dequantize(message, bits) for message in received.values())
-        means = mix.gather(_quantize(total / self.workers, bits))
-        return _dequantize(torch.cat(list(means.values())), bits).flatten()[: len(update)].to(update.dtype)
+        padding = -len(update) % (self.workers * GROUP_SIZE)
+        parts = functional.pad(update.float(), (0, padding)).view(self.workers, -1, GROUP_SIZE)
+        received = mix.gather({peer: quantize(parts[peer], bits) for peer in mix.peers})
+        total = parts[self.rank] + sum(dequantize(message, bits) for message in received.values())
+        means = mix.gather(quantize(total / self.workers, bits))
+        return dequantize(torch.cat(list(means.values())), bits).flatten()[: len(update)].to(update.dtype)
 
 
 def check_neighbours(neighbours: int, workers: int) -> None:
@@ -65,22 +63,3 @@ def check_neighbours(neighbours: int, workers: int) -> None:
             f"rule: got DiLoCo with {neighbours} of {workers - 1} other workers as neighbours, expected all; set"
             " schedule: complete"
         )
-
-
-def _quantize(groups: Tensor, bits: int) -> Tensor:
-    """Encode each float32 row as bytes: its scale, and its values rounded to the nearest multiple of that scale."""
-    largest = 2 ** (bits - 1) - 1
-    scales = (groups.abs().amax(1, keepdim=True) / largest).clamp_min(torch.finfo(torch.float32).tiny)
-    levels = (groups / scales).round_().add_(largest).to(torch.uint8)
-    if bits == 4:
-        low, high = levels.chunk(2, dim=1)
-        levels = low + 16 * high
-    return torch.cat([scales.view(torch.uint8), levels], dim=1)
-
-
-def _dequantize(message: Tensor, bits: int) -> Tensor:
-    scales, levels = message.tensor_split([torch.float32.itemsize], dim=1)
-    if bits == 4:
-        levels = torch.cat([levels % 16, levels // 16], dim=1)
-    largest: int = 2 ** (bits - 1) - 1
-    return (levels.float() - largest) * scales.view(torch.float32)

@@ -9,11 +9,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
-
 _CHUNK_NUMEL = 1 << 18
 """Number of elements per worker that are processed at a time."""
-_BLOCK_SIZE, _SAMPLED_BLOCKS = QUANT_GROUP_SIZE, 64
+_BLOCK_SIZE, _SAMPLED_BLOCKS = 64, 64
 """Weight distances are estimated from random blocks. A block is one int8 quantization group, so it has one scale."""
 _MAX_PENDING_DISTANCES = 64
 """Maximum number of weight distances kept unread on the GPU. Older ones would barely affect the moving average."""
@@ -69,7 +67,10 @@ class ConsensusErrorEstimator:
         Both have shape [D] and share a device. For an int8 message, `scales` [D / group size, 1] dequantizes
         `received`.
         """
-        distance = self._squared_distance(own, received, scales)
+        self.record(self._squared_distance(own, received, scales))
+
+    def record(self, distance: Tensor) -> None:
+        """Record a squared distance that the caller has measured."""
         if distance.device.type == "cpu":
             self._update_ema(float(distance))
         else:

@@ -12,6 +12,7 @@ import torch
 
 from gosgd.configs import import_object
 from gosgd.configs.loader import dump_value
+from gosgd.gossip.compression.base import Compressor
 from gosgd.gossip.rules.execution.loading import is_rule_spec
 from gosgd.gossip.schedules.stochastic_matrices import is_networkx_graph
 from gosgd.launch.python_api.object_store import ObjectStore
@@ -54,6 +55,8 @@ def to_yaml_value(value: Any, key: str, store: ObjectStore) -> Any:
     if isinstance(value, Mapping):
         return {name: to_yaml_value(entry, f"{key}.{name}".removeprefix("."), store) for name, entry in value.items()}
     if key in ("exchange.rule", "exchange.rule.name") and is_rule_spec(value):
+        return _to_import_path(value, key, store)
+    if key in ("exchange.compress", "exchange.compress.name") and (callable(value) or isinstance(value, Compressor)):
         return _to_import_path(value, key, store)
     if re.fullmatch(_COMPONENT_SECTIONS, key):
         return {"method" if key == "exchange" else "name": _to_import_path(value, key, store)}

@@ -76,7 +76,8 @@ TRANSFERRED_BYTES = 36  # grows while the worker waits for a transfer that makes
 CHAIN_ID = 37  # hash of the members of the final average (see chain_average.py), or `UINT64_MASK` after withdrawing
 AVERAGED_ELEMENTS = 38  # number of leading weights that the worker has added to the final average
 IN_FINAL_AVERAGE = 39  # 1 once that average is committed
-SNAPSHOT_METADATA = 40  # start of the metadata of each entry in the ring buffer of published weights
+WANTS_EXACT = 40  # one bit for each block that the worker cannot decode, and that peers should send uncompressed
+SNAPSHOT_METADATA = 41  # start of the metadata of each entry in the ring buffer of published weights
 SNAPSHOT_METADATA_SIZE = 6
 HEADER_SIZE = (SNAPSHOT_METADATA + SNAPSHOT_METADATA_SIZE * (MAX_BLOCKS + 1) + 7) // 8 * 8  # whole cache lines
 

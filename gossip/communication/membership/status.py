@@ -251,6 +251,10 @@ class WorkerStatus:
         """Time that the worker needs to send one message and merge one message."""
         return self._control_block[control_block.MESSAGE_NS] / _NS_PER_SECOND
 
+    def wants_exact(self, block: int) -> bool:
+        """Return whether the worker is too far from its peers to decode their compressed messages for a block."""
+        return bool(self._control_block[control_block.WANTS_EXACT] >> block & 1)
+
     @property
     def link_interval_s(self) -> float:
         """Shortest interval between messages from one remote peer that the worker's network link can sustain."""
@@ -495,6 +499,10 @@ class OwnStatus(WorkerStatus):
     def add_planned_pushes(self, in_job: float, in_host: float) -> None:
         self._control_block[control_block.PLANNED_PUSHES] += round(in_job * control_block.PUSH_SCALE)
         self._control_block[control_block.PLANNED_HOST_PUSHES] += round(in_host * control_block.PUSH_SCALE)
+
+    def set_wants_exact(self, block: int, wanted: bool) -> None:
+        if wanted != self.wants_exact(block):
+            self._control_block[control_block.WANTS_EXACT] ^= 1 << block
 
     def set_link_interval_s(self, seconds: float) -> None:
         self._control_block[control_block.LINK_INTERVAL_NS] = round(seconds * _NS_PER_SECOND)

@@ -24,15 +24,6 @@ TRANSIT_STEPS = 3
 """Steps until a GPU message is acknowledged: one to copy it, one for the receiver to notice it, one to merge it."""
 _SEND_STREAM, _RECEIVE_STREAM = 1, 2
 """Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
-_CPU_CHUNK_SIZE = 1 << 16
-"""CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
-_GPU_CHUNK_SIZE = 1 << 21
-"""GPU chunk size in elements. Smaller chunks need more kernel launches, and larger chunks need more memory."""
-
-
-def conversion_chunk_size(vector: Tensor) -> int:
-    """Return the chunk size, in elements, for dtype conversion and quantization of a vector."""
-    return min(len(vector), _CPU_CHUNK_SIZE if vector.device.type == "cpu" else _GPU_CHUNK_SIZE)
 
 
 class CopyBackend:

@@ -126,7 +126,7 @@ class SharedMemory(JobMembers, Transport):
             raise UserError(
                 f"got a different model on worker {member.rank} than on worker {self.me.rank} ({peer_model.dimension:,}"
                 f" and {model.dimension:,} elements), expected the same model on every worker (names, shapes, dtype,"
-                " frozen values)"
+                " frozen values), with the same `blocks` and `compress`"
             )
 
     def post_note(self, text: str) -> None:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from torch import Tensor
 
-from gosgd.gossip.weights.int8_format import Int8Layout, bytes_per_parameter
+from gosgd.gossip.compression.int8 import Int8Layout
+from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.compression.wire_format import COMPRESSED, WireFormat
 
-_WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
+_WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8, COMPRESSED)
 # A 64-bit descriptor tells the receiver how to read a message. From the low bits up, it holds the buffer index, the
 # dtype's index, the ON_GPU flag, and the model block's index (or, for raw bytes, the length in `_length_unit`s).
 _DTYPE_SHIFT = 32
@@ -24,13 +27,22 @@ def default_block_count(dimension: int) -> int:
     return min(MAX_DEFAULT_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
+def _dtype_index(descriptor: int) -> int:
+    return descriptor >> _DTYPE_SHIFT & _DTYPE_MASK
+
+
 def is_int8(descriptor: int) -> bool:
-    return descriptor >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
+    return _dtype_index(descriptor) == _WIRE_DTYPES.index(torch.int8)
+
+
+def is_compressed(descriptor: int) -> bool:
+    """Return whether a message uses `exchange.compress` or `wire_dtype`."""
+    return _dtype_index(descriptor) != 0
 
 
 def with_block(descriptor: int, block: int) -> int:
-    """Pack the model block's index into an int8 message's descriptor, so that the receiver can compute its length."""
-    return descriptor | block << _BLOCK_SHIFT if is_int8(descriptor) else descriptor
+    """Pack the block's index into a compressed message's descriptor, so that the receiver can compute its length."""
+    return descriptor | block << _BLOCK_SHIFT if is_compressed(descriptor) else descriptor
 
 
 def _length_unit(slot_bytes: int) -> int:
@@ -53,8 +65,10 @@ class VectorSpec:
     fingerprint: int = 0  # hash that identifies the model
     wire_dtype: torch.dtype | None = None  # dtype of the weights in messages; defaults to `dtype`
     blocks: int = 1  # number of blocks that the vector is split into for sending
-    buffers: int = 0  # number of trailing elements that are module buffers, which int8 messages do not quantize
+    buffers: int = 0  # number of trailing elements that are module buffers, which are not compressed
     slot_bytes: int = 0  # buffer size for variable-length byte messages, or 0 if messages are weight blocks
+    compression: Compression | None = None  # replaces `wire_dtype`
+    tensor_starts: tuple[int, ...] = ()  # offsets of the parameters, at which a compressor may start a new group
 
     @property
     def slot_size(self) -> int:
@@ -78,37 +92,55 @@ class VectorSpec:
         return Int8Layout.of(range(self.dimension)[self.part(block)], self.dimension - self.buffers, self.dtype)
 
     def int8_bytes(self, block: int, for_scaling: bool) -> int:
-        """Return the size of a block's int8 message.
+        return self.wire_format(torch.int8).nbytes(block, for_scaling)
 
-        `for_scaling` counts all parameters as quantized. The few at the ends of a block are not, but their number does
-        not grow with the model, so `simulate.model_size` must not multiply their additional bytes.
-        """
-        if not for_scaling:
-            return self.int8_layout(block).nbytes
-        parameters = len(range(self.dimension - self.buffers)[self.part(block)])
-        buffers = len(range(self.dimension)[self.part(block)]) - parameters
-        return round(parameters * bytes_per_parameter(self.dtype)) + buffers * self.dtype.itemsize
+    @property
+    def message_dtype(self) -> torch.dtype | None:
+        """The dtype that marks this worker's compressed messages, or None if it sends the weights as they are."""
+        if self.compression is not None:
+            return COMPRESSED
+        is_smaller = self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
+        return self.wire_dtype if is_smaller else None
+
+    @cached_property
+    def _wire_formats(self) -> dict[torch.dtype, WireFormat]:
+        return {}
+
+    def wire_format(self, message_dtype: torch.dtype) -> WireFormat:
+        """Return the format of compressed messages. A peer's `wire_dtype` may differ from this worker's."""
+        if message_dtype not in self._wire_formats:
+            parts = [range(self.dimension)[self.part(block)] for block in range(self.blocks)]
+            self._wire_formats[message_dtype] = WireFormat(
+                message_dtype, self.compression, parts, self.dimension - self.buffers, self.tensor_starts, self.dtype
+            )
+        return self._wire_formats[message_dtype]
 
     def message_bytes(self, for_scaling: bool = False) -> int:
-        """Return the number of bytes needed to send all blocks, after any quantization."""
-        if self.wire_dtype == torch.int8:
-            return sum(self.int8_bytes(block, for_scaling) for block in range(self.blocks))
-        return self.dimension * min(self.dtype.itemsize, (self.wire_dtype or self.dtype).itemsize)
+        """Return the number of bytes needed to send all blocks. See `WireFormat.nbytes` for `for_scaling`."""
+        if self.message_dtype is None:
+            return self.dimension * self.dtype.itemsize
+        return sum(self.wire_format(self.message_dtype).nbytes(block, for_scaling) for block in range(self.blocks))
+
+    def bytes_for_scaling(self, message: Tensor, descriptor: int) -> int:
+        """Return the size of a message that `simulate.model_size` multiplies."""
+        dtype = _WIRE_DTYPES[_dtype_index(descriptor)]
+        if dtype is None or dtype.is_floating_point:
+            return message.nbytes
+        return self.wire_format(dtype).nbytes(descriptor >> _BLOCK_SHIFT, for_scaling=True)
 
     def encode(self, slot: int, exact: bool) -> int:
-        """Pack the buffer index `slot` and the message's dtype into one integer. `exact` disables quantization."""
-        is_quantized = not exact and self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
-        return slot | _WIRE_DTYPES.index(self.wire_dtype) << _DTYPE_SHIFT if is_quantized else slot
+        """Pack the buffer index `slot` and the message's dtype into one integer. `exact` disables compression."""
+        return slot if exact else slot | _WIRE_DTYPES.index(self.message_dtype) << _DTYPE_SHIFT
 
     def decode(self, slot: Tensor, descriptor: int) -> Tensor:
-        """View the buffer `slot` with the dtype encoded in `descriptor`: shape [block_size], or packed bytes for int8.
+        """View the buffer `slot` with the dtype and the length of the message that `descriptor` stands for.
 
         Raises:
             ValueError: the format is unknown, which means that the sender runs a different gosgd version.
         """
         if self.slot_bytes:
             return slot[: _length_unit(self.slot_bytes) * (descriptor >> _BLOCK_SHIFT)]
-        dtype_index = descriptor >> _DTYPE_SHIFT & _DTYPE_MASK
+        dtype_index = _dtype_index(descriptor)
         if dtype_index >= len(_WIRE_DTYPES):
             raise ValueError(f"got a message in format {dtype_index}, expected 0 to {len(_WIRE_DTYPES) - 1}")
         dtype = _WIRE_DTYPES[dtype_index] or self.dtype
@@ -119,10 +151,4 @@ class VectorSpec:
         block = descriptor >> _BLOCK_SHIFT
         if block >= self.blocks:
             raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")
-        if dtype != torch.int8:
-            return slot.view(dtype)[: self.block_size]
-        layout = self.int8_layout(block)
-        if layout.groups:
-            return slot.view(dtype)[: layout.nbytes]
-        # This block has no quantized groups and may even be empty, but a network read needs at least one byte.
-        return slot[: max(1, layout.head + layout.tail)]
+        return slot[: self.block_size] if dtype == self.dtype else self.wire_format(dtype).view(slot, block)

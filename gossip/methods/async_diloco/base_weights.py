@@ -14,6 +14,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.rotated_sign import SignCompression, retained_fraction, split_into_chunks
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, OuterStep
 from gosgd.gossip.methods.async_diloco.packets import (
     Header,
@@ -22,7 +23,6 @@ from gosgd.gossip.methods.async_diloco.packets import (
     split_into_blocks,
     split_large_matrices,
 )
-from gosgd.gossip.methods.async_diloco.sign_compression import SignCompression, retained_fraction, split_into_chunks
 
 
 class BaseWeights:

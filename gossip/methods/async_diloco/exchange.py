@@ -24,6 +24,7 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.compression.rotated_sign import NUM_ROTATIONS
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
 from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SEND_BUFFERS, AsyncDiLoCoConfig, slot_bytes
@@ -31,7 +32,6 @@ from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
-from gosgd.gossip.methods.async_diloco.sign_compression import NUM_ROTATIONS
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.methods.async_diloco.sign_compression import GROUP_SIZE, SCALE_DTYPE, compressed_bytes, count_groups
+from gosgd.gossip.compression.rotated_sign import GROUP_SIZE, SCALE_DTYPE, compressed_bytes, count_groups
 
 _MIN_BLOCKS, _MAX_BLOCKS = 8, 16
 _LARGE_BLOCK_NUMEL = 1 << 20

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 from gosgd.gossip.communication.queue.message import Peer
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.gosgd.cost_meter import WINDOW_STEPS, CostMeter
 from gosgd.gossip.methods.gosgd.link_pacer import BUSY_FRACTION, LinkPacer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -38,6 +39,7 @@ _WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _WINDOW_HISTORY_SIZE
 _MAX_LINK_WAIT_WINDOWS = 25
 """Log the tuned rate after this many timing windows, even if the bandwidth between hosts is still unmeasured."""
 _PCIE_BYTES_PER_S, _BLOCK_OVERHEAD_S = 25e9, 2e-4
+_GPU_MEMORY_BYTES_PER_S = 1.5e12  # an A100
 _STEP_HISTORY_SIZE = 32
 _COUNTED_STEPS = 50
 """The reported rates count the messages of this many steps."""
@@ -103,6 +105,17 @@ def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> flo
 def simulated_message_s(nbytes: float, blocks: int) -> float:
     """Return the message cost c in simulated time, where it cannot be measured: two copies over PCIe."""
     return 2 * nbytes / _PCIE_BYTES_PER_S + blocks * _BLOCK_OVERHEAD_S
+
+
+def assumed_message_cost_s(spec: VectorSpec, model_bytes: float | None) -> float:
+    """Return `simulated_message_s`, plus the compressor's work in GPU memory. `model_bytes` is the simulated size."""
+    weight_bytes = spec.dimension * spec.dtype.itemsize
+    nbytes = model_bytes or weight_bytes
+    if spec.compression is None:
+        return simulated_message_s(nbytes, spec.blocks)
+    message_bytes = nbytes * spec.message_bytes(for_scaling=model_bytes is not None) / weight_bytes
+    compression_s = spec.compression.sizer.memory_passes * nbytes / _GPU_MEMORY_BYTES_PER_S
+    return simulated_message_s(message_bytes, spec.blocks) + compression_s
 
 
 def split_rate(rho: float, link_rho: float, local_peers: int) -> tuple[float, float]:

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Annotated, Any, ClassVar, Literal
 
 import torch
-from pydantic import AfterValidator, Field
+from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import Self
 
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.communication_matrices import Merge, PeerMixing, Schedule
+from gosgd.gossip.compression.loading import NO_COMPRESSION, Compression
+from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
 from gosgd.gossip.methods.gosgd.consensus_simulation import (
     AdaptiveGossipSimulation,
@@ -23,7 +26,7 @@ from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, Chooser
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules import UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, create_rule
-from gosgd.utils.errors import UserError
+from gosgd.utils.errors import InvalidKeyError, UserError
 
 WIRE_DTYPES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MAX_RHO = 64.0
@@ -63,9 +66,11 @@ class GoSGDConfig(MethodConfig):
             chooses one per million parameters, up to 8; with `rho: auto` on several hosts, it chooses up to 32.
         patience: stop sending to a peer that has left a message unread for this many steps.
         start_timeout_s: seconds to wait for the other workers to start.
-        wire_dtype: message quantization. `float32` is lossless; `int8` uses unbiased stochastic rounding and about a
-            quarter of the bytes; `float16` limits values to 65,504. Messages to joining and from leaving workers are
-            never quantized, and merging uses the model's precision.
+        compress: message compression: `modulo` (2 bits per weight, or `{name: modulo, bits: 3}` for 3 or 4), `int8`,
+            `float16`, `bfloat16`, or the `module:Class` of a `gosgd.Compressor`. Buffers, and messages to joining and
+            from leaving workers, are sent exactly.
+        wire_dtype: another way to choose `int8`, `float16` or `bfloat16`, which here also rounds buffers. `float32` is
+            lossless.
         max_bandwidth: bandwidth limit per worker, in bytes per second. Messages above it are skipped, except those to
             joining workers and at the end of training.
         leave_host: with `hierarchical` peers, the probability that a message goes to another host. With more messages
@@ -88,6 +93,7 @@ class GoSGDConfig(MethodConfig):
     blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
     patience: int = Field(default=50, ge=1)
     start_timeout_s: float = Field(default=120.0, gt=0)
+    compress: Any = None
     wire_dtype: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     max_bandwidth: float | None = Field(default=None, gt=0)
     leave_host: float = Field(default=0.1, ge=0, le=1)
@@ -101,7 +107,21 @@ class GoSGDConfig(MethodConfig):
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
-        return {"name": value} if key == "rule" and isinstance(value, str) else value
+        return {"name": value} if key in ("rule", "compress") and isinstance(value, str) else value
+
+    @model_validator(mode="after")
+    def _check_compress(self) -> Self:
+        try:
+            if (compression := self.compression()) is not None:
+                compression.check_suits_weights("gosgd")
+        except UserError as error:
+            raise InvalidKeyError(("compress",), str(error)) from error
+        return self
+
+    def compression(self) -> Compression | None:
+        if self.compress in NO_COMPRESSION or self._is_custom_option("compress"):
+            return None
+        return Compression(self.compress)
 
     @property
     def has_rule(self) -> bool:
@@ -135,6 +155,17 @@ class GoSGDConfig(MethodConfig):
                 raise UserError(
                     f"got blocks={self.blocks} with an update rule, which needs all weights; expected 0 or 1"
                 )
+        if (compression := self.compression()) is not None:
+            if self.wire_dtype != "float32":
+                raise UserError(
+                    f"got compress={compression.name} with wire_dtype={self.wire_dtype}, expected only one of them;"
+                    " remove wire_dtype, or set it to float32"
+                )
+            if self.trace != "off":
+                raise UserError(
+                    f"got compress={compression.name} with trace={self.trace}, expected only one of them: compressed"
+                    " messages cannot be replayed"
+                )
         if self.trace != "off" and self.wire_dtype != "float32":
             raise UserError(
                 f"got wire_dtype={self.wire_dtype} with trace={self.trace}, expected float32: quantized messages"
@@ -150,8 +181,13 @@ class GoSGDConfig(MethodConfig):
         dimension = len(weights) if simulated_bytes is None else int(simulated_bytes / weights.element_size())
         blocks = self.blocks_of(dimension)
         if not self.chosen_blocks() and between_hosts and self.rho == AUTO and self.can_stream:
-            blocks = _blocks_between_hosts(dimension)
+            blocks = max(blocks, _blocks_between_hosts(dimension) // self._block_divisor())
         return self if blocks == self.blocks_of(len(weights)) else self.model_copy(update={"blocks": blocks})
+
+    def _block_divisor(self) -> int:
+        """Return how much larger blocks may be: those of `modulo` travel faster than int8's, but cost more each."""
+        compression = self.compression()
+        return 8 // compression.sizer.bits if compression and isinstance(compression.sizer, Modulo) else 1
 
     @property
     def can_stream(self) -> bool:
@@ -200,14 +236,30 @@ class GoSGDConfig(MethodConfig):
         """Return the maximum push rate, normally one message to every peer per step."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MAX_RHO)
 
-    def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0, for_scaling: bool = False) -> int:
-        """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers.
+    def message_bytes(
+        self,
+        dimension: int,
+        dtype: torch.dtype,
+        buffers: int = 0,
+        for_scaling: bool = False,
+        tensor_starts: Sequence[int] = (),
+    ) -> int:
+        """Return the message size in bytes. See `VectorSpec` for the arguments."""
+        return self.message_spec(dimension, dtype, buffers, tensor_starts).message_bytes(for_scaling)
 
-        See `VectorSpec.int8_bytes` for `for_scaling`.
-        """
-        wire_dtype, num_blocks = WIRE_DTYPES[self.wire_dtype], self.blocks_of(dimension)
-        spec = VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=num_blocks, buffers=buffers)
-        return spec.message_bytes(for_scaling)
+    def message_spec(
+        self, dimension: int, dtype: torch.dtype, buffers: int = 0, tensor_starts: Sequence[int] = ()
+    ) -> VectorSpec:
+        """Return the blocks and the wire format of flat weights, whose last `buffers` elements are module buffers."""
+        return VectorSpec(
+            dimension,
+            dtype,
+            wire_dtype=WIRE_DTYPES[self.wire_dtype],
+            blocks=self.blocks_of(dimension),
+            buffers=buffers,
+            compression=self.compression(),
+            tensor_starts=tuple(tensor_starts),
+        )
 
     def exchanges(self, workers: int) -> Schedule:
         """Describe gossip for mixing-matrix analysis, assuming that all workers have equal push-sum weights."""

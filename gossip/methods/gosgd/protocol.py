@@ -37,7 +37,7 @@ from gosgd.gossip.communication.queue.message import (
 )
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.base import Slot, SlotLostError, Transport
-from gosgd.gossip.communication.transports.vector_layout import is_int8, with_block
+from gosgd.gossip.communication.transports.vector_layout import is_compressed, with_block
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -69,9 +69,11 @@ class MessageQueue(Peers[Peer]):
     Attributes:
         masses: this worker's push-sum weight for each block of the model.
         on_delivered: if set, gets the receiver, and the start and end of the transfer, of each acknowledged message.
+        compresses: whether a compressor is in use, which may need the receiver's weights to decode a message.
     """
 
     on_delivered: Callable[[Peer, float, float], None] | None = None
+    compresses = False
 
     def __init__(
         self,
@@ -170,7 +172,7 @@ class MessageQueue(Peers[Peer]):
 
         Args:
             copies: messages sent since the weights last changed, whose buffers can be reused. Updated in place.
-            exact: disables quantization. Messages to a joining peer are never quantized.
+            exact: disables compression, as does a peer that is joining or has asked for this block exactly.
 
         Returns:
             False if nothing was sent: `shares` is 0, the peer has not read the previous message, no buffer that the
@@ -211,7 +213,7 @@ class MessageQueue(Peers[Peer]):
         self, peer: Peer, step: int, block: int, reusable_sends: ReusableSends, exact: bool
     ) -> _SlotRef | None:
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
-        exact = peer.state() == State.JOINING or exact
+        exact = peer.state() == State.JOINING or exact or (self.compresses and peer.status.wants_exact(block))
         earlier_send = reusable_sends.get(block)
         if (
             earlier_send is not None
@@ -262,9 +264,10 @@ class MessageQueue(Peers[Peer]):
         if self.on_delivered is not None:
             message.announced_at = transport.clock.now()
         if transport.clock.simulated:
-            nbytes = transport.slot(transport.me, message.slot_descriptor).nbytes
-            if transport.clock.model_bytes is not None and is_int8(message.slot_descriptor):
-                nbytes = transport.spec.int8_bytes(block, for_scaling=True)
+            slot = transport.slot(transport.me, message.slot_descriptor)
+            nbytes = slot.nbytes
+            if transport.clock.model_bytes is not None:
+                nbytes = transport.spec.bytes_for_scaling(slot, message.slot_descriptor)
             transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
 
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
@@ -356,6 +359,8 @@ class MessageQueue(Peers[Peer]):
     def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
         """Merge and acknowledge a message. If its data died with the sender (no `slot`), take only push-sum weight."""
         block = message_id.block
+        if self.compresses and is_compressed(header.slot_descriptor) and self.status.is_missing_block(block):
+            slot = None  # it was sent before this worker diverged, and cannot be decoded with diverged weights
         is_bootstrap = slot is not None and self.status.is_missing_block(block)
         event = None
         if slot is not None:

@@ -64,10 +64,14 @@ class ByteBudget:
         capacity = max(self._bytes_per_s, self._message_bytes) + self._step_s * self._bytes_per_s
         self._left = min(capacity, self._left + (now - self._last_refill_time) * self._bytes_per_s)
         self._last_refill_time = now
-        return self._left * blocks // self._message_bytes
+        return max(0.0, self._left) * blocks // self._message_bytes
 
     def spend(self, blocks: int = 1) -> None:
         self._left -= self._message_bytes / blocks
+
+    def spend_bytes(self, nbytes: int) -> None:
+        """Charge for a message that was larger than usual. Later messages wait until the debt is paid."""
+        self._left -= self._clock.simulated_bytes(nbytes)
 
 
 class PushPolicy(ABC):

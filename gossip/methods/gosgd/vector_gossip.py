@@ -18,12 +18,14 @@ from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.compression.wire_format import COMPRESSED
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd import leaving, receiving, weight_request
-from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, simulated_message_s
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assumed_message_cost_s
 from gosgd.gossip.methods.gosgd.compensation import Compensation
+from gosgd.gossip.methods.gosgd.compression_monitors import create_monitor
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
-from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES, GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import (
@@ -58,14 +60,22 @@ class VectorGossip(PeerExchange):
     kind = GossipTraits(has_mass=True, shards=True)
 
     def _message_spec(self, slots: int) -> VectorSpec:
-        spec = self._vector_spec(slots, WIRE_DTYPES[self.options.wire_dtype])
-        return replace(spec, buffers=self.flat.dimension - self.flat.parameter_size)
+        flat = self.flat
+        buffers = flat.dimension - flat.parameter_size
+        spec = self.options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
+        fingerprint = self._vector_spec().fingerprint
+        if spec.compression is not None:  # a peer with another compressor would misread the messages
+            fingerprint ^= spec.wire_format(COMPRESSED).fingerprint
+        return replace(spec, slots=slots, fingerprint=fingerprint)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         spec = self.transport.spec
         block_slices = [spec.part(block) for block in range(spec.blocks)]
-        self._copier = WeightCopier(self.flat, self.seed, parts=block_slices, worker=self.me)
+        self._copier = WeightCopier(
+            self.flat, self.seed, parts=block_slices, worker=self.me, compression=spec.compression
+        )
+        self._codec = None if spec.message_dtype is None else self._copier.codec(spec.message_dtype)
         slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
         self.queue = MessageQueue(
             self.transport,
@@ -77,6 +87,8 @@ class VectorGossip(PeerExchange):
             transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous and not self.job.clock.simulated else 0,
             approve=self._approve,
         )
+        self.queue.compresses = self._codec is not None and self._codec.needs_own_weights
+        self._compression_monitor = create_monitor(self._codec, self.queue)
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
@@ -86,7 +98,8 @@ class VectorGossip(PeerExchange):
         self._sent_bytes = 0
         self._merged_bytes = 0
         message_bytes = spec.message_bytes(for_scaling=self.job.clock.model_bytes is not None)
-        self._push_policy = self._policy(ByteBudget(self.options.max_bandwidth, message_bytes, self.job.clock))
+        self._byte_budget = ByteBudget(self.options.max_bandwidth, message_bytes, self.job.clock)
+        self._push_policy = self._policy(self._byte_budget)
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._rate_tuner: AutomaticRate | None = None
         self._has_logged_rate = False
@@ -141,7 +154,7 @@ class VectorGossip(PeerExchange):
         clock, blocks = self.job.clock, self.transport.blocks
         assumed_message_s = 0.0
         if clock.simulated:
-            assumed_message_s = simulated_message_s(clock.model_bytes or self.flat.vector.nbytes, blocks)
+            assumed_message_s = assumed_message_cost_s(self.transport.spec, clock.model_bytes)
         elif self._copier.backend.asynchronous:
             self._copier.timer = DeviceTimer(self._copier.backend, blocks)
         return AutomaticRate(
@@ -162,6 +175,11 @@ class VectorGossip(PeerExchange):
         """This worker's push-sum weight as a fixed-point integer, where `TOTAL_MASS` represents 1."""
         return self.queue.mass
 
+    def _weights_ready(self) -> None:
+        super()._weights_ready()
+        for block in range(self.transport.blocks):
+            self._compression_monitor.weights_replaced(block)
+
     def _maintain(self) -> None:
         receiving.poll(self.queue, self.steps)
 
@@ -181,6 +199,7 @@ class VectorGossip(PeerExchange):
         self._push_policy.push_next(self.steps)
         self._push_policy.after_step(self.steps)
         receiving.poll(self.queue, self.steps)
+        self._compression_monitor.end_step()
         self._copier.backend.end_step()
         if self._rate_tuner is not None:
             self._adapt_rate(self._rate_tuner, start_time)
@@ -253,11 +272,19 @@ class VectorGossip(PeerExchange):
         is_approved = self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
         if is_approved:
             self._sent_bytes += nbytes
+            if self.queue.compresses and self.view.status(message_id.receiver).state == State.ACTIVE:
+                # The receiver may have asked for an exact block.
+                usual_bytes = self.transport.spec.wire_format(COMPRESSED).nbytes(message_id.block)
+                self._byte_budget.spend_bytes(nbytes - usual_bytes)
         return is_approved
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         staleness = max(0, self.view.status(message_id.sender).step - step)
+        self._compression_monitor.before_merge(message_id.block)
         event = self._merge_weights(slot, weight, staleness, message_id)
+        self._compression_monitor.after_merge(message_id.block, weight, is_exact=slot.dtype == self.flat.vector.dtype)
+        if self.status.is_missing_block(message_id.block):
+            self._compression_monitor.weights_replaced(message_id.block)
         self.flat.write_back(self.transport.spec.part(message_id.block))
         if message_id.sender != self.me:  # not a message that was taken back
             self._merged_bytes += slot.nbytes
@@ -296,6 +323,7 @@ class VectorGossip(PeerExchange):
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL_MASS,
             **self._rate_stats(),
+            **self._compression_monitor.stats(),
             **super().stats(),
         }
 
@@ -306,14 +334,22 @@ class VectorGossip(PeerExchange):
         return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.inter_host_rho}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the global step and the state of the RNG that chooses push times and receivers."""
-        return {"generator": self._generator.getstate(), **super().state_dict()}
+        """Return the global step, and the states of the compressors and of the RNG that chooses pushes."""
+        state = {"generator": self._generator.getstate(), **super().state_dict()}
+        if self._codec is not None and (compressors := self._codec.state_dict()):
+            state["compressors"] = compressors
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._check_state(state, "generator")
         self._loaded_job_step = state.get("job_step", 0)
         version, internal_state, gauss_next = state["generator"]
         self._generator.setstate((version, tuple(internal_state), gauss_next))
+        if self._codec is not None and "compressors" in state and not self._codec.load_state_dict(state["compressors"]):
+            log.warning(
+                "worker %d: the checkpoint has another compressor or other blocks, so the compressor starts afresh",
+                self.me.rank,
+            )
 
     def _leave(self, timeout_s: float) -> bool:
         """Hand this worker's push-sum weight to a peer. Return True if no peer is left to take it."""

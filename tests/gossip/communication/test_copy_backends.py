@@ -5,7 +5,9 @@ import torch
 
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.weights.int8_format import Int8Layout
+from gosgd.gossip.compression.int8 import Int8Layout
+from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.compression.wire_format import COMPRESSED
 
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 
@@ -24,13 +26,14 @@ def test_message_write_and_merge_need_no_host_device_sync():
     """Tensors without memory have no values, so every operation that waits for a value fails."""
     meta = torch.device("meta")
     flat = type("FlatParameters", (), {"vector": torch.empty(100_000, device=meta), "parameter_size": 90_000})()
-    messages = WeightCopier(flat, 0, CopyBackend())
-    slots = [torch.empty(100_000, dtype=dtype, device=meta) for dtype in (torch.float32, torch.float16)]
+    flat.parameter_starts = [0, 1000]
+    messages = WeightCopier(flat, 0, CopyBackend(), compression=Compression("modulo"))
+    slots = [torch.empty(100_000, device=meta).view(dtype) for dtype in (torch.float32, torch.float16, COMPRESSED)]
     slots.append(
         torch.empty(Int8Layout.of(range(100_000), 90_000, torch.float32).nbytes, dtype=torch.int8, device=meta)
     )
     for step in range(0, 100, 5):
-        slot = slots[step % 3]
+        slot = slots[step % 4]
         messages.write(slot)
         messages.merge(slot, 0.5, step)
         messages.record_staleness(1)

@@ -8,28 +8,29 @@ import torch
 from torch import nn
 
 from gosgd.gossip.communication.queue.copying import WeightCopier
+from gosgd.gossip.compression.int8 import Int8Layout
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.int8_format import Int8Layout
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
 
 def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:
     """Merge a model's weights with their own rounded copy."""
     flat = FlatParameters(model)
-    messages, slot = WeightCopier(flat, 0), torch.empty(flat.dimension, dtype=dtype)
+    messages, slot = WeightCopier(flat, 0), torch.empty_like(flat.vector).view(dtype)
     messages.write(slot)
     messages.merge(slot, weight, 1)
 
 
 @pytest.mark.parametrize("weight", [0.25, 0.75, 1.0])
-def test_float16_message_clamps_overflowing_values(weight):
+def test_float16_message_clamps_parameters_but_not_buffers(weight):
     model = nn.BatchNorm1d(4)
     model.running_var.fill_(1e5)
-    model.running_mean.fill_(-1e5)
+    model.running_mean.fill_(-1e30)
+    nn.init.constant_(model.bias, -1e5)
     passed_on(model, torch.float16, weight)
-    expected = (1 - weight) * 1e5 + weight * 65504
-    torch.testing.assert_close(model.running_var, torch.full((4,), expected))
-    torch.testing.assert_close(model.running_mean, torch.full((4,), -expected))
+    assert torch.equal(model.running_var, torch.full((4,), 1e5))
+    assert torch.equal(model.running_mean, torch.full((4,), -1e30))
+    torch.testing.assert_close(model.bias, torch.full((4,), -(1 - weight) * 1e5 - weight * 65504))
 
 
 def test_bfloat16_message_preserves_large_float32_values():
@@ -53,8 +54,8 @@ def test_float16_message_is_lossless_for_float16_model():
 def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
     wire_dtype, compile_after, caplog, monkeypatch
 ):
-    for threshold in ("copying._MIN_COMPILE_NUMEL", "int8_rounding._SMALL"):
-        monkeypatch.setattr(f"gosgd.gossip.communication.queue.{threshold}", 1)
+    for threshold in ("weights.vector_copies._MIN_COMPILE_NUMEL", "compression.int8._SMALL"):
+        monkeypatch.setattr(f"gosgd.gossip.{threshold}", 1)
     model = nn.Linear(300, 300)
     model.register_buffer("variance", torch.full((100,), 1e9))
     flat = FlatParameters(model)

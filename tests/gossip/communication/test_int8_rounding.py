@@ -5,9 +5,8 @@ import math
 import pytest
 import torch
 
-from gosgd.gossip.communication.queue.int8_rounding import Int8Quantizer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
-from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE, Int8Layout
+from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE, Int8Layout, Int8Quantizer
 
 
 def received(weights, rounding=None):
@@ -65,7 +64,7 @@ def test_non_finite_weight_affects_only_its_quantization_group(value):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.in_ci("dtype0")
 def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.communication.queue.int8_rounding._SMALL", 1)
+    monkeypatch.setattr("gosgd.gossip.compression.int8._SMALL", 1)
     weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)
     weights[0] = weights[1, :40] = 0
     weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])

@@ -58,9 +58,9 @@ def test_killed_gpu_worker_rejoins_and_run_matches_trace_replay(team, tmp_path):
     assert max(one.relative for one in replayed(tmp_path).deviations) <= 1e-5
 
 
-@pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
-def test_quantized_messages_in_gpu_buffers_reach_consensus(team, wire_dtype):
-    job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": wire_dtype}, worker=GpuWorker)
+@pytest.mark.parametrize("compress", ["bfloat16", "int8", "modulo"])
+def test_quantized_messages_in_gpu_buffers_reach_consensus(team, compress):
+    job = team("gosgd", 2, {"rho": 1.0, "compress": compress}, worker=GpuWorker)
     job.ask("start")
     job.ask("perturb")
     for _ in range(40):

@@ -11,7 +11,8 @@ from scipy.linalg import hadamard
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gosgd.gossip.methods.async_diloco import host_vector, sign_compression
+from gosgd.gossip.compression import rotated_sign
+from gosgd.gossip.methods.async_diloco import host_vector
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import (
@@ -93,7 +94,7 @@ def add_all(base, packets):
     [(PLAIN, 1), (OuterRule(1, 0.5, 0.5), 1), (OuterRule(0.7, 0.9), 2), (ORTHOGONAL, 1), (ORTHOGONAL, 2)],
 )
 def test_compressed_updates_match_numpy_reference(monkeypatch, device, rule, planes):
-    monkeypatch.setattr(sign_compression, "_CPU_CHUNK_NUMEL", 2048)
+    monkeypatch.setattr(rotated_sign, "_CPU_CHUNK_NUMEL", 2048)
     weights = random_vector(0).to(device)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
     hidden = np.zeros(PARAMETERS, bool)

@@ -1,78 +1,36 @@
 """Quantized messages between real workers in a single process."""
 
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 import torch
-from support.hosts import KEY, why_no_nixl
+from support.gossip_in_process import gossip_workers, make_model, push
+from support.hosts import why_no_nixl
 from support.remote_objects import until
 from torch import nn
-from torch.distributed import HashStore
 
 import gosgd
-from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote.nixl import Agent
 from gosgd.gossip.methods.gosgd import leaving as joining_and_leaving
 from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.runtime.job import Job
 
 INT8 = {"wire_dtype": "int8"}
-ROUNDED = ["float16", "bfloat16", "int8"]
-
-
-def make_model(dtype=torch.float32):
-    """A model with buffers, in which no length is a multiple of 64."""
-    return nn.Sequential(nn.Linear(37, 50), nn.BatchNorm1d(50), nn.Linear(50, 3)).to(dtype)
+MODULO = {"compress": "modulo"}
+ROUNDED = [{"wire_dtype": "float16"}, {"wire_dtype": "bfloat16"}, INT8, MODULO]
 
 
 @pytest.fixture
 def workers():
-    """Start a worker for each set of options, and give them different weights."""
-    directories = []
-    made = []
-    torch.manual_seed(0)
-
-    def start(*options, model=make_model, own_hosts=False):
-        count, store = len(options), HashStore()
-        directories.extend(ShmDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
-        if own_hosts:
-            ranks = tuple((rank,) for rank in range(count))
-            hosts = [Hosts(store, KEY, "job", ranks, own) for own in ranks]
-            jobs = [Job(rank, count, 0, directories[rank], supervised=True, hosts=hosts[rank]) for rank in range(count)]
-        else:
-            jobs = [Job(rank, count, rank, directories[0], supervised=True) for rank in range(count)]
-        made.extend(gosgd.GoSGD(model(), job=job, **own) for job, own in zip(jobs, options, strict=True))
-        with ThreadPoolExecutor(len(made)) as pool:
-            [*pool.map(lambda worker: worker.start(), made)]
-        for worker in made:
-            worker.queue.discover()
-            worker.flat.vector.normal_()
-        return made
-
-    yield start
-    for worker in made:
-        worker.abandon()
-    for directory in directories:
-        directory.remove()
+    with gossip_workers() as start:
+        yield start
 
 
-@pytest.mark.parametrize("wire_dtype", ROUNDED)
-def test_a_leaving_worker_hands_over_exact_weights(workers, wire_dtype):
-    heir, leaving = workers(*[{"wire_dtype": wire_dtype, "blocks": 3}] * 2)
+@pytest.mark.parametrize("options", ROUNDED, ids=str)
+def test_a_leaving_worker_hands_over_exact_weights(workers, options):
+    heir, leaving = workers(*[options | {"blocks": 3}] * 2)
     expected = heir.flat.vector.lerp(leaving.flat.vector, 0.5)
     joining_and_leaving.leave(leaving.queue, 0)
     assert heir.queue.poll() == 3
     assert torch.equal(heir.flat.vector, expected)
-
-
-def push(sender, *receivers):
-    """Send all blocks, with half of the mass if there is one receiver; several receivers share the slots."""
-    copies = {}
-    for block, mass in enumerate([*sender.queue.masses]):
-        for receiver in receivers:
-            peer = next(peer for peer in sender.queue.peers if peer.member == receiver.me)
-            assert sender.queue.push(peer, mass // (len(receivers) + 1), 0, block, copies)
 
 
 @pytest.mark.parametrize("blocks", [1, 3, 8])
@@ -122,9 +80,10 @@ def test_int8_message_to_dead_worker_returns_to_sender(workers):
     assert torch.allclose(sender.flat.vector, sent / 2, atol=0.025)
 
 
-def test_a_joining_worker_gets_exact_weights_although_others_get_int8(workers):
-    founder, _ = workers(INT8, INT8)
-    joining = gosgd.GoSGD(make_model(), job=Job(2, 2, 2, founder.job.directory, supervised=True), **INT8)
+@pytest.mark.parametrize("options", [INT8, MODULO], ids=str)
+def test_a_joining_worker_gets_exact_weights(workers, options):
+    founder, _ = workers(options, options)
+    joining = gosgd.GoSGD(make_model(), job=Job(2, 2, 2, founder.job.directory, supervised=True), **options)
 
     def let_the_founder_answer():
         receiving.poll(founder.queue, 0)
@@ -156,9 +115,10 @@ def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
 @pytest.mark.parametrize(
     ("model", "padding"), [(make_model, 0), (lambda: nn.Linear(2, 1, bias=False), 4)], ids=["buffers", "empty block"]
 )
-def test_network_transfer_size_equals_int8_message_size(workers, monkeypatch, model, padding):
+@pytest.mark.parametrize(("options", "tolerance"), [(INT8, 0.015), ({"compress": {"name": "modulo", "bits": 4}}, 1.0)], ids=["int8", "modulo"])
+def test_network_transfer_size_equals_message_size(workers, monkeypatch, model, padding, options, tolerance):
     monkeypatch.setenv("UCX_TLS", "tcp")
-    sender, receiver = workers(*[INT8 | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
+    sender, receiver = workers(*[options | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
     until(lambda: sender.queue.discover() or sender.queue.available(0))
     until(lambda: all(sender.transport.slot_word(slot, False, receiver.me) is not None for slot in range(7)))
     sizes, read = [], Agent.read
@@ -179,4 +139,4 @@ def test_network_transfer_size_equals_int8_message_size(workers, monkeypatch, mo
 
     until(has_arrived)
     assert sum(sizes) == sender.transport.spec.message_bytes() + padding
-    assert torch.allclose(receiver.flat.vector, expected, atol=0.015)
+    assert torch.allclose(receiver.flat.vector, expected, atol=tolerance)

@@ -8,15 +8,21 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.queue.copy_backends import conversion_chunk_size
-from gosgd.gossip.weights.int8_format import QUANT_GROUP_SIZE
+from gosgd.gossip.compression.base import Placement, RoundingCompressor, Tensors, TensorSpec, Workspace
+from gosgd.gossip.compression.message_format import PackedTensors
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
+from gosgd.gossip.weights.vector_copies import conversion_chunk_size
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
+QUANT_GROUP_SIZE = 64
+"""Number of weights that share one quantization scale."""
 _QUANT_MAX = 126
 """Largest quantized magnitude. With 127, rounding error could overflow int8, and clamping would cost an extra pass."""
 _NOISE_PERIOD = 1 << 16
@@ -25,6 +31,126 @@ _NOISE_GROUPS = 32
 _SMALL = 1 << 21
 """Below this many elements, a compiled function's call overhead cancels out its speed-up."""
 _SAME_WIDTH_INT = {torch.float32: torch.int32, torch.float64: torch.int64}
+
+
+class Int8(RoundingCompressor):
+    """Rounds stochastically to 8 bits, with one scale for 64 values."""
+
+    memory_passes = 4
+
+    def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
+        return _layout_of(placement).specs
+
+    def scalable_bytes(self, placement: Placement) -> int:
+        return round(placement.numel * bytes_per_parameter(placement.dtype))
+
+    def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
+        super().bind(vector, placement, workspace)
+        self._layout = _layout_of(placement)
+        self._quantizer = workspace.shared(Int8Quantizer)
+
+    def encode_into(self, vector: Tensor, message: Tensors) -> None:
+        head, groups, tail = self._layout.split_block(vector)
+        sections = Int8Message(*message)
+        if self._layout.groups:
+            self._quantizer.round(groups, sections.values, sections.scales)
+        sections.head.copy_(head)
+        sections.tail.copy_(tail)
+
+    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
+        self.encode_into(vector, message)
+        _, scales, head, tail = message
+        return self._quantizer.sum_of_squares_lower_bound(scales) + head.dot(head) + tail.dot(tail)
+
+    def merge(
+        self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None
+    ) -> None:
+        head, groups, tail = self._layout.split_block(vector)
+        sections = Int8Message(*message)
+        if distances is not None:
+            distances.observe(groups.flatten(), sections.values.flatten(), sections.scales)
+        self._quantizer.merge(groups, sections.values, sections.scales, weight)
+        head.lerp_(sections.head, weight)
+        tail.lerp_(sections.tail, weight)
+
+    def squared_error(self, rows: Tensor) -> Tensor:
+        scales = rows.abs().amax(1).float() / _QUANT_MAX
+        return scales.square().sum() * (QUANT_GROUP_SIZE / 6)
+
+
+def _layout_of(placement: Placement) -> Int8Layout:
+    end = placement.start + placement.numel
+    return Int8Layout.of(range(placement.start, end), end, placement.dtype)
+
+
+def bytes_per_parameter(dtype: torch.dtype) -> float:
+    """Return the size of a quantized weight, including its part of the group's scale."""
+    return Int8Layout(dtype, head=0, groups=1, tail=0).nbytes / QUANT_GROUP_SIZE
+
+
+class Int8Message(NamedTuple):
+    """Views of the sections of an int8 message, in memory order.
+
+    Attributes:
+        values: quantized weights, shape [groups, group size]. Multiply by `scales` to dequantize.
+        scales: one scale per group, shape [groups, 1].
+        head: unquantized elements before the first group.
+        tail: unquantized elements after the last group.
+    """
+
+    values: Tensor
+    scales: Tensor
+    head: Tensor
+    tail: Tensor
+
+
+@dataclass(frozen=True)
+class Int8Layout:
+    """Describes which elements of a slice of the flat weights are sent as int8, and their position in the message."""
+
+    dtype: torch.dtype
+    head: int  # number of unquantized elements before the first quantization group
+    groups: int  # number of quantization groups
+    tail: int  # number of unquantized elements after the last quantization group
+
+    @classmethod
+    def of(cls, part: range, parameter_size: int, dtype: torch.dtype) -> Int8Layout:
+        """Return the layout for the range `part` of a vector whose first `parameter_size` elements are parameters.
+
+        Quantization groups (elements that share a scale) are aligned to the start of the whole vector. If tensor sizes
+        are multiples of `QUANT_GROUP_SIZE`, no group then spans two tensors, whose magnitudes may be very different.
+        """
+        head_numel = min(-part.start % QUANT_GROUP_SIZE, len(part))
+        num_groups = max(0, min(part.stop, parameter_size) - part.start - head_numel) // QUANT_GROUP_SIZE
+        return cls(dtype, head_numel, num_groups, len(part) - head_numel - num_groups * QUANT_GROUP_SIZE)
+
+    @property
+    def scale_dtype(self) -> torch.dtype:
+        """The dtype of the scales and of the quantization arithmetic."""
+        return torch.promote_types(self.dtype, torch.float32)
+
+    @property
+    def nbytes(self) -> int:
+        """Message size in bytes, which never exceeds the size of the unquantized block."""
+        return sum(spec.nbytes for spec in self.specs)
+
+    @property
+    def specs(self) -> tuple[TensorSpec, ...]:
+        return (
+            TensorSpec((self.groups, QUANT_GROUP_SIZE), torch.int8),
+            TensorSpec((self.groups, 1), self.scale_dtype),
+            TensorSpec((self.head,), self.dtype),
+            TensorSpec((self.tail,), self.dtype),
+        )
+
+    def split_block(self, block: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Split a weight block into views: unquantized head, quantization groups (one per row), unquantized tail."""
+        head, groups, tail = block.split_with_sizes([self.head, self.groups * QUANT_GROUP_SIZE, self.tail])
+        return head, groups.view(self.groups, QUANT_GROUP_SIZE), tail
+
+    def split_message(self, message: Tensor) -> Int8Message:
+        """Split a raw int8 message buffer into typed views."""
+        return Int8Message(*PackedTensors(self.specs).views(message))
 
 
 def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:

@@ -83,7 +83,7 @@ def retained_fraction(bits: int) -> float:
     return 1 - (1 - 2 / math.pi) ** bits
 
 
-def _hadamard(size: int) -> Tensor:
+def hadamard(size: int) -> Tensor:
     rows = [[(-1) ** (row & column).bit_count() for column in range(size)] for row in range(size)]
     return torch.tensor(rows, dtype=torch.float32, device="cpu")
 
@@ -100,7 +100,7 @@ class SignCompression:
         self.skips_unrotated_groups = device.type == "cpu"
         self._bit_shifts = torch.arange(31, 23, -1, dtype=torch.int32, device=device).view(8, 1)
         self._bit_masks = 1 << (31 - self._bit_shifts)
-        self._hadamard = {size: _hadamard(size).to(device) for size in (1, 8, 16, 32)}
+        self._hadamard = {size: hadamard(size).to(device) for size in (1, 8, 16, 32)}
         # Use a hash, because all hosts need the same sign flips and PyTorch's RNG may differ between versions.
         random_bytes = hashlib.shake_128(b"gosgd").digest(NUM_ROTATIONS + GROUP_SIZE)
         self._sign_flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)

@@ -1,0 +1,92 @@
+"""Builds compressors from the option `exchange.compress`."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+from gosgd.configs.user_code_location import format_user_error
+from gosgd.configs.user_components import check_call, import_object
+from gosgd.gossip.compression.base import Compressor, InPlaceCompressor
+from gosgd.gossip.compression.checked import CheckedCompressor
+from gosgd.gossip.compression.half import BFloat16, Float16
+from gosgd.gossip.compression.int4 import Int4
+from gosgd.gossip.compression.int8 import Int8
+from gosgd.gossip.compression.modulo import Modulo
+from gosgd.gossip.compression.sign import Sign
+from gosgd.gossip.compression.topk import TopK
+from gosgd.utils.errors import UserError, describe
+
+COMPRESSORS: dict[str, type[Compressor]] = {
+    "float16": Float16,
+    "bfloat16": BFloat16,
+    "int8": Int8,
+    "int4": Int4,
+    "sign": Sign,
+    "topk": TopK,
+    "modulo": Modulo,
+}
+_NAMES = {compressor: name for name, compressor in COMPRESSORS.items()}
+_ONLY_FOR_UPDATES = Int4, Sign, TopK
+NO_COMPRESSION = None, "none", {"name": "none"}
+
+
+class Compression:
+    """A value of `exchange.compress`: a name, `module:Class`, a class, an instance, or a mapping with `name`.
+
+    Attributes:
+        name: the name of a built-in compressor, or of the user's class.
+        sizer: an instance that only tells the sizes and costs of messages.
+
+    Raises:
+        UserError: the value is not a compressor, or an option is invalid.
+    """
+
+    def __init__(self, given: Any) -> None:
+        self._options = dict(given) if isinstance(given, Mapping) else {"name": given}
+        target = name = self._options.pop("name", None)
+        if isinstance(name, str):
+            target = import_object(name) if ":" in name else COMPRESSORS.get(name)
+        self._target = target
+        unwrapped = target.func if isinstance(target, functools.partial) else target
+        self._class = unwrapped if isinstance(unwrapped, type) else type(unwrapped)
+        if not issubclass(self._class, Compressor):
+            raise UserError(
+                f"got {describe(name)}, expected one of none, {', '.join(COMPRESSORS)}, or 'module:Class' of"
+                " a gosgd.Compressor"
+            )
+        self.name = _NAMES.get(self._class, self._class.__name__)
+        self.is_built_in = self._class in _NAMES
+        if not isinstance(target, Compressor):
+            check_call("compressor", self.name, target, **self._options)
+        elif self._options:
+            raise UserError(
+                f"got the options {sorted(self._options)} for an instance, expected none; pass them to its constructor"
+            )
+        self.sizer = self.create()
+
+    def _instantiate(self) -> Compressor:
+        if isinstance(self._target, Compressor):
+            return copy.deepcopy(self._target)
+        try:
+            compressor: Compressor = self._target(**self._options)
+        except (TypeError, ValueError) as error:
+            reason = str(error) if self.is_built_in else format_user_error(error)
+            raise UserError(f"{self.name}: {reason}") from error
+        return compressor
+
+    def create(self) -> InPlaceCompressor:
+        """Return the compressor for one block."""
+        if self.is_built_in and isinstance(compressor := self._instantiate(), InPlaceCompressor):
+            return compressor
+        return CheckedCompressor(self._instantiate)
+
+    def check_suits_weights(self, method: str) -> None:
+        """Raise `UserError` if the compressor is too coarse for a method that sends weights rather than updates."""
+        if self._class in _ONLY_FOR_UPDATES:
+            raise UserError(
+                f"got {self.name}, which would destroy the weights that {method} sends, expected modulo, int8"
+                " or a 16-bit format; to compress differences, use the method matrix with a CHOCO rule"
+            )

@@ -1,0 +1,279 @@
+"""Modulo quantization: the sender transmits the low bits of each weight, and the receiver knows the high bits.
+
+Lu and De Sa 2020, Moniqua; Davies et al. 2021, lattice quantization. For a group of weights w with the period P, random
+signs s, a uniform dither u and the Hadamard matrix H:
+
+    phases(w) = H (s w / P + u) mod 1
+    code      = floor(2^bits phases(w))
+    w' - w    = P s H ((code' + 1/2) / 2^bits - phases(w), wrapped to [-1/2, 1/2]) / group size
+
+H makes the differences within a group Gaussian, so one period suits them all. Because its entries are integers, the
+whole periods are removed before the matmul, and TF32 is precise enough.
+
+The sender chooses P from how far the group has moved since its last message, and from the distances in the messages
+that it has received. If P is too short, the differences decode to uniform noise. The receiver detects that, keeps its
+own values for this group, and uses a longer period itself. No operation synchronizes the device.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import random
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.compression.base import InPlaceCompressor, Placement, Tensors, TensorSpec, Workspace
+from gosgd.gossip.compression.padded_groups import Chunk, group_counts, split_into_chunks
+from gosgd.gossip.compression.rotated_sign import hadamard
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
+from gosgd.utils.compile_with_fallback import CompiledWithFallback
+
+_ROWS, _COLUMNS = 8, 16
+GROUP_SIZE = _ROWS * _COLUMNS
+"""Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
+_RANGES = {2: 3.3, 3: 5.0, 4: 7.0}
+"""The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
+_DISTANCE_DECAY = 0.6
+"""The expected distance rises at once, and falls by at most this factor per message."""
+_NOISE_THRESHOLD = 0.7
+"""A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
+_OUT_OF_RANGE_SPREAD = 0.5
+"""The RMS phase difference that is assumed for such a group. Its next period is longer by the factor in `_RANGES`."""
+_IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
+"""A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
+_MIN_SIGNAL_TO_NOISE = 1 / 3
+"""Below this ratio of the squared distance to the quantization noise, a group moves only part of the way."""
+_PHASE_TOLERANCE = 1e-5
+"""The rounding error of a phase in float32."""
+_SKETCH_SIZE = 4
+"""Random projections per group, from which its movement is estimated without a copy of the weights."""
+_SEEDS = 1 << 16
+_PERIOD_SHIFT, _PERIOD_BIAS = 21, 4 * (127 - 40)
+"""A period is sent as one byte: a float32 from 2^-40 to 2^24, truncated to two mantissa bits."""
+_CPU_CHUNK_GROUPS, _GPU_CHUNK_GROUPS = 1 << 13, 1 << 15
+"""Groups per kernel call. Fewer need more calls, and more need more memory, or on a CPU do not fit in the cache."""
+_MIN_COMPILE_NUMEL = 1 << 16
+_FUSE_ROWS = {
+    "realize_reads_threshold": 100,
+    "realize_acc_reads_threshold": 100,
+    "realize_opcount_threshold": 1000,
+    "unroll_reductions_threshold": _ROWS + 1,
+}
+"""Without these Inductor options, each stage of the butterflies is a separate pass over memory."""
+
+
+class Modulo(InPlaceCompressor):
+    """Sends `bits` bits per weight, and one byte for 128 weights. The error is relative to the workers' distance.
+
+    Attributes:
+        groups: the number of groups.
+        out_of_range: which groups the last merge had to skip, shape [groups, 1].
+    """
+
+    memory_passes = 17
+
+    def __init__(self, bits: int = 2) -> None:
+        if type(bits) is not int or bits not in _RANGES:
+            raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
+        self.bits = bits
+
+    def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
+        groups = sum(group_counts(placement.tensor_sizes, GROUP_SIZE))
+        seed, periods = TensorSpec((1,), torch.int32), TensorSpec((groups, 1), torch.uint8)
+        return seed, periods, TensorSpec((self.bits, groups, 1, _COLUMNS), torch.uint8)
+
+    def scalable_bytes(self, placement: Placement) -> int:
+        return round(placement.numel * (self.bits / 8 + 1 / GROUP_SIZE))
+
+    def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
+        super().bind(vector, placement, workspace)
+        self._kernels = workspace.shared(_Kernels)
+        self._constants = self._kernels.constants(self.bits)
+        chunk_groups = _CPU_CHUNK_GROUPS if vector.is_cpu else _GPU_CHUNK_GROUPS
+        self._chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
+        counts = group_counts(placement.tensor_sizes, GROUP_SIZE)
+        self.groups = sum(counts)
+        self._groups_per_tensor = torch.tensor(counts, device=vector.device)
+        self._sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
+        self._distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
+        # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
+        self._resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self._sketch.dtype).eps)
+
+    def reset(self, vector: Tensor) -> None:
+        """Measure movement from these weights, which were initialized, loaded or copied from a peer."""
+        self._sketch = self._sketch_of([self._read(chunk, vector) for chunk in self._chunks])
+
+    def _read(self, chunk: Chunk, vector: Tensor) -> Tensor:
+        return chunk.read(vector, self._kernels.zeros).view(-1, _ROWS, _COLUMNS)
+
+    def _sketch_of(self, chunks: list[Tensor]) -> Tensor:
+        return torch.cat([self._kernels.sketch(groups, self._kernels.probe) for groups in chunks])
+
+    def _expected_distances(self, sketch: Tensor) -> Tensor:
+        """Predict each group's RMS distance from the receiver, shape [groups, 1]."""
+        moved = _norms(sketch - self._sketch).nan_to_num_(0.0, 0.0)
+        self._sketch = sketch
+        # The receiver may have trained the rows of an embedding that were idle here.
+        tensor = torch.repeat_interleave(self._groups_per_tensor, output_size=self.groups)
+        flat = moved.view(-1)
+        zeros = flat.new_zeros(len(self._groups_per_tensor))
+        typical = (zeros.index_add(0, tensor, flat * flat) / zeros.index_add(0, tensor, flat)).nan_to_num_(0.0)
+        if_idle = typical.mul_(_IDLE_MARGIN).index_select(0, tensor).view(-1, 1)
+        if_idle.mul_(moved <= _IDLE_MOVEMENT * self._distances)
+        self._distances.clamp_(min=moved)
+        return _norms(sketch).mul_(self._resolution).clamp_(min=self._distances).clamp_(min=if_idle)
+
+    def encode_into(self, vector: Tensor, message: Tensors) -> None:
+        seed, period_bytes, codes = message
+        kernels = self._kernels
+        chunks = [self._read(chunk, vector) for chunk in self._chunks]
+        wanted = self._expected_distances(self._sketch_of(chunks)).mul_(2 * _RANGES[self.bits] * math.sqrt(GROUP_SIZE))
+        period_bytes.copy_((wanted.view(torch.int32) >> _PERIOD_SHIFT).sub_(_PERIOD_BIAS).clamp_(0, 255))
+        periods = _decode_periods(period_bytes)
+        noise = kernels.noise(seed.fill_(kernels.generator.randrange(_SEEDS)))
+        for chunk, groups in zip(self._chunks, chunks, strict=True):
+            words = kernels.encode(groups, periods[chunk.groups], noise, self._constants)
+            codes[:, chunk.groups] = words >> self._constants.byte_shifts
+
+    def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
+        self.encode_into(vector, message)
+        sketch = self._sketch.view(-1)
+        return sketch.dot(sketch) * GROUP_SIZE
+
+    def merge(
+        self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None
+    ) -> None:
+        seed, period_bytes, codes = message
+        kernels = self._kernels
+        periods, noise = _decode_periods(period_bytes), kernels.noise(seed)
+        units = periods / math.sqrt(GROUP_SIZE)  # the RMS distance that shifts the phases by one turn
+        expected = self._distances / units
+        spreads = []
+        for chunk in self._chunks:
+            groups, rows = self._read(chunk, vector), chunk.groups
+            words = codes[:, rows].int().bitwise_left_shift_(self._constants.byte_shifts).sum(0, dtype=torch.int32)
+            spreads.append(kernels.merge(groups, words, periods[rows], expected[rows], noise, self._constants, weight))
+            chunk.write_back(vector, groups)
+        spread = torch.cat(spreads)
+        self.out_of_range = spread == _OUT_OF_RANGE_SPREAD
+        observed = spread.mul_(units)
+        self._distances.lerp_(observed, 1 - _DISTANCE_DECAY).clamp_(min=observed)
+        if distances is not None:
+            distances.record(observed.square().sum() * GROUP_SIZE)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"distances": self._distances}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._distances.copy_(state["distances"])
+
+
+def _norms(sketch: Tensor) -> Tensor:
+    norms: Tensor = torch.linalg.vector_norm(sketch, dim=1, keepdim=True)
+    return norms.float()
+
+
+def _decode_periods(period_bytes: Tensor) -> Tensor:
+    return period_bytes.int().add_(_PERIOD_BIAS).bitwise_left_shift_(_PERIOD_SHIFT).view(torch.float32)
+
+
+# ---- Kernels. Weights and phases have the shape [groups, rows, columns].
+
+
+class _Constants(NamedTuple):
+    rotation: Tensor
+    code_shifts: Tensor
+    byte_shifts: Tensor
+
+
+class _Kernels:
+    """The random numbers and compiled functions that all blocks share."""
+
+    def __init__(self, vector: Tensor, seed: int | str, compile_after: int) -> None:
+        self.generator = random.Random(seed)
+        # Use a hash, because all hosts need the same numbers and PyTorch's RNG may differ between versions.
+        digest = hashlib.shake_128(b"gosgd").digest(2 * (_SEEDS + GROUP_SIZE))
+        integers = torch.frombuffer(bytearray(digest), dtype=torch.int16)
+        table = torch.stack([1.0 - 2 * (integers & 1), (integers >> 1) / 2**15])
+        table = table.to(vector.device, torch.promote_types(vector.dtype, torch.float32))
+        self._table, self._offsets = table, torch.arange(GROUP_SIZE, device=vector.device)
+        self._rotation = hadamard(GROUP_SIZE).to(vector.device)
+        self.probe = table[1, :GROUP_SIZE] / table[1, :GROUP_SIZE].norm()
+        zeros = vector.new_zeros(GROUP_SIZE)
+        self.zeros = [zeros[:length] for length in range(GROUP_SIZE)]
+        self.sketch, self.encode, self.merge = (
+            CompiledWithFallback(function, small=_MIN_COMPILE_NUMEL, after=compile_after // 4, options=_FUSE_ROWS)
+            for function in (_sketch, _encode, _merge)
+        )
+
+    def constants(self, bits: int) -> _Constants:
+        rows = torch.arange(_ROWS, dtype=torch.int32, device=self._rotation.device)
+        code_shifts = (rows * bits).view(-1, 1).repeat(1, _COLUMNS)  # broadcasting would prevent vectorization
+        return _Constants(self._rotation, code_shifts, (rows[:bits] * 8).view(-1, 1, 1, 1))
+
+    def noise(self, seed: Tensor) -> Tensor:
+        """Return a message's signs and dither, shape [2, group size]. The seed never leaves the device."""
+        return self._table.index_select(1, self._offsets + seed)
+
+
+def _sketch(groups: Tensor, probe: Tensor) -> Tensor:
+    """Project each group linearly, so that the norm of the result estimates its RMS. A matmul might use TF32."""
+    shape = _SKETCH_SIZE, GROUP_SIZE // _SKETCH_SIZE
+    return (groups.view(-1, *shape) * probe.view(shape)).sum(2)
+
+
+def _rotate(values: Tensor, constants: _Constants) -> Tensor:
+    """Apply the Hadamard transform to each group."""
+    rotation = constants.rotation
+    if torch.compiler.is_compiling():
+        # Butterflies between the rows fuse with the operations before them, and leave an eighth of the matmul.
+        rows = values.unbind(1)
+        for _ in range(_ROWS.bit_length() - 1):
+            pairs = [*zip(rows[::2], rows[1::2], strict=True)]
+            rows = (*(a + b for a, b in pairs), *(a - b for a, b in pairs))
+        values, rotation = torch.stack(rows, dim=1), rotation[:_COLUMNS, :_COLUMNS]
+    flat = values.view(-1, rotation.shape[0])
+    return torch.mm(flat, rotation, out=torch.empty_like(flat)).view_as(values)  # `out=` disables autocast
+
+
+def _phases(groups: Tensor, periods: Tensor, noise: Tensor, constants: _Constants) -> Tensor:
+    signs, dither = noise.view(2, _ROWS, _COLUMNS).unbind()
+    frequencies = periods.to(noise.dtype).reciprocal().view(-1, 1, 1)
+    return _rotate((groups * signs).mul_(frequencies).add_(dither).frac_().float(), constants)
+
+
+def _encode(groups: Tensor, periods: Tensor, noise: Tensor, constants: _Constants) -> Tensor:
+    """Return the codes of each column in the low bytes of one integer, shape [groups, 1, columns]."""
+    levels = 2 ** len(constants.byte_shifts.unbind())
+    codes = _phases(groups, periods, noise, constants).mul_(levels).floor_().int().bitwise_and_(levels - 1)
+    return codes.bitwise_left_shift_(constants.code_shifts).sum(1, keepdim=True, dtype=torch.int32)
+
+
+def _merge(
+    groups: Tensor,
+    words: Tensor,
+    periods: Tensor,
+    expected: Tensor,
+    noise: Tensor,
+    constants: _Constants,
+    weight: float,
+) -> Tensor:
+    """Merge a message into `groups`. Return the RMS difference of the phases, of which `expected` is the prediction."""
+    levels = 2 ** len(constants.byte_shifts.unbind())
+    step = 1 / levels
+    codes = (words >> constants.code_shifts).bitwise_and_(levels - 1).float()
+    offsets = _phases(groups, periods, noise, constants).sub_(codes, alpha=step).sub_(step / 2)
+    offsets.sub_(offsets.round())
+    # Quantization explains half a step. The expected excess is the Huber loss of the true difference.
+    excess = offsets.abs().sub_(step / 2 + _PHASE_TOLERANCE).relu_().mean((1, 2)).view(-1, 1)
+    in_range = excess <= _NOISE_THRESHOLD * (0.5 - step / 2) ** 2
+    spread = (excess + 2 * step).mul_(excess).sqrt_()
+    # A period that is far too long would add more noise than it removes distance. Equal weights stay unchanged.
+    gain = spread.clamp(min=expected).mul_(spread).div_(_MIN_SIGNAL_TO_NOISE * step**2 / 12).clamp_(max=1)
+    differences = _rotate(offsets, constants).mul_(noise[0].view(_ROWS, _COLUMNS))
+    factors = gain.mul_(in_range).mul_(periods) * (-weight / GROUP_SIZE)
+    groups.addcmul_(differences, factors.view(-1, 1, 1))
+    return torch.where(in_range, spread, _OUT_OF_RANGE_SPREAD)

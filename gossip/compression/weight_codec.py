@@ -1,0 +1,86 @@
+"""Writes and merges the compressed messages of a worker, with one compressor for each block of its weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map_only
+
+from gosgd.gossip.compression.base import Tensors, Workspace
+from gosgd.gossip.compression.wire_format import WireFormat
+from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
+from gosgd.gossip.weights.vector_copies import lerp_or_copy
+
+
+class WeightCodec:
+    """Connects the `blocks` of the weights with their compressors.
+
+    Attributes:
+        parameters: the part of each block that is compressed.
+        compressors: by block, for the blocks that have parameters.
+    """
+
+    def __init__(self, wire_format: WireFormat, blocks: Sequence[Tensor], workspace: Workspace) -> None:
+        self.compression = wire_format.compression
+        self.needs_own_weights = self.compression.sizer.needs_own_weights
+        self._format = wire_format
+        self.parameters = []
+        self._buffers = []
+        self.compressors = {}
+        for block, (weights, message) in enumerate(zip(blocks, wire_format.messages, strict=True)):
+            self.parameters.append(weights[: message.placement.numel])
+            self._buffers.append(weights[message.placement.numel :])
+            if message.placement.numel:
+                self.compressors[block] = self.compression.create()
+                self.compressors[block].bind(self.parameters[block], message.placement, workspace)
+
+    def _write_buffers(self, block: int, message: Tensor) -> Tensors:
+        """Copy the module buffers into the message, and return its part for the compressor."""
+        compressed, buffers = self._format.messages[block].split(message)
+        if buffers.numel():
+            buffers.copy_(self._buffers[block])
+        return compressed
+
+    def write(self, block: int, message: Tensor) -> None:
+        compressed = self._write_buffers(block, message)
+        if block in self.compressors:
+            self.compressors[block].encode_into(self.parameters[block], compressed)
+
+    def write_and_measure(self, block: int, message: Tensor) -> Tensor:
+        """Write a message, and return the approximate sum of squares of its parameters."""
+        compressed = self._write_buffers(block, message)
+        if block not in self.compressors:
+            return self.parameters[block].new_zeros(())
+        return self.compressors[block].encode_and_measure(self.parameters[block], compressed)
+
+    def merge(self, block: int, message: Tensor, weight: float, distances: ConsensusErrorEstimator | None) -> None:
+        compressed, received = self._format.messages[block].split(message)
+        if block in self.compressors:
+            self.compressors[block].merge(compressed, self.parameters[block], weight, distances)
+        elif distances is not None:
+            distances.record(self.parameters[block].new_zeros(()))
+        if not received.numel():
+            return
+        buffers = self._buffers[block]
+        if received.dtype != buffers.dtype:  # keep the values that match up to rounding, so that constants stay exact
+            is_unchanged = (buffers.to(received.dtype) == received) & received.isfinite()
+            received = torch.where(is_unchanged, buffers, received.to(buffers.dtype))
+        lerp_or_copy(buffers, received, weight)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the states of the compressors, or {} if they have none."""
+        states = {block: compressor.state_dict() for block, compressor in self.compressors.items()}
+        return {"format": self._format.fingerprint, "blocks": states} if any(states.values()) else {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        """Restore the compressors. Return False, and do nothing, if the state is for another format."""
+        if state["format"] != self._format.fingerprint:
+            return False
+        device = self.parameters[0].device
+        states = tree_map_only(Tensor, lambda tensor: tensor.to(device, copy=True), state["blocks"])
+        for block, compressor in self.compressors.items():
+            compressor.load_state_dict(states[block])
+        return True

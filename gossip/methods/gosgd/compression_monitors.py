@@ -1,0 +1,205 @@
+"""Watches for harm from compression: values out of `modulo`'s range, and rounding that outweighs the updates.
+
+On a GPU, each result is read once it is ready, so the host never waits for one during a step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
+from gosgd.gossip.compression.base import RoundingCompressor
+from gosgd.gossip.compression.modulo import Modulo
+from gosgd.gossip.compression.weight_codec import WeightCodec
+from gosgd.gossip.methods.base import log
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.gossip.weights.divergence import event_recorder
+
+_REPEATED_FAILURE_FRACTION = 0.5
+"""A worker asks for an exact block if this fraction of its groups is out of range twice in a row."""
+_MAX_FAILURES_IN_A_ROW = 12
+"""It also asks if any group is out of range this often, because its sender may never hear from this worker."""
+_WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
+"""Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""
+_ROW_LENGTH, _SAMPLED_ROWS = 64, 64
+_FIRST_CHECK_STEP = 16
+_WARM_UP_GROWTH = 3
+"""A linear warm-up makes the squared update of a run's second half at least 7 times that of its first half."""
+
+
+class CompressionMonitor:
+    """The events that a monitor observes. This base class ignores them."""
+
+    def __init__(self, queue: MessageQueue) -> None:
+        self._rank = queue.transport.me.rank
+        self._reads = CompletionQueue(blocking=queue.transport.clock.simulated)
+
+    def weights_replaced(self, block: int) -> None:
+        """Note that a block was initialized, loaded or copied from a peer."""
+
+    def before_merge(self, block: int) -> None:
+        """Note that a message is about to change a block."""
+
+    def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
+        """Note that a message has been merged with this mixing coefficient."""
+
+    def end_step(self) -> None:
+        self._reads.run_completed()
+
+    def stats(self) -> dict[str, float | None]:
+        return {}
+
+    def _read_later(self, values: list[Tensor], use: Callable[..., None]) -> None:
+        on_host = torch.stack(values).to("cpu", non_blocking=True)
+        record = event_recorder(values[0])
+        self._reads.add(None if record is None else record(), lambda: use(*on_host.tolist()))
+
+
+class RangeMonitor(CompressionMonitor):
+    """Counts the groups that `modulo` could not decode, and asks for exact blocks if longer periods do not help.
+
+    A worker that has fallen behind can only lengthen the periods of its own messages. Without exact blocks, it would
+    pull all others back to its stale weights, and not move itself.
+    """
+
+    def __init__(self, codec: WeightCodec, queue: MessageQueue) -> None:
+        super().__init__(queue)
+        self._parameters = codec.parameters
+        self._compressors = {block: modulo for block, modulo in codec.compressors.items() if isinstance(modulo, Modulo)}
+        self._status = queue.status
+        self._failures_in_a_row = {
+            block: self._parameters[block].new_zeros(modulo.groups, 1, dtype=torch.uint8)
+            for block, modulo in self._compressors.items()
+        }
+        self._groups = self._failed_groups = self._exact_blocks = 0
+        self._window_groups = _WARNING_MESSAGES * sum(modulo.groups for modulo in self._compressors.values())
+        self._window_start = 0, 0
+        self._window_fractions = deque([0.0, 0.0], maxlen=2)
+        self._has_warned = False
+
+    def weights_replaced(self, block: int) -> None:
+        if block in self._compressors:
+            self._compressors[block].reset(self._parameters[block])
+
+    def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
+        if not is_exact:
+            failed = self._compressors[block].out_of_range
+            in_a_row = self._failures_in_a_row[block].add_(1).mul_(failed)
+            counts = [failed.count_nonzero(), (in_a_row > 1).count_nonzero(), in_a_row.max()]
+            self._read_later(counts, partial(self._count, block))
+        elif self._status.wants_exact(block):
+            self._exact_blocks += 1
+            self._status.set_wants_exact(block, False)
+            self._failures_in_a_row[block].clamp_(max=1)
+
+    def _count(self, block: int, failed: int, failed_again: int, most_in_a_row: int) -> None:
+        groups = self._compressors[block].groups
+        is_stuck = failed_again >= _REPEATED_FAILURE_FRACTION * groups or most_in_a_row >= _MAX_FAILURES_IN_A_ROW
+        self._status.set_wants_exact(block, is_stuck)
+        self._groups += groups
+        self._failed_groups += failed
+        groups_before, failed_before = self._window_start
+        if self._groups - groups_before >= self._window_groups:
+            self._window_start = self._groups, self._failed_groups
+            self._window_fractions.append((self._failed_groups - failed_before) / (self._groups - groups_before))
+            self._warn_if_persistent()
+
+    def _warn_if_persistent(self) -> None:
+        if min(self._window_fractions) > _WARNING_FRACTION and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "worker %d: %.0f%% of the weights in its last %d messages were out of range for modulo and were not"
+                " averaged, expected a few percent at most; use more bits, as in compress: {name: modulo, bits: 4}, or"
+                " int8",
+                self._rank,
+                50 * sum(self._window_fractions),
+                2 * _WARNING_MESSAGES,
+            )
+
+    def stats(self) -> dict[str, float | None]:
+        self._reads.finish()
+        return {
+            "out_of_range": self._failed_groups / self._groups if self._groups else None,
+            "out_of_range_groups": self._failed_groups,
+            "exact_blocks": self._exact_blocks,
+        }
+
+
+class RoundingMonitor(CompressionMonitor):
+    """Warns if the rounding errors that a worker has merged are larger than the sum of its own updates.
+
+    It follows a sample of each block, and compares the two whenever the number of steps has doubled.
+    """
+
+    def __init__(self, codec: WeightCodec, compressor: RoundingCompressor, queue: MessageQueue) -> None:
+        super().__init__(queue)
+        self._name = codec.compression.name
+        self._compressor = compressor
+        self._samples = [_sample_rows(parameters) for parameters in codec.parameters]
+        dtype = torch.promote_types(self._samples[0].dtype, torch.float32)
+        # What the sampled weights would be with all merges, but without this worker's updates.
+        self._origins = [sample.to(dtype, copy=True) for sample in self._samples]
+        self._squared_weights = [0.0] * len(self._samples)
+        self._earlier_updates: Tensor | None = None
+        self._steps = 0
+        self._next_check: float = _FIRST_CHECK_STEP // 2
+
+    def weights_replaced(self, block: int) -> None:
+        self._origins[block].copy_(self._samples[block])
+        self._squared_weights[block] = 0.0
+
+    def before_merge(self, block: int) -> None:
+        self._origins[block].sub_(self._samples[block])
+
+    def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
+        self._origins[block].add_(self._samples[block])
+        if not is_exact:
+            self._squared_weights[block] += weight**2
+
+    def end_step(self) -> None:
+        super().end_step()
+        self._steps += 1
+        if self._steps < self._next_check:
+            return
+        self._next_check *= 2
+        updates = torch.cat(self._samples) - torch.cat(self._origins)
+        earlier, self._earlier_updates = self._earlier_updates, updates
+        if earlier is not None:
+            blocks = zip(self._samples, self._squared_weights, strict=True)
+            errors = torch.stack([self._compressor.squared_error(sample) * factor for sample, factor in blocks])
+            squares = [part.square().sum() for part in (updates, earlier, updates - earlier)]
+            self._read_later([errors.sum(), *squares], self._compare)
+
+    def _compare(self, error: float, update: float, first_half: float, second_half: float) -> None:
+        if error > update and second_half <= _WARM_UP_GROWTH * first_half:
+            self._next_check = math.inf
+            numel = sum(sample.numel() for sample in self._samples)
+            log.warning(
+                "worker %d: the rounding of %s messages outweighs the updates (%.1e against %.1e per weight, in %d"
+                " steps); use compress: modulo, whose error shrinks with the updates",
+                self._rank,
+                self._name,
+                math.sqrt(error / numel),
+                math.sqrt(update / numel),
+                self._steps,
+            )
+
+
+def _sample_rows(parameters: Tensor) -> Tensor:
+    """Return a view of evenly spaced runs of consecutive weights."""
+    rows = len(parameters) // _ROW_LENGTH
+    return parameters[: rows * _ROW_LENGTH].view(rows, _ROW_LENGTH)[:: max(1, rows // _SAMPLED_ROWS)]
+
+
+def create_monitor(codec: WeightCodec | None, queue: MessageQueue) -> CompressionMonitor:
+    if codec is not None and isinstance(codec.compression.sizer, Modulo):
+        return RangeMonitor(codec, queue)
+    if codec is not None and isinstance(codec.compression.sizer, RoundingCompressor):
+        return RoundingMonitor(codec, codec.compression.sizer, queue)
+    return CompressionMonitor(queue)

@@ -1,0 +1,60 @@
+"""Real GoSGD workers in a single process."""
+
+import contextlib
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+from support.hosts import KEY
+from torch import nn
+from torch.distributed import HashStore
+
+import gosgd
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.runtime.job import Job
+
+
+def make_model(dtype=torch.float32):
+    """A model with buffers, in which no length is a multiple of 64."""
+    return nn.Sequential(nn.Linear(37, 50), nn.BatchNorm1d(50), nn.Linear(50, 3)).to(dtype)
+
+
+@contextlib.contextmanager
+def gossip_workers():
+    """Yield a function that starts a worker for each set of options, with different weights if `apart`."""
+    directories = []
+    made = []
+    torch.manual_seed(0)
+
+    def start(*options, model=make_model, own_hosts=False, apart=True):
+        count, store = len(options), HashStore()
+        directories.extend(ShmDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
+        if own_hosts:
+            ranks = tuple((rank,) for rank in range(count))
+            hosts = [Hosts(store, KEY, "job", ranks, own) for own in ranks]
+            jobs = [Job(rank, count, 0, directories[rank], supervised=True, hosts=hosts[rank]) for rank in range(count)]
+        else:
+            jobs = [Job(rank, count, rank, directories[0], supervised=True) for rank in range(count)]
+        made.extend(gosgd.GoSGD(model(), job=job, **own) for job, own in zip(jobs, options, strict=True))
+        with ThreadPoolExecutor(len(made)) as pool:
+            [*pool.map(lambda worker: worker.start(), made)]
+        for worker in made:
+            worker.queue.discover()
+            if apart:
+                worker.flat.vector.normal_()
+        return made
+
+    yield start
+    for worker in made:
+        worker.abandon()
+    for directory in directories:
+        directory.remove()
+
+
+def push(sender, *receivers):
+    """Send all blocks, with half of the mass if there is one receiver; several receivers share the slots."""
+    copies = {}
+    for block, mass in enumerate([*sender.queue.masses]):
+        for receiver in receivers:
+            peer = next(peer for peer in sender.queue.peers if peer.member == receiver.me)
+            assert sender.queue.push(peer, mass // (len(receivers) + 1), 0, block, copies)
