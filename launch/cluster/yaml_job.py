@@ -8,7 +8,7 @@ from functools import cached_property
 from pathlib import Path
 
 from gosgd.configs import LoadedConfig
-from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
+from gosgd.gossip.methods.custom_code import custom_class
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
 from gosgd.launch.errors import print_message
@@ -105,8 +105,7 @@ def load_yaml_job(
     loaded_config = read_run_config(config, overrides, nodes * workers_per_node, resume)
     run = loaded_config.config
     method, exchange = exchange_options(loaded_config)
-    can_predict_traffic = not custom_class(method) and not describe_unmodelled_code(method, exchange)
-    if can_predict_traffic and (warning := traffic_warning(run, exchange, nodes)):
+    if not custom_class(method) and (warning := traffic_warning(run, exchange, nodes)):
         print_message(f"warning: {warning}")
     return YamlJob(
         run=run,

@@ -26,6 +26,7 @@ from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_free_space,
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import print_message
+from gosgd.launch.jobs.cluster_prediction import timeout_warning
 from gosgd.launch.jobs.config_on_resume import changed_settings
 from gosgd.launch.jobs.encoding_on_resume import encoding_to_resume
 from gosgd.launch.jobs.file_digests import PATH_KEY_REGEX, file_digests, merge_digests, recorded_digests
@@ -416,6 +417,8 @@ def make_plan(
     # Under torchrun this process goes on to train, so skip the topology warnings: computing them calls the user's
     # topology function, which may be stateful.
     print_config_warnings(loaded, exchange if job is None else None)
+    if timeout_advice := timeout_warning(run, exchange, flat, local_workers):
+        print_message(f"warning: {timeout_advice}")
     return plan
 
 

@@ -1,0 +1,1 @@
+"""The cost models of the exchange methods. cluster_prediction.py chooses among them."""

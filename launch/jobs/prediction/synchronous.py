@@ -1,0 +1,147 @@
+"""Traffic and step time of the methods whose workers wait for each other."""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+from torch import Tensor
+
+from gosgd.gossip.communication_matrices import (
+    Mix,
+    MixingOp,
+    SyncMixing,
+    combine_rules,
+)
+from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
+from gosgd.gossip.methods.matrix.options import MatrixConfig
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.rules import DiLoCo
+from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
+from gosgd.gossip.schedules.streaming import blocks_by_lead
+from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
+
+_DILOCO_GROUP_SIZE, _DILOCO_SCALE_BYTES = 128, 4
+_MAX_STEPS = 2000
+"""The replay ends after about this many steps. The step times of a longer period are sampled."""
+_MAX_MESSAGES = 20_000
+"""A period is not repeated beyond this many messages."""
+
+
+def gradient_all_reduce(dry_run: DryRun, options: MethodConfig) -> StepCost:
+    flat = dry_run.flat
+    split = options.split if isinstance(options, BalancedSyncConfig) else None
+    speeds = 1 / dry_run.mean_step_s if split == "auto" else np.ones(dry_run.workers)
+    shares = np.array(split) if isinstance(split, list) else speeds
+    step_times = dry_run.sampled_step_s if dry_run.has_stragglers else dry_run.sampled_step_s[:1]
+    for step, seconds in enumerate(step_times):
+        dry_run.begin_step(step)
+        dry_run.divide_step(dry_run.step_began(), dict(enumerate(seconds * shares / shares.mean())))
+        dry_run.all_reduce_gradients(reversed(flat.parameters))
+        dry_run.all_reduce(flat.vector[flat.parameter_size :].nbytes)
+        if split is not None:
+            dry_run.all_gather()
+    node_bytes = dry_run.all_reduce_bytes(flat.vector.nbytes, dry_run.workers * dry_run.cluster.processes)
+    step_s = dry_run.now() / len(step_times)
+    return StepCost(node_bytes, step_s, longest_exchange_s=step_s - float(dry_run.mean_step_s.min()))
+
+
+def mixing(dry_run: DryRun, options: MethodConfig) -> StepCost:
+    """Replay the first rounds of the method's schedule, with its blocks and its overlap."""
+    update_rule = options.update_rule() if isinstance(options, MatrixConfig) else None
+    check_rule(update_rule, DiLoCo)
+    schedule = options.with_seed(dry_run.run.seed).exchanges(dry_run.workers)
+    rule = combine_rules(schedule, dry_run.workers) if len(schedule) > 1 else next(iter(schedule), None)
+    if not isinstance(rule, SyncMixing) or dry_run.workers == 1 or not (rounds := _initial_rounds(rule)):
+        return StepCost(0.0, float(dry_run.mean_step_s.max()))
+    replay = _MixingReplay(dry_run, rule, update_rule if isinstance(update_rule, DiLoCo) else None)
+    return replay.run(rounds)
+
+
+class _MixingReplay:
+    """Jumps from one start or end of an exchange to the next, so that its cost does not grow with the period."""
+
+    def __init__(self, dry_run: DryRun, rule: SyncMixing, diloco: DiLoCo | None) -> None:
+        self._dry_run = dry_run
+        self._delay = rule.delay
+        self._diloco = diloco
+        vector = dry_run.flat.vector
+        self._blocks = {
+            lead: vector[block] for lead, block in blocks_by_lead(len(vector), rule.blocks, rule.rate).items()
+        }
+        self._in_flight: deque[tuple[int, list[float], int]] = deque()  # step at which it is applied, end times, bytes
+        self._sent_bytes = np.zeros(dry_run.cluster.nodes)
+        self._step = 0
+
+    def run(self, rounds: Sequence[tuple[MixingOp, int]]) -> StepCost:
+        dry_run = self._dry_run
+        steps = sum(interval for _, interval in rounds)
+        stride = max(1, steps // _MAX_STEPS)
+        first_lead = max(self._blocks)
+        round_start, longest_s = 0, 0.0
+        for op, interval in rounds:
+            for lead, weights in self._blocks.items():
+                self._train_until(round_start + first_lead - lead, stride)
+                end_times = dry_run.in_background(partial(self._exchange, op, weights))
+                longest_s = max(longest_s, np.subtract(end_times, dry_run.times()).max())
+                self._in_flight.append((self._step + self._delay, end_times, weights.nbytes))
+            round_start += interval
+        self._train_until(steps, stride)
+        return StepCost(
+            float(self._sent_bytes.max()) / steps, dry_run.end_time() / steps, longest_exchange_s=float(longest_s)
+        )
+
+    def _train_until(self, step: int, stride: int) -> None:
+        while self._in_flight and self._in_flight[0][0] <= step:
+            due, end_times, nbytes = self._in_flight.popleft()
+            self._dry_run.compute(range(self._step, due, stride))
+            self._step = due
+            self._dry_run.wait_for_background(end_times, nbytes)
+        self._dry_run.compute(range(self._step, step, stride))
+        self._step = step
+
+    def _exchange(self, op: MixingOp, weights: Tensor) -> None:
+        if not isinstance(op, Mix):
+            self._all_reduce(weights.nbytes)
+            return
+        for traffic in self._transfers(op, weights):
+            if traffic.is_all_reduce:
+                self._all_reduce(traffic.nbytes)
+            elif traffic.nbytes:
+                senders, receivers = traffic.senders_and_receivers()
+                self._dry_run.exchange(senders, receivers, traffic.nbytes)
+                self._sent_bytes += self._dry_run.bytes_by_card(senders, receivers, traffic.nbytes).sum(1)
+
+    def _transfers(self, op: Mix, weights: Tensor) -> list[MixingTraffic]:
+        if self._diloco is None:
+            return [MixingTraffic.of(op, weights)]
+        size = self._dry_run.flat.parameter_size
+        buffers = MixingTraffic.of(op, weights[size:])
+        if self._diloco.bits is None:
+            return [MixingTraffic.of(op, weights[:size]), buffers]
+        numel = sum(parameter.numel() for parameter in self._dry_run.flat.parameters)
+        groups = -(-numel // (self._dry_run.workers * _DILOCO_GROUP_SIZE))
+        group_bytes = _DILOCO_GROUP_SIZE * self._diloco.bits // 8 + _DILOCO_SCALE_BYTES
+        parts = MixingTraffic(op, groups * group_bytes, is_all_reduce=False)
+        return [parts, parts, buffers]  # the reduce-scatter and the all-gather
+
+    def _all_reduce(self, nbytes: int) -> None:
+        self._dry_run.all_reduce(nbytes)
+        self._sent_bytes += self._dry_run.all_reduce_bytes(nbytes, self._dry_run.workers)
+
+
+def _initial_rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
+    """Return the first rounds of weight averaging to simulate, as (operation, steps between rounds) pairs."""
+    if callable(rule.move):
+        exchanges = rule.search(2 * ROUNDS)
+        period = list(zip(exchanges.moves, exchanges.intervals, strict=True))
+        messages = rule.blocks * sum(len(op.messages[0]) if isinstance(op, Mix) else 1 for op in exchanges.moves)
+        repeats = min(ROUNDS // max(1, len(period)), _MAX_STEPS // exchanges.steps, _MAX_MESSAGES // max(1, messages))
+        return period * max(1, repeats)
+    exchange_steps = [-1]
+    while rule.rate and len(exchange_steps) <= ROUNDS and exchange_steps[-1] < _MAX_STEPS:
+        exchange_steps.append(rule.next_due(exchange_steps[-1] + 1))
+    return [(rule.move, end - start) for start, end in itertools.pairwise(exchange_steps)]
