@@ -115,7 +115,7 @@ def _generated(block: re.Match[str]) -> str:
     if kind == "summary":
         return _api_summary(listed_names(block[0]))
     if kind == "advice":
-        rows = "".join(f"| {rule.situation} | {rule.choice} | {rule.evidence} |\n" for rule in RULES)
+        rows = "".join(f"| {rule.situation} | {rule.choice}{rule.n_formula} | {rule.evidence} |\n" for rule in RULES)
         return f"\n| Your cluster | Start with | Evidence |\n| --- | --- | --- |\n{rows}\n"
     section, name = words.split()
     every, common = keys(REGISTRIES[section].config(name)), _common_keys(section)

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from gosgd.gossip.communication_matrices import messages
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.utils.errors import UserError
 
 
 class Variant(NamedTuple):
@@ -67,7 +68,10 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
         )
         rate_options = variant.config.at_rate(1.0)
         if max_messages and (message_rate or is_same_method or not rate_options):
-            candidate = variant.at(float(f"{min(max_rate, message_rate / max_messages):.3g}"))
+            try:
+                candidate = variant.at(float(f"{min(max_rate, message_rate / max_messages):.3g}"))
+            except UserError:  # the rate is outside this method's range
+                continue
             yield format_method(candidate, {**rate_options, **variant.options}), candidate
 
 

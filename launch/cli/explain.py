@@ -1,14 +1,15 @@
-"""`gosgd explain`: show a job's mixing matrix, spectral gap, traffic and predicted step time.
+"""`gosgd explain`: recommend a method for a cluster, and show a job's step time, traffic and mixing matrix.
 
 examples:
-  gosgd explain digits
+  gosgd explain gpt2 --workers 4 --hosts 4 --bandwidth 200Mbit/s --step-time 1s
+  gosgd explain --model-size 4GB --hosts 8 --bandwidth 1Gbit/s --step-time 2s
   gosgd explain job.yaml exchange.rho=0.02 --workers 64
   gosgd explain digits exchange='{method: matrix, schedule: base_graph}' --workers 6 --plot graph.png
-  gosgd explain gpt --workers 8 --hosts 2 --bandwidth 100Mbit/s --step-time 0.5s
 """
 
 from __future__ import annotations
 
+import functools
 import json
 import math
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
@@ -18,21 +19,25 @@ from typing import TYPE_CHECKING, Any
 from gosgd.launch.argument_parser import add_config_arguments, parse_duration
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_plot_file, remove_on_write_error
-from gosgd.launch.tools.advice import Cluster, advice_for
 from gosgd.utils.byte_sizes import size as format_size
-from gosgd.utils.errors import UserError
+from gosgd.utils.errors import ConfigError, UserError
 
 if TYPE_CHECKING:
+    from gosgd.configs import LoadedConfig
     from gosgd.gossip.communication_matrices import Schedule
+    from gosgd.gossip.methods import Exchange
     from gosgd.gossip.methods.method_config import MethodConfig
     from gosgd.gossip.simulation.options import SimulateConfig
     from gosgd.gossip.weights.flat_parameters import FlatParameters
+    from gosgd.launch.tools.planned_model import PlannedModel
     from gosgd.trainers.config import RunConfig
 
 _MAX_FULL_MATRIX_SIZE = 9
 """Mixing matrices with more rows than this are printed with their middle rows and columns omitted."""
 _LEADING_ROWS_SHOWN = 4
 _DEFAULT_STEP_TIME_S = 1.0
+_BASE_RECIPE = "digits"
+"""Supplies the defaults if only --model-size is given. Its model and its method are not used."""
 
 
 def _parse_bandwidth(text: str) -> float:
@@ -51,9 +56,27 @@ def _parse_step_time(text: str) -> float:
     return parse_seconds(text) or parse_duration(text)
 
 
+def _parse_model_size(text: str) -> str:
+    from gosgd.gossip.simulation.options import SimulateConfig
+
+    try:
+        SimulateConfig.of(step_time=_DEFAULT_STEP_TIME_S, model_size=text)
+    except UserError as error:
+        raise ArgumentTypeError(str(error).removeprefix("model_size: ")) from None
+    return text
+
+
 def add_arguments(parser: ArgumentParser) -> None:
-    add_config_arguments(parser)
-    parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
+    add_config_arguments(parser, required=False)
+    parser.add_argument(
+        "--model-size",
+        type=_parse_model_size,
+        metavar="SIZE",
+        help="size of the weights, such as 4GB; makes CONFIG optional (default: simulate.model_size, or the model's)",
+    )
+    parser.add_argument(
+        "--workers", type=int, metavar="N", help="worker processes (default: run.workers, at least --hosts)"
+    )
     parser.add_argument(
         "--bandwidth",
         type=_parse_bandwidth,
@@ -80,11 +103,126 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Print the mixing matrix, the communication and memory costs, and the expected consensus error.
+    """Print the recommendation and the predicted costs, and then the slower analysis of the job's mixing.
 
     Raises:
         UserError: the configuration is invalid, or a custom method declares no communication schedule.
     """
+    from gosgd.launch.jobs.load_config import exchange_options, locate_errors
+    from gosgd.launch.tools.planned_model import PlannedModel, names_files, plan_model
+
+    if args.plot is not None:
+        check_plot_file(args.plot)
+    loaded, has_step_time = _load_job(args)
+    job = loaded.config
+    _check_network_options(args, job)
+    method, exchange = exchange_options(loaded)
+    exchange = exchange.with_seed(job.seed)
+    with locate_errors(loaded, "exchange"):
+        warnings = exchange.warnings(job.run.workers)
+    for warning in warnings:
+        print_message(f"warning: {warning}")
+    planned_model = functools.cache(lambda: plan_model(job))
+    results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
+    if simulate := _simulate_section(args, job):
+        size_suffices = simulate.model_bytes and (args.config is None or names_files(job))
+        model = PlannedModel() if size_suffices else planned_model()
+        if args.bandwidth and not simulate.model_bytes and model.flat is None:
+            raise UserError(f"--bandwidth needs the size of the weights; set --model-size, or fix this: {model.error}")
+        with locate_errors(loaded, "simulate"):
+            results |= _predict(args, job, method, exchange, simulate, model.flat)
+        if not has_step_time and results["cluster"]["ddp"]["step_s"] is not None:
+            results["cluster"]["notes"].append(
+                f"a step is assumed to compute for {_DEFAULT_STEP_TIME_S:g} s; set --step-time"
+            )
+        if not args.json:
+            print(_format_prediction(results), end="\n\n" if args.config else "\n", flush=True)
+    if args.config is not None:
+        results |= _analyze(loaded, method, exchange, simulate, planned_model(), args.plot)
+    if args.json:
+        print(json.dumps(results, indent=2))
+    elif args.config is not None:
+        print(format_results(results, planned_model().error))
+    return DONE
+
+
+def _load_job(args: Namespace) -> tuple[LoadedConfig[RunConfig], bool]:
+    """Return the configuration, and whether the user has given a step time."""
+    from gosgd.configs.error_messages import MISSING_TEXT
+    from gosgd.launch.jobs.load_config import read_run_config
+
+    config, overrides, workers = args.config, args.overrides, args.workers
+    if args.hosts is not None and args.hosts < 1:
+        raise UserError(f"got --hosts {args.hosts}, expected at least 1")
+    if config is None:
+        if args.plot or not (args.model_size and args.bandwidth and (args.hosts or workers)):
+            alternative = "for --plot" if args.plot else "or else --model-size, --hosts and --bandwidth"
+            raise UserError(f"got no CONFIG, expected a YAML file or a recipe such as gpt2, {alternative}")
+        config, overrides = _BASE_RECIPE, ["run.workers=1"]
+    try:
+        loaded = read_run_config(config, overrides, workers)
+        has_step_time = loaded.config.simulate is not None
+    except ConfigError as error:
+        if f"simulate.step_time: {MISSING_TEXT}" not in str(error):
+            raise
+        overrides = [*overrides, f"simulate.step_time={_DEFAULT_STEP_TIME_S}"]  # --step-time replaces it later
+        loaded, has_step_time = read_run_config(config, overrides, workers), False
+    if workers is None and (args.hosts or 0) > loaded.config.run.workers:
+        loaded = read_run_config(config, overrides, args.hosts)
+    return loaded, has_step_time or args.step_time is not None
+
+
+def _predict(
+    args: Namespace,
+    job: RunConfig,
+    method: type[Exchange],
+    exchange: MethodConfig,
+    simulate: SimulateConfig,
+    flat: FlatParameters | None,
+) -> dict[str, Any]:
+    """Return the recommendation, if bandwidth and model size are known, and the costs on the cluster."""
+    from gosgd.gossip.methods.custom_code import custom_class
+    from gosgd.launch.tools.cluster_view import estimate_costs
+    from gosgd.launch.tools.recommendation import recommend, recommended_options
+
+    link = recommended = None
+    bytes_per_s = args.bandwidth or simulate.bytes_per_s
+    if math.isfinite(bytes_per_s) and (flat or simulate.model_bytes):
+        link = recommend(job, simulate, flat, bytes_per_s)
+        recommended = recommended_options(link)
+    custom = custom_class(method)
+    cluster = estimate_costs(job, None if custom or args.config is None else exchange, simulate, flat, recommended)
+    if link and exchange.local_patterns():
+        cluster["notes"].append(
+            "warning: the recommendation omits exchange.local, which needs a method with local steps"
+        )
+    if custom:
+        cluster["notes"].append(f"cannot predict this job: the class {custom.__name__} has no cost model")
+    if args.hosts is not None and cluster["nodes"] != args.hosts:
+        cluster["notes"].append(
+            f"warning: {job.run.workers} workers fill only {cluster['nodes']} of {args.hosts} equal hosts; set"
+            f" --workers to a multiple of {args.hosts}"
+        )
+    return {"link": link, "cluster": cluster}
+
+
+def _format_prediction(results: dict[str, Any]) -> str:
+    from gosgd.launch.tools.cluster_view import format_estimates
+    from gosgd.launch.tools.recommendation import format_recommendation
+
+    link, cluster = results["link"], results["cluster"]
+    return "\n".join([*(format_recommendation(link, cluster) if link else []), *format_estimates(cluster)]).lstrip()
+
+
+def _analyze(
+    loaded: LoadedConfig[RunConfig],
+    method: type[Exchange],
+    exchange: MethodConfig,
+    simulate: SimulateConfig | None,
+    model: PlannedModel,
+    plot: Path | None,
+) -> dict[str, Any]:
+    """Return the job's memory, mixing matrix and consensus error, and draw its topology if `plot` is given."""
     from gosgd.gossip.communication_matrices import (
         combine_rules,
         expected_matrix,
@@ -94,51 +232,41 @@ def run(args: Namespace) -> int:
     )
     from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
     from gosgd.gossip.methods.method_comparison import alternatives, format_method
-    from gosgd.launch.jobs.load_config import exchange_options, locate_errors, read_run_config
-    from gosgd.launch.tools import cluster_view, schedule_view
+    from gosgd.launch.jobs.load_config import locate_errors
+    from gosgd.launch.tools import schedule_view
 
-    if args.plot is not None:
-        check_plot_file(args.plot)
-    loaded = read_run_config(args.config, args.overrides, args.workers)
-    job = loaded.config
+    job, flat = loaded.config, model.flat
     num_workers = job.run.workers
-    _check_network_options(args, job)
-    method, exchange = exchange_options(loaded)
-    exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
         schedule = exchange.exchanges(num_workers)
         event, matrix = first_exchange(schedule, num_workers)
         exchanges = combine_rules(schedule, num_workers).exchanges if is_sequence_of_matrices(schedule) else None
-    warnings = exchange.warnings(num_workers)
     custom_code = describe_unmodelled_code(method, exchange)
     assumption = exchange.assumption()
     if custom_code:
         assumption = (
-            f"gosgd explain cannot analyze {custom_code}. The memory, matrix and spectral gap below ignore this code.\n"
-            "Its traffic and consensus error are unknown; measure them with gosgd consensus, which executes it."
+            f"gosgd explain cannot analyze the mixing of {custom_code}. The results below ignore it.\n"
+            "Measure its messages and consensus error with gosgd consensus, which executes it."
         )
     elif custom := custom_class(method):
         declared = (
             f"The results are based on the communication schedule that {custom.__name__} declares; its code is not run."
         )
         assumption = f"{declared} {assumption}".strip()
-    for warning in warnings:
-        print_message(f"warning: {warning}")
-    simulate = _simulate_section(args, job)
-    flat, memory, load_error = _weights_and_memory(job, exchange, simulate)
-    with locate_errors(loaded, "simulate"):
-        cluster = simulate and cluster_view.estimate_costs(job, None if custom_code else exchange, simulate, flat)
-    link = None
-    if simulate and cluster and args.bandwidth:
-        link = _bandwidth_advice(args.bandwidth, simulate.links_per_node, cluster, load_error)
+    memory = _memory(job, exchange, simulate, model)
     if custom_code:
         rows = [{"exchange": format_method(exchange), **dict.fromkeys(("messages", "bytes", "error", "sem", "grows"))}]
     else:
         methods = [(format_method(exchange), exchange), *alternatives(exchange, num_workers)]
         rows = [_method_row(name, options, num_workers, flat, simulate) for name, options in methods]
-    results: dict[str, Any] = {
+    if plot is not None:
+        matrices = [op.matrix for op in exchanges.moves] if exchanges and exchanges.moves else [matrix]
+        with remove_on_write_error(plot):
+            schedule_view.draw(
+                plot, format_method(exchange) if exchanges else f"{format_method(exchange)}\n{event}", matrices
+            )
+    return {
         "name": job.name,
-        "workers": num_workers,
         "vector_bytes": memory.get("weights"),
         "memory": memory,
         "processes": job.train.shard,
@@ -148,20 +276,9 @@ def run(args: Namespace) -> int:
         "spectral_gap": spectral_gap(matrix),
         "spectral_gap_step": spectral_gap(expected_matrix(schedule, num_workers)),
         "schedule": exchanges and schedule_view.mixing_stats(exchanges, num_workers),
-        "warnings": warnings,
         "this": rows[0],
         "others": rows[1:],
-        "cluster": cluster,
-        "link": link,
     }
-    print(json.dumps(results, indent=2) if args.json else format_results(results, load_error))
-    if args.plot is not None:
-        matrices = [op.matrix for op in exchanges.moves] if exchanges and exchanges.moves else [matrix]
-        with remove_on_write_error(args.plot):
-            schedule_view.draw(
-                args.plot, format_method(exchange) if exchanges else f"{format_method(exchange)}\n{event}", matrices
-            )
-    return DONE
 
 
 def _check_network_options(args: Namespace, job: RunConfig) -> None:
@@ -172,12 +289,12 @@ def _check_network_options(args: Namespace, job: RunConfig) -> None:
         )
     if args.step_time == 0:
         raise UserError("got --step-time 0, expected a time above 0 such as 0.5s")
-    if args.hosts is not None and not 1 <= args.hosts <= workers:
+    if args.hosts is not None and args.hosts > workers:
         raise UserError(f"got --hosts {args.hosts}, expected 1 to {workers}, the number of workers; see --workers")
 
 
 def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
-    """Return the job's simulated-cluster settings with --step-time, --bandwidth and --hosts applied; None if unset."""
+    """Return the job's simulated-cluster settings with the command-line options applied; None if unset."""
     from gosgd.gossip.simulation.options import SimulateConfig
 
     changes: dict[str, Any] = {}
@@ -185,6 +302,8 @@ def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
         changes["step_time"] = args.step_time
     if args.bandwidth is not None:
         changes["bandwidth"] = f"{args.bandwidth}B/s"
+    if args.model_size is not None:
+        changes["model_size"] = args.model_size
     if args.hosts is not None:
         changes["workers_per_node"] = math.ceil(job.run.workers / args.hosts)
     if args.hosts == 1:
@@ -196,36 +315,18 @@ def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
     )
 
 
-def _bandwidth_advice(
-    bytes_per_s: float, links_per_node: int, estimates: dict[str, Any], load_error: str
-) -> dict[str, Any]:
-    """Compute how many copies of the model a host can send per training step, and recommend methods accordingly."""
-    if estimates["model_bytes"] is None:
-        raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {load_error}")
-    step_s = estimates["compute_s"]
-    bytes_per_s *= min(1, estimates["gpus_per_node"] / links_per_node)  # a network card without a GPU is unused
-    copies_per_step = bytes_per_s * step_s / estimates["model_bytes"]
-    cluster = Cluster(estimates["nodes"], estimates["gpus_per_node"], copies_per_step)
-    advice = [{"situation": rule.situation, "choice": rule.choice} for rule in advice_for(cluster)]
-    return {"bytes_per_s": bytes_per_s, "step_s": step_s, **cluster._asdict(), "advice": advice}
-
-
-def _weights_and_memory(
-    job: RunConfig, exchange: MethodConfig, simulate: SimulateConfig | None
-) -> tuple[FlatParameters | None, dict[str, int], str]:
-    """Return the flattened model parameters, a worker's memory breakdown in bytes, and the error text, if any."""
-    from gosgd.launch.jobs.load_config import build_flat_parameters
+def _memory(
+    job: RunConfig, exchange: MethodConfig, simulate: SimulateConfig | None, model: PlannedModel
+) -> dict[str, int]:
+    """Return a worker's memory in bytes, by purpose; empty if the model is unknown."""
     from gosgd.launch.jobs.memory_check import add_replica_memory, memory_per_worker
-    from gosgd.trainers.run_data import load_run_data
     from gosgd.trainers.simulation import sized_options
 
-    try:
-        flat, model = build_flat_parameters(job, load_run_data(job))
-    except UserError as error:
-        return None, {}, str(error)
-    exchange = sized_options(exchange, flat.vector, simulate, job.run.workers)
-    memory = memory_per_worker(job, exchange, flat, model.parameters(), model)
-    return flat, add_replica_memory(memory, job.train.replicate), ""
+    if model.flat is None or model.module is None:
+        return {}
+    exchange = sized_options(exchange, model.flat.vector, simulate, job.run.workers)
+    memory = memory_per_worker(job, exchange, model.flat, model.module.parameters(), model.module)
+    return add_replica_memory(memory, job.train.replicate)
 
 
 def _method_row(
@@ -270,8 +371,6 @@ def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat
 
 
 def format_results(results: dict[str, Any], load_error: str) -> str:
-    from gosgd.launch.tools import cluster_view
-
     size = results["vector_bytes"]
     vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({load_error})"
     rows = [results["this"], *results["others"]]
@@ -291,8 +390,6 @@ def format_results(results: dict[str, Any], load_error: str) -> str:
         "",
         "Consensus error: long-run mean of sum_m ||w_m - mean||^2 for workers of equal speed and messages merged at",
         "once; D elements, s^2 the variance of one local update of a coordinate. Simulated where no formula is known.",
-        *(cluster_view.format_estimates(results["cluster"]) if results.get("cluster") else []),
-        *_bandwidth_advice_lines(results["link"]),
     ]
     return "\n".join(lines)
 
@@ -306,19 +403,6 @@ def _mixing_rate_lines(results: dict[str, Any]) -> list[str]:
         f"spectral gap of this exchange {results['spectral_gap']:.4g},"
         f" of the expected matrix of one step of every worker {results['spectral_gap_step']:.4g}"
     ]
-
-
-def _bandwidth_advice_lines(link: dict[str, Any] | None) -> list[str]:
-    if link is None:
-        return []
-    lines = [
-        "",
-        f"hosts: {link['hosts']}, GPUs per host: {link['gpus']}; {format_size(link['bytes_per_s'])}/s can transfer"
-        f" {link['copies_per_step']:.3g} copies of the weights in a step of {link['step_s']:g} s (--step-time)",
-    ]
-    for rule in link["advice"]:
-        lines += [f"with {rule['situation']}, choose", f"  {rule['choice']}"]
-    return lines
 
 
 def _memory_lines(memory: dict[str, int], processes: int) -> list[str]:

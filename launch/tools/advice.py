@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
@@ -13,6 +14,7 @@ MOST_DILOCO_HOSTS = 16
 """An estimate. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks with their number."""
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
+Stragglers = Literal["none", "permanent", "random"]
 
 
 class Cluster(NamedTuple):
@@ -32,12 +34,26 @@ class Cluster(NamedTuple):
 
 
 class Recommendation(NamedTuple):
-    """One row of the manual's table, in Markdown. `applies` checks the network, because step times are unknown."""
+    """One row of the manual's table, in Markdown. `applies` checks only the network."""
 
     situation: str
     choice: str
     applies: Callable[[Cluster], bool]
     evidence: str = ""
+    stragglers: Stragglers | None = None  # the workers for which this row comes first; None for any
+    n: Callable[[Cluster], int] | None = None  # the value of N in the texts
+    n_formula: str = ""
+
+    def filled_in(self, cluster: Cluster) -> Recommendation:
+        if self.n is None:
+            return self
+        situation, choice = (re.sub(r"\bN\b", str(self.n(cluster)), text) for text in (self.situation, self.choice))
+        return self._replace(situation=situation, choice=choice)
+
+    @property
+    def exchange_line(self) -> str:
+        """The YAML line in `choice`. Rows that only add to another have none."""
+        return next(code for code in self.choice.split("`") if code.startswith("exchange: "))
 
 
 RULES = [
@@ -46,18 +62,21 @@ RULES = [
         "DDP: `exchange: {method: fully_sync}`",
         lambda cluster: not cluster.has_slow_link,
         f"[No method is faster]({_STUDY}#equal-workers)",
+        stragglers="none",
     ),
     Recommendation(
         "a fast network and some permanently slower GPUs",
         "`exchange: {method: balanced_sync}`, the default of `gosgd run` without `--listen`",
         lambda cluster: not cluster.has_slow_link,
         f"[Ties with GoSGD]({_STUDY}#one-slow-worker), and computes DDP's updates",
+        stragglers="permanent",
     ),
     Recommendation(
         "a fast network and random stragglers",
         "`exchange: {method: gosgd, rho: auto}`",
         lambda cluster: not cluster.has_slow_link,
         f"[1.9 times as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
+        stragglers="random",
     ),
     Recommendation(
         f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
@@ -68,9 +87,11 @@ RULES = [
     ),
     Recommendation(
         "a slow network, equally fast workers and no quantization",
-        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`, with N = 2 / copies per step, rounded",
+        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`",
         lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
         f"[Faster than GoSGD in float32]({_STUDY}#slow-link)",
+        n=lambda cluster: round(2 / cluster.copies_per_step),
+        n_formula=", with N = 2 / copies per step, rounded",
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
@@ -89,6 +110,7 @@ RULES = [
         "in addition, one worker per host: `train.replicate: N`, or `gosgd run --group-size N`",
         lambda cluster: cluster.has_slow_link and cluster.gpus > 1,
         f"[Faster than flat gossip]({_STUDY}#four-nodes)",
+        n=lambda cluster: cluster.gpus,
     ),
 ]
 

@@ -241,9 +241,9 @@ def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, 
 
 def test_the_advice_is_printed_with_its_assumptions(job, capsys, roughly):
     assert main(["explain", "small.yaml", "--workers", "2", "--bandwidth", "0.1kB/s"]) == 0
-    *_, assumptions, _, choice = capsys.readouterr().out.splitlines()
-    assert assumptions.startswith("hosts: 2, GPUs per host: 1; 100 B/s ") and "a step of 1 s" in assumptions
-    assert choice == "  `exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`"
+    text = capsys.readouterr().out
+    assert "100 B/s can transfer" in text and "nodes: 2, GPUs per node: 1" in text
+    assert "a step is assumed to compute for 1 s; set --step-time" in text
 
 
 @pytest.mark.parametrize("rule", advice.RULES, ids=lambda rule: rule.situation)

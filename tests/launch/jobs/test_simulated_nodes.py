@@ -135,8 +135,8 @@ def test_explain_command_accounts_for_all_reduce_overlap_in_ddp_time_estimate():
 
 def test_explain_command_omits_step_time_if_bandwidth_is_not_given(capsys):
     assert main(["explain", "job.yaml", "simulate=null", "exchange={method: none}", "--workers=4", "--hosts=2"]) == 0
-    *_, ddp, note = capsys.readouterr().out.splitlines()
-    assert ddp.split() == ["DDP", "1.54", "kB", "1", "-"]
+    *_, ddp, note = capsys.readouterr().out.split("\n\n")[0].splitlines()
+    assert ddp.split() == ["DDP", "1.54", "kB", "1", "-", "-", "-"]
     assert "--bandwidth" in note
 
 

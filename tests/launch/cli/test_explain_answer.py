@@ -1,0 +1,158 @@
+"""`gosgd explain` starts with an `exchange` line and its predicted step time, or says what it cannot predict."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from gosgd.configs import load
+from gosgd.gossip.analysis import expected_error
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.methods.persyn import PerSynConfig
+from gosgd.launch.cli.main import main
+from gosgd.launch.jobs.cluster_prediction import predict, traffic_warning
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.trainers.config import RunConfig
+
+LINK = ["--workers=4", "--hosts=4", "--bandwidth=200Mbit/s", "--step-time=2s"]
+RING = "exchange={method: matrix, schedule: ring, tau: 8}"
+
+
+@pytest.fixture
+def explain(job, capsys, monkeypatch):
+    monkeypatch.setattr(expected_error, "_MAX_SIMULATED_EVENTS", 0)
+
+    def run(*arguments):
+        assert main(["explain", *arguments]) == 0
+        output = capsys.readouterr().out
+        return json.loads(output)["cluster"] if "--json" in arguments else output
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "model",
+    [pytest.param("gpt2", marks=pytest.mark.slow), "cifar10 simulate.model_size=498MB", "--model-size 498MB"],
+)
+def test_the_answer_comes_first_needs_no_data_and_can_be_pasted(explain, model):
+    answer, _ = explain(*model.split(), *LINK, "--step-time=0.5s").split("\n\n", 1)
+    assert answer.startswith("exchange: {method: ")
+    assert "\n# predicted: 0.5 s per step, and 30" in answer  # DDP sends 1.5 x 498 MB at 25 MB/s
+    Path("pasted.yaml").write_text(f"extends: digits\n{answer}")
+    assert main(["validate", "pasted.yaml"]) == 0
+
+
+def test_the_advice_has_numbers_instead_of_placeholders(explain):
+    text = explain("digits", "simulate={step_time: 1, model_size: 200MB}", *LINK, "--workers=8")
+    assert "tau: 8, blocks: 8" in text and "train.replicate: 2" in text
+
+
+@pytest.mark.parametrize(
+    ("timing", "method"), [("1", "fully_sync"), ("[1, 1, 1, 2]", "balanced_sync"), ("1, jitter: 0.7", "gosgd")]
+)
+def test_the_answer_suits_the_stragglers_of_the_simulate_section(explain, timing, method):
+    text = explain("digits", f"simulate={{bandwidth: 1Gbit/s, step_time: {timing}}}", "--workers=4")
+    assert text.startswith(f"exchange: {{method: {method}")
+
+
+@pytest.mark.parametrize(
+    "options", ["matrix, schedule: ring, blocks: 4, overlap_steps: 1, tau", "persyn, tau", "easgd, mode: async, tau"]
+)
+def test_a_huge_period_costs_no_time(explain, options):
+    cluster = explain("digits", f"exchange={{method: {options}: 1000000000}}", *LINK, "--json")
+    assert cluster["this"]["step_s"] == pytest.approx(2)
+
+
+def test_a_huge_model_is_predicted(explain):
+    cluster = explain("digits", RING, "simulate={step_time: 1, model_size: 1000000TB}", *LINK, "--json")
+    assert [cluster["this"]["step_s"], cluster["ddp"]["step_s"]] == pytest.approx([1e10, 6e10], rel=0.01)
+
+
+@pytest.mark.parametrize("bandwidth", ["1GB/s", "1TB/s"])
+def test_joining_gradient_buckets_does_not_change_the_step_time(bandwidth, monkeypatch):
+    simulate = f"simulate={{step_time: 1, jitter: 0.3, model_size: 1GB, latency: 1ms, bandwidth: {bandwidth}}}"
+    run = load("digits_fully_sync", [simulate], RunConfig).config
+    separate = predict(run, run.exchange, run.simulate, None)
+    monkeypatch.setattr("gosgd.gossip.simulation.simulated_clock._MAX_BUCKET_RUNS", 4)
+    assert predict(run, run.exchange, run.simulate, None) == pytest.approx(separate, rel=1e-12)
+
+
+def test_a_rule_without_a_cost_model_is_not_predicted(explain):
+    cluster = explain("digits", RING, "exchange.rule=gosgd:ChocoSign", *LINK, "--json")
+    assert cluster["this"]["step_s"] is None
+    assert cluster["notes"][0].startswith("cannot predict this job: the rule ChocoSign")
+
+
+@pytest.mark.parametrize("unequal", ["jitter=0.7", "bandwidth=[1Gbit/s, 1Gbit/s, 1Gbit/s, 200Mbit/s]"])
+def test_the_automatic_rate_of_unequal_workers_is_only_bounded(explain, unequal):
+    simulate = "simulate={step_time: 1, model_size: 500MB, bandwidth: 1Gbit/s}"
+    text = explain("cifar10", "exchange.rho=auto", simulate, f"simulate.{unequal}", "--workers=4")
+    assert "<=: cannot predict these bytes" in text
+
+
+@pytest.mark.slow
+def test_ad_psgd_on_many_workers(explain):
+    job = ["cifar10", "exchange={method: p2p}", "--model-size=4GB", *LINK, "--workers=32", "--json"]
+    fast = explain(*job, "--hosts=32", "--bandwidth=1TB/s")["this"]
+    assert fast["inter_node_bytes"] == pytest.approx(4e9, rel=0.1), "a request and a reply in two steps"
+    ring = explain(*job, "exchange.schedule=ring")["this"]
+    assert ring["bytes_are_upper_bound"] and ring["inter_node_bytes"] == 50e6
+
+
+def test_a_new_method_does_not_inherit_a_cost_model():
+    class Derived(PerSynConfig):
+        pass
+
+    run = load("digits", ["simulate={step_time: 1}"], RunConfig).config
+    with pytest.raises(ValueError, match="has no cost model"):
+        predict(run, Derived(tau=2), run.simulate, None)
+
+
+@pytest.mark.parametrize("period", ["auto", 10])
+def test_launch_does_not_count_compressed_updates_as_float32(period):
+    run = load("gpt2", [f"exchange={{method: async_diloco, period: {period}}}", "run.workers=32"], RunConfig).config
+    assert traffic_warning(run, run.exchange, nodes=4) is None
+
+
+@pytest.mark.parametrize(
+    ("method", "copies"),
+    [("fully_sync", [1, 1.5]), ("persyn, tau: 8", [0, 1.5]), ("gosgd", [0, 1.08]), ("async_diloco", [0, 0.097])],
+)
+def test_start_and_finish_are_shown(explain, method, copies):
+    row = explain("cifar10", f"exchange={{method: {method}}}", "simulate.model_size=25MB", *LINK, "--json")["this"]
+    assert [row["start_s"], row["finish_s"]] == pytest.approx(copies, rel=0.01)
+
+
+@pytest.mark.slow
+def test_a_transfer_beyond_the_timeout_gets_advice(explain):
+    ring = ["digits", RING, "simulate={step_time: 1, model_size: 4GB}", *LINK]
+    assert "takes 320 s, and may time out after 300 s; set exchange.timeout_s=700" in explain(*ring)
+    assert "time out" not in explain(*ring, "exchange.timeout_s=700")
+
+
+def test_a_job_on_several_hosts_warns_of_its_timeout_before_it_starts(job, capsys, monkeypatch, request):
+    directory = ShmDirectory.create(4, 4)
+    request.addfinalizer(directory.remove)
+    monkeypatch.setattr("gosgd.launch.jobs.cluster_prediction._SLOW_LINK", "10B/s")  # two copies take 973 s
+
+    def messages(local_workers, *overrides):
+        loaded = load("small.yaml", [RING, "run.workers=4", *overrides], RunConfig)
+        make_plan(loaded, "never", local_world_size=local_workers, job=directory)
+        return capsys.readouterr().err
+
+    assert "set exchange.timeout_s=2000" in messages(1)
+    assert "timeout_s" not in messages(4) + messages(1, "exchange.timeout_s=2000")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--hosts 4", "got no CONFIG"),
+        ("--model-size 7B", "one billion float32 parameters are 4GB"),
+        ("cifar10 --bandwidth 1Gbit/s", "set --model-size"),
+        ("digits --hosts 0", "got --hosts 0"),
+    ],
+)
+def test_an_incomplete_question_is_rejected(job, capsys, words, message):
+    assert main(["explain", *words.split()]) == 2
+    assert message in capsys.readouterr().err
