@@ -25,4 +25,16 @@ def test_snapshots_get_only_the_time_that_training_leaves(busy_s, download_s, li
     for start_time in (busy_s / 2, 0.0):
         budget.record_message(busy_s * 500_000, start_time, busy_s)
     budget.plan(download_s * 1_000_000, 100.0, 50, lifetime)
+    if budget.probe_bytes:
+        budget.record_probe(budget.probe_bytes, budget.probe_bytes / 1e6)
     assert budget.is_exceeded != is_allowed
+
+
+def test_the_latency_of_small_messages_is_not_mistaken_for_a_slow_link():
+    budget = SnapshotBudget(now=0.0)
+    for index in range(100):
+        budget.record_message(60_000, 0.1 * index, 0.1 * (index + 1))
+    budget.plan(50_000_000, 10.0, 50, lifetime=1.0)
+    while budget.probe_bytes:
+        budget.record_probe(budget.probe_bytes, 0.1 + budget.probe_bytes / 1e9)
+    assert not budget.is_exceeded

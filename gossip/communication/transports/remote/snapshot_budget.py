@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections import deque
 
 PROBE_BYTES = 256 << 10
-"""Size of the read that measures a link on which no message has arrived. Smaller downloads are always allowed."""
+"""Size of the first read that measures the link. Smaller downloads are always allowed."""
+MAX_PROBE_BYTES = 4 << 20
+_MESSAGE_BYTES_PER_PROBE_BYTE = 100
 _NEGLIGIBLE_S, _NEGLIGIBLE_FRACTION = 0.25, 0.04
 """A download may take this long, or this fraction of the time, even if training fills the link."""
 _MAX_UTILIZATION = 0.6
@@ -17,15 +18,19 @@ _MAX_SPANS = 256
 class SnapshotBudget:
     """Compares the duration of a download with the time that training leaves the link idle. Unlimited until `plan`.
 
+    Messages give only a lower bound of the bandwidth, because latency dominates small ones. If that bound rules out a
+    download, a few reads of growing size probe the link.
+
     Attributes:
         step: if set, one snapshot per worker is wanted, of this global step or later. Otherwise all new ones are.
+        probe_bytes: size of the next probe, or 0 if none is needed.
     """
 
     def __init__(self, now: float) -> None:
         self.step: int | None = None
-        self._needed_bytes = 0
-        self._available_s = math.inf
-        self._bytes_per_s: float | None = None
+        self.probe_bytes = 0
+        self._needed_rate = self._message_rate = self._probed_rate = 0.0  # in bytes per second
+        self._bytes_until_probe = 0
         self._busy_spans: deque[tuple[float, float]] = deque(maxlen=_MAX_SPANS)
         self.start_interval(now)
 
@@ -37,6 +42,7 @@ class SnapshotBudget:
     def record_message(self, nbytes: int, start_time: float, end_time: float) -> None:
         """Count a download for training. Time that it shares with earlier downloads counts only once."""
         self._message_bytes += nbytes
+        self._bytes_until_probe -= nbytes
         counted_s = 0.0
         while self._busy_spans and self._busy_spans[-1][1] > start_time:
             span_start, span_end = self._busy_spans.pop()
@@ -46,7 +52,10 @@ class SnapshotBudget:
         self._busy_s += end_time - start_time - counted_s
 
     def record_probe(self, nbytes: int, seconds: float) -> None:
-        self._bytes_per_s = nbytes / seconds
+        self._probed_rate = nbytes / seconds
+        self._bytes_until_probe = _MESSAGE_BYTES_PER_PROBE_BYTE * nbytes
+        is_inconclusive = self._probed_rate < self._needed_rate and seconds < _NEGLIGIBLE_S
+        self.probe_bytes = 4 * self.probe_bytes if is_inconclusive and self.probe_bytes < MAX_PROBE_BYTES else 0
 
     def plan(self, nbytes: int, now: float, step: int | None, lifetime: float) -> None:
         """Decide on a download of `nbytes`, assuming that the next interval between two calls is like the last one.
@@ -55,22 +64,20 @@ class SnapshotBudget:
             lifetime: the fraction of the interval after which the workers overwrite their snapshots.
         """
         interval_s = now - self._interval_start
-        spare_s = max(_NEGLIGIBLE_FRACTION * interval_s, _MAX_UTILIZATION * interval_s - self._busy_s)
         if self._busy_s:
-            self._bytes_per_s = self._message_bytes / self._busy_s
-        self._needed_bytes, self._available_s = nbytes, max(_NEGLIGIBLE_S, lifetime * spare_s)
+            self._message_rate = self._message_bytes / self._busy_s
+        negligible_rate = nbytes / max(_NEGLIGIBLE_S, _NEGLIGIBLE_FRACTION * lifetime * interval_s)
+        shared_rate = (self._message_bytes + nbytes / lifetime) / (_MAX_UTILIZATION * interval_s)
+        self._needed_rate = min(negligible_rate, shared_rate) if nbytes > PROBE_BYTES else 0.0
+        needs_probe = self._message_rate < self._needed_rate and self._bytes_until_probe <= 0
+        self.probe_bytes = PROBE_BYTES if needs_probe else 0
         self.step = step
         self.start_interval(now)
 
     def lift(self) -> None:
         """Allow all downloads until the next `plan`."""
-        self._needed_bytes = 0
-
-    @property
-    def needs_probe(self) -> bool:
-        return self._bytes_per_s is None and self._needed_bytes > PROBE_BYTES
+        self._needed_rate = 0.0
 
     @property
     def is_exceeded(self) -> bool:
-        rate = self._bytes_per_s
-        return rate is not None and self._needed_bytes > max(PROBE_BYTES, rate * self._available_s)
+        return not self.probe_bytes and max(self._message_rate, self._probed_rate) < self._needed_rate

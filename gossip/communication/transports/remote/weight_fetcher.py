@@ -19,7 +19,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.published_weights import BlockMetadata, latest_sequence
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
-from gosgd.gossip.communication.transports.remote.snapshot_budget import PROBE_BYTES, SnapshotBudget
+from gosgd.gossip.communication.transports.remote.snapshot_budget import MAX_PROBE_BYTES, SnapshotBudget
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 _THROUGHPUT_WINDOW = 7
@@ -75,6 +75,8 @@ class WeightFetcher:
         self._source_peer: RemotePeer | None = None
         self._throughputs: deque[float] = deque(maxlen=_THROUGHPUT_WINDOW)
         self.throughput: float | None = None  # median bytes per second of recent messages
+        self._probe_buffer: Tensor | None = None
+        self._probed_peer: RemotePeer | None = None
         self.fetches_snapshots = False
         self.snapshot_budget = SnapshotBudget(time.monotonic())
         self.pending_request: Download | None = None
@@ -99,8 +101,8 @@ class WeightFetcher:
                     self._source_peer = remote
                     self._fetch_offer(remote, pointer, request)
             elif self.fetches_snapshots and address.published and remote.has_newer_snapshot:
-                if self.snapshot_budget.needs_probe:
-                    self._probe_link(remote, address.published)
+                if probe_bytes := self.snapshot_budget.probe_bytes:
+                    self._probe_link(remote, address.published, probe_bytes)
                 elif self._wants_snapshot(remote):
                     self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.is_reading
@@ -187,18 +189,21 @@ class WeightFetcher:
         # Workers also take snapshots at checkpoints, which only their own host needs.
         return remote.status.published_at < step and (remote.published_step >= step or remote.status.finished)
 
-    def _probe_link(self, remote: RemotePeer, snapshots_ptr: int) -> None:
+    def _probe_link(self, remote: RemotePeer, snapshots_ptr: int, nbytes: int) -> None:
         """Measure the bandwidth by reading the first bytes of one peer's snapshot."""
-        if self._source_peer is not None and self._source_peer.reachable and self._source_peer.connection.is_reading:
+        peer = self._probed_peer
+        if peer is not None and peer.reachable and not peer.ended and _SNAPSHOT in peer.downloading:
             return
-        self._source_peer = remote
-        probe = page_aligned_tensor(
-            min(PROBE_BYTES, self._spec.dimension * self._spec.dtype.itemsize), dtype=torch.uint8
-        )
-        self.register(probe)
-        start_time = time.monotonic()
+        if self._probe_buffer is None:
+            model_bytes = self._spec.dimension * self._spec.dtype.itemsize
+            self._probe_buffer = page_aligned_tensor(min(MAX_PROBE_BYTES, model_bytes), dtype=torch.uint8)
+        self.register(self._probe_buffer)
+        self._probed_peer = remote
+        remote.downloading.add(_SNAPSHOT)
+        probe, start_time = self._probe_buffer[:nbytes], time.monotonic()
 
         def on_complete() -> None:
+            remote.downloading.discard(_SNAPSHOT)
             self.snapshot_budget.record_probe(probe.nbytes, time.monotonic() - start_time)
 
         remote.connection.read(probe, snapshots_ptr, probe.nbytes, on_complete, HOST_DEVICE_INDEX)
