@@ -27,6 +27,8 @@ class HangDetector:
 
     def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: HangTimeouts) -> None:
         self._job_view = JobView.open(job)
+        self._founders = job.founders
+        self._seen_ranks: set[int] = set()
         self._files = DiagnosisFiles(job)
         self._stack_files = stacks
         self._timeouts = patience
@@ -71,9 +73,22 @@ class HangDetector:
         messages = []
         if not self.deadlock:
             messages = self._new_warnings(states, now)
-            messages += self._find_deadlock(states, now) or self._explain_stall(states)
+            messages += self._find_deadlock(states, now) or self._explain_stall(
+                [*states, *self._awaited_ranks(states, workers)]
+            )
         self._files.write_diagnosis(min(workers), HostDiagnosis(states=self._local_states, deadlock=self.deadlock))
         return messages
+
+    def _awaited_ranks(self, states: Sequence[RankState], workers: Mapping[int, int | None]) -> list[RankState]:
+        """Before the first step, return states for the ranks whose hosts are still loading the data and the model."""
+        self._seen_ranks.update(state.rank for state in states)
+        has_stepped = self._job_view.total_steps() or any(any(state.progress) for state in states)
+        if has_stepped or min(workers) >= self._founders or not any(state.host for state in states):
+            return []
+        world_size = self._founders * (len(self._local_states) // len(workers))
+        return [
+            RankState(rank=rank, activity=Activity.STARTS) for rank in range(world_size) if rank not in self._seen_ranks
+        ]
 
     def _explain_stall(self, states: Sequence[RankState]) -> list[str]:
         if self._suspected_deadlock:  # do not report a stall that is about to be reported as a deadlock

@@ -1,10 +1,14 @@
 """Supervisor messages about long computations and compilation while no steps are taken."""
 
+import os
 from types import SimpleNamespace
 
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.launch.diagnosis.hang_watch import HangDetector
+from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.pauses import StallDetector, StallEvent
-from gosgd.launch.diagnosis.rank_state import Activity, RankState
+from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, ProcessReport, RankState
 from gosgd.launch.diagnosis.stacks import SourceLocation
 
 
@@ -64,3 +68,13 @@ def test_waiting_ranks_hang_only_if_no_data_moves_or_a_rank_is_suspended(monkeyp
     assert [detect_event(seconds, seconds) for seconds in (0, 20, 40)] == [None, StallEvent.TRANSFER, None]
     assert detect_event(41, 41, Activity.SILENT) is StallEvent.HANG
     assert [detect_event(seconds, 41) for seconds in (50, 60)] == [None, StallEvent.HANG]
+
+
+def test_waiting_for_hosts_that_are_still_starting_is_no_hang(tmp_path, request):
+    directory = ShmDirectory.create(3, 3)
+    request.addfinalizer(directory.remove)
+    state = RankState(rank=0, pid=os.getpid(), host="node", time=1e12, activity=Activity.WAITS, is_still=True)
+    DiagnosisFiles(directory).write_report(ProcessReport(state=state, worker=0, group_size=1, thread=0))
+    detector = HangDetector(directory, StackFiles(tmp_path), HangTimeouts(0.0))
+    (line,) = (line for _ in range(2) for line in detector.poll({0: os.getpid()}, []))
+    assert "ranks 1-2 are starting" in line and "hang" not in line
