@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import random
-import time
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
@@ -12,11 +11,13 @@ from torch import Event, Tensor
 
 from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.chain_average import ChainAverage
 from gosgd.gossip.communication.queue.copy_backends import TRANSIT_STEPS
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.message import MessageId
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.compression.wire_format import COMPRESSED
 from gosgd.gossip.methods.base import log
@@ -352,31 +353,57 @@ class VectorGossip(PeerExchange):
             )
 
     def _leave(self, timeout_s: float) -> bool:
-        """Hand this worker's push-sum weight to a peer. Return True if no peer is left to take it."""
+        """Contribute this worker's weights and mass to the job. Return True if it now holds the final average."""
         shard = self.job.shard
         if shard is None:
-            return self._hand_over_mass(timeout_s)
+            return self._contribute(timeout_s)
         # Shard 0 decides which replica exits last, so that all shards of the final averaged model end up there.
         if shard.index == 0:
-            is_last = self._hand_over_mass(timeout_s)
+            is_last = self._contribute(timeout_s)
             shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()
             return is_last
         is_last_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
         self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
-        if bool(is_last_tensor):
-            self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
-        self._hand_over_mass(timeout_s)
+        self._contribute(timeout_s, must_be_last=bool(is_last_tensor))
         return bool(is_last_tensor)
 
+    def _contribute(self, timeout_s: float, must_be_last: bool | None = None) -> bool:
+        """Average along a chain of hosts if all workers finish together, and otherwise hand the mass to a peer."""
+        is_root = all(self.me < peer.member for peer in self.queue.expected())
+        has_finished = self.status.state == State.ACTIVE and self.status.finish == StopReason.ALL_STEPS_DONE
+        # A trace can only record merges of messages.
+        if self.job.hosts is not None and has_finished and must_be_last in (None, is_root) and not self.tracer.on:
+            is_last = ChainAverage(self.queue, self.flat, self.queue.masses, timeout_s).run(self._drain)
+            if is_last is not None:
+                self.queue.mass = sum(self.queue.masses)
+                return is_last
+        self.status.withdraw_from_chain()
+        if must_be_last:
+            self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
+        with show_progress(
+            "the last weights", self.flat.vector.nbytes, self.job.hosts is not None, self._handed_over_bytes
+        ):
+            return self._hand_over_mass(timeout_s)
+
+    def _handed_over_bytes(self) -> float:
+        blocks = self.queue.masses.count(0) - sum(len(peer.pending) for peer in self.queue.peers)
+        return self.flat.vector.nbytes * max(0, blocks) / self.transport.blocks
+
+    def _drain(self) -> bool:
+        self._maintain()
+        self.queue.finish()
+        return not any(peer.pending for peer in self.queue.expected())
+
     def _hand_over_mass(self, timeout_s: float) -> bool:
-        deadline = time.monotonic() + timeout_s
+        has_finished = self.status.finish == StopReason.ALL_STEPS_DONE
+        timeout = TransferTimeout(self.transport, timeout_s, extends=has_finished)
         last_handover_state = None
         while (is_last := leaving.leave(self.queue, self.steps)) is None:
             handover_state = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
-            if handover_state != last_handover_state and self.status.finish == StopReason.ALL_STEPS_DONE:
-                last_handover_state = handover_state  # progress extends the deadline, to allow for slow links
-                deadline = time.monotonic() + timeout_s
-            if time.monotonic() > deadline:
+            if handover_state != last_handover_state and has_finished:
+                last_handover_state = handover_state
+                timeout.restart()
+            if timeout.has_expired():
                 log.warning(
                     "worker %d: exited after waiting %.0f s for its peers to read its last messages, so its latest"
                     " updates may be missing from the consensus model",

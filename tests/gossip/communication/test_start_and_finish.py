@@ -1,0 +1,189 @@
+"""What crosses the network when a job on several hosts starts, evaluates and finishes. Workers are threads."""
+
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from support.hosts import KEY, why_no_nixl
+from support.remote_objects import PATIENCE_S, until
+from torch import nn
+from torch.distributed import HashStore
+
+import gosgd
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.queue.mass import TOTAL_MASS
+from gosgd.gossip.communication.queue.mass_audit import audit
+from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports.remote import multi_host, network_thread
+from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
+from gosgd.gossip.communication.transports.remote.nixl import Agent
+from gosgd.gossip.runtime.job import Job
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())]
+THREE_HOSTS = (0,), (1,), (2,)
+
+
+@pytest.fixture
+def downloads(monkeypatch):
+    """Returns the number of model copies that each worker has downloaded since the last call."""
+    read, sizes = Agent.read, []
+
+    def counted(agent, name, destination, address, size, device):
+        sizes.append((agent, size))
+        return read(agent, name, destination, address, size, device)
+
+    def take(workers):
+        counts = [sum(size for agent, size in sizes if agent is worker.transport._agent) for worker in workers]
+        sizes.clear()
+        return [count / workers[0].flat.vector.nbytes for count in counts]
+
+    monkeypatch.setattr(Agent, "read", counted)
+    return take
+
+
+@pytest.fixture
+def build(monkeypatch):
+    """Builds the workers of a job from the ranks of each host. They all have the same weights."""
+    monkeypatch.setenv("UCX_TLS", "tcp")
+    monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+    with contextlib.ExitStack() as stack:
+
+        def build_workers(layout, method="gosgd", **options):
+            store, count, workers = HashStore(), sum(map(len, layout)), []
+            for ranks in layout:
+                directory = ShmDirectory.create(count, count)
+                stack.callback(directory.remove)
+                for local_rank, rank in enumerate(ranks):
+                    hosts = Hosts(store, KEY, "job", layout, ranks)
+                    job = Job(rank, count, local_rank, directory, supervised=True, hosts=hosts)
+                    torch.manual_seed(0)
+                    workers.append(gosgd.build(method, nn.Linear(320, 320, bias=False), job=job, **options))
+                    stack.callback(workers[-1].abandon)
+                    workers[-1].publish_regularly(False)
+            return workers
+
+        yield build_workers
+
+
+def together(workers, call):
+    with ThreadPoolExecutor(len(workers)) as pool:
+        return [*pool.map(call, workers)]
+
+
+def start(workers):
+    deadline = time.monotonic() + PATIENCE_S
+    together(workers, lambda worker: worker.start(0, lambda: time.monotonic() > deadline))
+
+
+def randomize(workers):
+    return torch.stack([worker.flat.vector.normal_() for worker in workers])
+
+
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "p2p"])
+@pytest.mark.in_ci("gosgd")
+def test_only_hosts_with_other_weights_download_those_of_worker_0(build, downloads, method):
+    workers = build(((0,), (1, 2), (3,)), method)
+    expected = workers[0].flat.vector.clone()
+    for worker in workers[2:]:
+        worker.flat.vector[:2] = expected[:2].flip(0)
+    start(workers)
+    assert downloads(workers) == pytest.approx([0, 0, 0, 1], abs=0.02)
+    assert all(torch.equal(worker.flat.vector, expected) for worker in workers)
+
+
+def test_the_others_start_if_the_host_of_worker_0_fails_first(build, monkeypatch):
+    first, *others = workers = build(THREE_HOSTS, start_timeout_s=1e6)
+    expected = randomize(workers)[1]
+    for worker in workers:
+        worker.transport.appear()
+    until(lambda: all(worker.transport.generations() == [1, 1, 1] for worker in workers))
+    monkeypatch.setattr(first.transport._network, "_send_final_state", lambda: None)  # nobody reports a failed host
+    first.transport._network.stop()
+    monkeypatch.setattr(network_thread, "SILENCE_S", 3.0)
+    monkeypatch.setattr(multi_host, "ABSENCE_TIMEOUT_S", 3.0)
+    start(others)
+    assert all(torch.equal(worker.flat.vector, expected) for worker in others)
+
+
+@pytest.mark.parametrize("method", ["gosgd", "p2p"])
+def test_the_final_average_takes_one_copy_per_link(build, downloads, method):
+    workers = build(((0,), (1, 2), (3, 4)), method)
+    start(workers)
+    expected = randomize(workers).mean(0)
+    assert together(workers, lambda worker: worker.leave()) == [True, False, False, False, False]
+    torch.testing.assert_close(workers[0].flat.vector, expected)
+    assert downloads(workers) == pytest.approx([1, 0, 1, 0, 0], abs=0.01)
+
+
+def test_the_final_average_respects_masses_and_messages_in_flight(build):
+    workers = build(THREE_HOSTS, blocks=3, rho=0.0)
+    start(workers)
+    expected = randomize(workers).mean(0)
+    for block, worker in enumerate(workers):
+        queue = worker.queue
+        until(lambda worker=worker: worker.receive() or worker.queue.available(0))
+        assert queue.push(queue.available(0)[0], queue.masses[block] // (block + 1), 0, block)
+    assert together(workers, lambda worker: worker.leave()) == [True, False, False]
+    torch.testing.assert_close(workers[0].flat.vector, expected)
+    ledger = audit(workers[0].transport, 3)
+    assert (sum(ledger.held.values()), ledger.lost, ledger.balanced) == (TOTAL_MASS + ledger.minted, 0, True)
+
+
+@pytest.mark.parametrize("victim", range(3))
+@pytest.mark.parametrize("method", ["gosgd", "p2p"])
+@pytest.mark.in_ci("gosgd-0", "gosgd-1", "p2p-2")
+def test_a_failure_during_the_final_average_loses_only_that_worker(build, monkeypatch, method, victim):
+    workers = build(THREE_HOSTS, method)
+    start(workers)
+    survivors = [rank for rank in range(3) if rank != victim]
+    expected = randomize(workers)[survivors].mean(0)
+
+    def fail_halfway(successor):
+        if workers[victim].status.averaged_elements > len(expected) / 2:
+            raise MemoryError
+
+    def close(worker):
+        with contextlib.suppress(MemoryError), worker:
+            return worker.close()
+
+    monkeypatch.setattr(workers[victim].transport, "send_status", fail_halfway)
+    (holder,) = (worker for worker, is_last in zip(workers, together(workers, close), strict=True) if is_last)
+    torch.testing.assert_close(holder.flat.vector, expected)
+
+
+def test_the_final_consensus_error_is_estimated_from_samples(build, downloads):
+    workers = build(((0, 1), (2,)))
+    start(workers)
+    weights = randomize(workers)
+    samples = [FinalSamples(worker.transport, worker.flat, lambda: False) for worker in workers]
+    together(workers, lambda worker: worker.leave())
+    downloads(workers)
+    error, _ = samples[0].estimate_error([worker.me for worker in workers])
+    assert error == pytest.approx(float((weights - weights.mean(0)).square().sum()), rel=0.03)
+    assert sum(downloads(workers)) < 0.2
+
+
+def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, downloads):
+    here, there = workers = build(((0,), (1,)), rho=0.0)
+    start(workers)
+
+    def publish(step):
+        for worker in workers:
+            worker.publishing.publish(step, step, ())
+        until(lambda: here.transport.published_step(there.me) == step)
+
+    def evaluate(step, bytes_per_s):
+        here.publishing.budget.record_probe(bytes_per_s, 1.0)
+        here.publishing.plan_downloads(step)
+        publish(step)
+        until(lambda: here.all_published(step))
+        return here.consensus().steps
+
+    assert evaluate(10, bytes_per_s=1e9) == [10, 10]
+    publish(15)  # a checkpoint
+    assert evaluate(20, bytes_per_s=100) == [20]
+    assert here.publishing.lacks_workers()
+    assert evaluate(30, bytes_per_s=1e9) == [30, 30]
+    assert downloads(workers) == pytest.approx([2, 0], abs=0.05)
