@@ -10,9 +10,9 @@ signs s, a uniform dither u and the Hadamard matrix H:
 H makes the differences within a group Gaussian, so one period suits them all. Because its entries are integers, the
 whole periods are removed before the matmul, and TF32 is precise enough.
 
-The sender chooses P from how far the group has moved since its last message, and from the distances in the messages
-that it has received. If P is too short, the differences decode to uniform noise. The receiver detects that, keeps its
-own values for this group, and uses a longer period itself. No operation synchronizes the device.
+The sender chooses P from how far the group has moved since its last message, and from the distances in the
+messages that it has received. If P is too short, the differences decode to uniform noise. The receiver detects that,
+keeps its own values for this group, and uses a longer period itself. No operation synchronizes the device.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from gosgd.utils.compile_with_fallback import CompiledWithFallback
 _ROWS, _COLUMNS = 8, 16
 GROUP_SIZE = _ROWS * _COLUMNS
 """Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
-_RANGES = {2: 3.3, 3: 5.0, 4: 7.0}
+_RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
 _DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
 _NOISE_THRESHOLD = 0.7
 """A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
-_OUT_OF_RANGE_SPREAD = 0.5
-"""The RMS phase difference that is assumed for such a group. Its next period is longer by the factor in `_RANGES`."""
+_OUT_OF_RANGE_SPREAD = 0.35
+"""The RMS phase difference that is assumed for such a group. At 2 bits, it triples the period."""
 _IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
-_MIN_SIGNAL_TO_NOISE = 1 / 3
+_MIN_SIGNAL_TO_NOISE = 0.8
 """Below this ratio of the squared distance to the quantization noise, a group moves only part of the way."""
 _PHASE_TOLERANCE = 1e-5
 """The rounding error of a phase in float32."""
@@ -132,8 +132,8 @@ class Modulo(InPlaceCompressor):
         chunks = [self._read(chunk, vector) for chunk in self._chunks]
         wanted = self._expected_distances(self._sketch_of(chunks)).mul_(2 * _RANGES[self.bits] * math.sqrt(GROUP_SIZE))
         period_bytes.copy_((wanted.view(torch.int32) >> _PERIOD_SHIFT).sub_(_PERIOD_BIAS).clamp_(0, 255))
-        periods = _decode_periods(period_bytes)
         noise = kernels.noise(seed.fill_(kernels.generator.randrange(_SEEDS)))
+        periods = _decode_periods(period_bytes, noise)
         for chunk, groups in zip(self._chunks, chunks, strict=True):
             words = kernels.encode(groups, periods[chunk.groups], noise, self._constants)
             codes[:, chunk.groups] = words >> self._constants.byte_shifts
@@ -148,7 +148,8 @@ class Modulo(InPlaceCompressor):
     ) -> None:
         seed, period_bytes, codes = message
         kernels = self._kernels
-        periods, noise = _decode_periods(period_bytes), kernels.noise(seed)
+        noise = kernels.noise(seed)
+        periods = _decode_periods(period_bytes, noise)
         units = periods / math.sqrt(GROUP_SIZE)  # the RMS distance that shifts the phases by one turn
         expected = self._distances / units
         spreads = []
@@ -176,8 +177,10 @@ def _norms(sketch: Tensor) -> Tensor:
     return norms.float()
 
 
-def _decode_periods(period_bytes: Tensor) -> Tensor:
-    return period_bytes.int().add_(_PERIOD_BIAS).bitwise_left_shift_(_PERIOD_SHIFT).view(torch.float32)
+def _decode_periods(period_bytes: Tensor, noise: Tensor) -> Tensor:
+    """Vary the periods by up to an eighth. Otherwise, a round difference could always be a whole number of periods."""
+    periods = period_bytes.int().add_(_PERIOD_BIAS).bitwise_left_shift_(_PERIOD_SHIFT).view(torch.float32)
+    return periods.addcmul_(periods, noise[1, 0].float(), value=1 / 4)  # exact, and thus equal on all devices
 
 
 # ---- Kernels. Weights and phases have the shape [groups, rows, columns].
@@ -268,7 +271,7 @@ def _merge(
     offsets = _phases(groups, periods, noise, constants).sub_(codes, alpha=step).sub_(step / 2)
     offsets.sub_(offsets.round())
     # Quantization explains half a step. The expected excess is the Huber loss of the true difference.
-    excess = offsets.abs().sub_(step / 2 + _PHASE_TOLERANCE).relu_().mean((1, 2)).view(-1, 1)
+    excess = offsets.abs().sub_(step / 2 + _PHASE_TOLERANCE).relu_().sum(1).sum(1, keepdim=True).div_(GROUP_SIZE)
     in_range = excess <= _NOISE_THRESHOLD * (0.5 - step / 2) ** 2
     spread = (excess + 2 * step).mul_(excess).sqrt_()
     # A period that is far too long would add more noise than it removes distance. Equal weights stay unchanged.

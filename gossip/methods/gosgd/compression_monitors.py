@@ -21,10 +21,11 @@ from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.divergence import event_recorder
 
-_REPEATED_FAILURE_FRACTION = 0.5
-"""A worker asks for an exact block if this fraction of its groups is out of range twice in a row."""
-_MAX_FAILURES_IN_A_ROW = 12
-"""It also asks if any group is out of range this often, because its sender may never hear from this worker."""
+_FAILURE_SCORE = 4
+"""A group's score rises by this when it is out of range, and otherwise falls by 1. Consecutive failures would not do,
+because a single distant weight is detected in only about half of the messages."""
+_BLOCK_LIMIT, _GROUP_LIMIT = 2 * _FAILURE_SCORE, 10 * _FAILURE_SCORE
+"""A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
 _WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
 """Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""
 _ROW_LENGTH, _SAMPLED_ROWS = 64, 64
@@ -73,8 +74,8 @@ class RangeMonitor(CompressionMonitor):
         self._parameters = codec.parameters
         self._compressors = {block: modulo for block, modulo in codec.compressors.items() if isinstance(modulo, Modulo)}
         self._status = queue.status
-        self._failures_in_a_row = {
-            block: self._parameters[block].new_zeros(modulo.groups, 1, dtype=torch.uint8)
+        self._scores = {
+            block: self._parameters[block].new_zeros(modulo.groups, 1, dtype=torch.int8)
             for block, modulo in self._compressors.items()
         }
         self._groups = self._failed_groups = self._exact_blocks = 0
@@ -90,18 +91,17 @@ class RangeMonitor(CompressionMonitor):
     def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
         if not is_exact:
             failed = self._compressors[block].out_of_range
-            in_a_row = self._failures_in_a_row[block].add_(1).mul_(failed)
-            counts = [failed.count_nonzero(), (in_a_row > 1).count_nonzero(), in_a_row.max()]
+            scores = self._scores[block].add_(failed, alpha=_FAILURE_SCORE + 1).sub_(1).clamp_(0, _GROUP_LIMIT + 1)
+            counts = [failed.count_nonzero(), (failed & (scores > _BLOCK_LIMIT)).count_nonzero(), scores.max()]
             self._read_later(counts, partial(self._count, block))
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
             self._status.set_wants_exact(block, False)
-            self._failures_in_a_row[block].clamp_(max=1)
+            self._scores[block].clamp_(max=_BLOCK_LIMIT)
 
-    def _count(self, block: int, failed: int, failed_again: int, most_in_a_row: int) -> None:
+    def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
         groups = self._compressors[block].groups
-        is_stuck = failed_again >= _REPEATED_FAILURE_FRACTION * groups or most_in_a_row >= _MAX_FAILURES_IN_A_ROW
-        self._status.set_wants_exact(block, is_stuck)
+        self._status.set_wants_exact(block, failed_again >= groups / 2 or highest_score > _GROUP_LIMIT)
         self._groups += groups
         self._failed_groups += failed
         groups_before, failed_before = self._window_start

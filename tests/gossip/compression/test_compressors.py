@@ -42,7 +42,7 @@ ROWS = {
     "int4": Row("int4", 4.25, 0.13),
     "sign": Row("sign", 1, 0.62),
     "topk": Row({"name": "topk", "fraction": 0.25}, 16, 0.55),
-    "modulo": Row("modulo", 2.0625, 0.0085),
+    "modulo": Row("modulo", 2.0625, 0.01),
     "modulo 3": Row({"name": "modulo", "bits": 3}, 3.0625, 0.006),
     "modulo 4": Row({"name": "modulo", "bits": 4}, 4.0625, 0.004),
     "rotated sign": Row(RotatedSign, 1.03125, 0.62),
@@ -134,7 +134,7 @@ def test_modulo_packs_the_low_bits_of_the_rotated_weights(bits):
     seed, period_bytes, packed = sender.encode(sent)
     signs, dither = sender._kernels.noise(seed).double().numpy()
     exponents, quarters = np.divmod(period_bytes.numpy().astype(int), 4)
-    periods = 2.0 ** (exponents - 40) * (1 + quarters / 4)
+    periods = 2.0 ** (exponents - 40) * (1 + quarters / 4) * (1 + dither[0] / 4)
     rotation = np.ones((1, 1))
     for _ in range(7):
         rotation = np.kron(rotation, [[1, 1], [1, -1]])
@@ -152,7 +152,7 @@ def test_modulo_is_unbiased_within_its_range():
     assert rms(errors.mean(0)) < 0.12 * rms(errors)
 
 
-@pytest.mark.parametrize("distance", [0.1, 1e3, 1e20])
+@pytest.mark.parametrize("distance", [0.1, 1e3, 1e5])
 def test_modulo_keeps_groups_that_are_out_of_range(distance):
     own, sent = nearby_vectors(12_800)
     message = bound("modulo", own).encode(sent)

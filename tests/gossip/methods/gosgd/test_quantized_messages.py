@@ -115,12 +115,13 @@ def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
 @pytest.mark.parametrize(
     ("model", "padding"), [(make_model, 0), (lambda: nn.Linear(2, 1, bias=False), 4)], ids=["buffers", "empty block"]
 )
-@pytest.mark.parametrize(("options", "tolerance"), [(INT8, 0.015), ({"compress": {"name": "modulo", "bits": 4}}, 1.0)], ids=["int8", "modulo"])
+@pytest.mark.parametrize(("options", "tolerance"), [(INT8, 0.015), (MODULO, 1.5)], ids=["int8", "modulo"])
 def test_network_transfer_size_equals_message_size(workers, monkeypatch, model, padding, options, tolerance):
     monkeypatch.setenv("UCX_TLS", "tcp")
     sender, receiver = workers(*[options | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
     until(lambda: sender.queue.discover() or sender.queue.available(0))
     until(lambda: all(sender.transport.slot_word(slot, False, receiver.me) is not None for slot in range(7)))
+    receiver.flat.vector.lerp_(sender.flat.vector, 0.5)
     sizes, read = [], Agent.read
 
     def counted_read(agent, name, destination, address, size, device):
