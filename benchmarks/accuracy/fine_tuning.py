@@ -2,7 +2,7 @@
 
 By default a small GPT is first trained on the source code of Python's standard library. It is then fine-tuned on the
 English of Python's manual by two gossip workers with AdamW. They take turns in one process and exchange real messages.
-With one seed, every `wire_dtype` gets the same batches.
+With one seed, every format gets the same batches.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import statistics
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -29,7 +29,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import models
 from gosgd.trainers.models.gpt import GptConfig
 
-WIRE_DTYPES = ("float32", "bfloat16", "int8")
+WIRE_DTYPES = ("float32", "bfloat16", "int8", "modulo")
 _WORKERS = 2
 _CONTEXT = 32
 _PRETRAINING_RATE = 3e-3
@@ -113,12 +113,13 @@ def held_out_loss(model: nn.Module, task: Task) -> float:
 
 def fine_tune(task: Task, wire_dtype: str, rate: float, seed: int, steps: int, batch: int) -> tuple[float, Tensor]:
     """Return the held-out loss and the weights of the final model of a job with one message per step."""
+    compress = None if wire_dtype == "float32" else wire_dtype
     replicas = [copy.deepcopy(task.model) for _ in range(_WORKERS)]
     with job_directories(1, _WORKERS) as (directory,), ThreadPoolExecutor(_WORKERS) as pool:
         exchanges, local_steps = [], []
         for rank, model in enumerate(replicas):
             job = Job(rank, _WORKERS, rank, directory, supervised=True)
-            exchanges.append(gosgd.GoSGD(model, job=job, seed=seed, rho=1.0, wire_dtype=wire_dtype))
+            exchanges.append(gosgd.GoSGD(model, job=job, seed=seed, rho=1.0, compress=compress))
             local_steps.append(trainer(model, task.tokens, rate, steps, batch, seed * _WORKERS + rank))
         list(pool.map(lambda exchange: exchange.start(), exchanges))
         for _ in range(steps):
@@ -130,8 +131,10 @@ def fine_tune(task: Task, wire_dtype: str, rate: float, seed: int, steps: int, b
     return held_out_loss(replicas[last], task), exchanges[last].flat.vector
 
 
-def measure(task: Task, rates: list[float], seeds: int, steps: int, batch: int) -> dict[str, Any]:
-    """Fine-tune with every learning rate, seed and `wire_dtype`.
+def measure(
+    task: Task, rates: list[float], seeds: int, steps: int, batch: int, formats: Sequence[str] = WIRE_DTYPES[1:]
+) -> dict[str, Any]:
+    """Fine-tune with every learning rate, seed and format.
 
     The `change` of a run is the root mean square of what it has added to the weights, relative to the `step`, which is
     the root mean square of the distances between two neighbouring int8 values.
@@ -142,7 +145,7 @@ def measure(task: Task, rates: list[float], seeds: int, steps: int, batch: int) 
     runs = []
     for rate in rates:
         for seed in range(seeds):
-            for wire_dtype in WIRE_DTYPES:
+            for wire_dtype in ("float32", *formats):
                 loss, weights = fine_tune(task, wire_dtype, rate, seed, steps, batch)
                 change = float(weights.sub_(initial).square_().mean().sqrt()) / step
                 runs.append({"rate": rate, "seed": seed, "wire_dtype": wire_dtype, "loss": loss, "change": change})
@@ -157,16 +160,17 @@ def show(found: dict[str, Any]) -> None:
         return [run[key] for run in found["runs"] if (run["rate"], run["wire_dtype"]) == (rate, wire_dtype)]
 
     rows = []
+    formats = [*dict.fromkeys(run["wire_dtype"] for run in found["runs"])]
     for rate in dict.fromkeys(run["rate"] for run in found["runs"]):
         exact = column("loss", rate, "float32")
         change = statistics.fmean(column("change", rate, "float32"))
         row = [f"{rate:g}", f"{change:.2f}", f"{statistics.fmean(exact):.4f}"]
-        for wire_dtype in WIRE_DTYPES[1:]:
+        for wire_dtype in formats[1:]:
             added = [mine - theirs for mine, theirs in zip(column("loss", rate, wire_dtype), exact, strict=True)]
             row.append(f"{statistics.fmean(added):+.4f} ({min(added):+.4f} to {max(added):+.4f})")
         rows.append(row)
     print(f"\nloss before fine-tuning {found['initial_loss']:.4f}, int8 step {found['step']:.2g}")
-    print(report.table(["learning rate", "change in int8 steps", *WIRE_DTYPES], rows))
+    print(report.table(["learning rate", "change in int8 steps", *formats], rows))
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -175,6 +179,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--pretrained", metavar="NAME", help="a language model of transformers, not the small GPT")
     parser.add_argument("--pretraining-steps", type=command_line.COUNT, default=1500, help="of the small GPT")
     parser.add_argument("--rates", nargs="+", type=command_line.above_zero, default=[3e-4, 3e-5, 3e-6])
+    parser.add_argument("--formats", nargs="+", choices=WIRE_DTYPES[1:], default=WIRE_DTYPES[1:], help="beside float32")
     parser.add_argument("--seeds", type=command_line.COUNT, default=3)
     parser.add_argument("--steps", type=command_line.COUNT, default=150, help="of each worker")
     parser.add_argument("--batch", type=command_line.COUNT, default=4, help="sequences per worker and step")
@@ -183,7 +188,9 @@ def main(arguments: list[str] | None = None) -> None:
     given, found = command_line.begin(parser, arguments, **quick)
     torch.set_num_threads(1)
     model, tokens = small_gpt(given.pretraining_steps) if given.pretrained is None else pretrained(given.pretrained)
-    results = measure(task_of(model, tokens, given.held_out), given.rates, given.seeds, given.steps, given.batch)
+    results = measure(
+        task_of(model, tokens, given.held_out), given.rates, given.seeds, given.steps, given.batch, given.formats
+    )
     show(results)
     report.finish(given, found, results)
 

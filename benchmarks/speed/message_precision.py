@@ -1,7 +1,7 @@
-"""Time to write and to merge a message in each `wire_dtype`, relative to a plain copy of the weights.
+"""Time to write and to merge a message in each format, relative to a plain copy of the weights.
 
 One thread does what a worker does, block by block. Times are processor times, so other programs change them little.
-A long job compiles its kernels for `int8`, which are measured beside the uncompiled ones.
+A long job compiles its kernels for `int8` and `modulo`, which are measured beside the uncompiled ones.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_block_count, with_block
-from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES
+from gosgd.gossip.communication.transports.vector_layout import default_block_count, with_block
+from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES, GoSGDConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 COPY = "plain copy"
@@ -28,7 +28,7 @@ _MERGE_WEIGHT = 1 / 3
 
 
 class Messages:
-    """A message with every block of the weights in one `wire_dtype`, on the device of the weights.
+    """A message with every block of the weights in one format, on the device of the weights.
 
     Args:
         compiled: whether the kernels for large blocks are compiled from the start, or never.
@@ -37,10 +37,13 @@ class Messages:
     def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False) -> None:
         blocks = default_block_count(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
-        spec = VectorSpec(flat.dimension, wire_dtype=WIRE_DTYPES[wire_dtype], blocks=blocks, buffers=buffers)
+        options = GoSGDConfig(compress=None if wire_dtype == "float32" else wire_dtype)
+        spec = options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
         self.nbytes = spec.message_bytes()
         parts = [spec.part(block) for block in range(blocks)]
-        self._copier = WeightCopier(flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize)
+        self._copier = WeightCopier(
+            flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize, compression=spec.compression
+        )
         self._slots: list[Tensor] = []
         for block in range(blocks):
             word = with_block(spec.encode(block, exact=False), block)
@@ -67,9 +70,9 @@ class Messages:
 def measure(network: str, rounds: int, compiled: bool) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
-    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in WIRE_DTYPES}
+    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in (*WIRE_DTYPES, "modulo")}
     if compiled:
-        messages["int8, compiled"] = Messages(flat, "int8", compiled=True)
+        messages |= {f"{name}, compiled": Messages(flat, name, compiled=True) for name in ("int8", "modulo")}
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}
     # All writes come first, so that a merge finds its message in memory, like a receiver, and not in a cache.
     operations |= {f"write {wire_dtype}": message.write for wire_dtype, message in messages.items()}
@@ -97,7 +100,7 @@ def show(found: dict[str, Any]) -> None:
         for wire_dtype, nbytes in found["bytes"].items()
     ]
     print(f"\n{COPY} of {whole / 1e6:.0f} MB: {spread(seconds[COPY]).text(1, 1e3)} ms")
-    print(report.table(["wire_dtype", "bytes", "write over copy", "merge over copy"], rows))
+    print(report.table(["format", "bytes", "write over copy", "merge over copy"], rows))
 
 
 def main(arguments: list[str] | None = None) -> None:

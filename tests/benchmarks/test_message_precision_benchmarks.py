@@ -10,6 +10,7 @@ def test_writing_and_merging_are_timed_beside_a_plain_copy(tmp_path, capsys):
     message_precision.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
     assert 0.26 < found["bytes"]["int8"] / found["bytes"]["float32"] < 0.28
+    assert 0.064 < found["bytes"]["modulo"] / found["bytes"]["float32"] < 0.07
     assert {"plain copy", "write int8", "merge int8", "merge bfloat16"} <= found["seconds"].keys()
     assert all(len(seconds) == 2 for seconds in found["seconds"].values())
     assert "merge over copy" in capsys.readouterr().out
@@ -19,7 +20,7 @@ def test_fine_tuning_compares_the_wire_dtypes_on_the_same_batches(tmp_path, caps
     fine_tuning.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
     losses = {run["wire_dtype"]: run["loss"] for run in found["runs"]}
-    assert list(losses) == ["float32", "bfloat16", "int8"]
+    assert list(losses) == ["float32", "bfloat16", "int8", "modulo"]
     assert 0 < abs(losses["int8"] - losses["float32"]) < 0.02
     assert losses["float32"] < found["initial_loss"]
     assert "change in int8 steps" in capsys.readouterr().out
