@@ -104,7 +104,8 @@ class ScriptRecords:
         if exchange.job.workers > 1:
             self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
         consensus = exchange.consensus()
-        if consensus is not None and (exchange.kind.steps_together or not exchange.publishing.lacks_workers()):
+        lacks_workers = not exchange.kind.steps_together and exchange.publishing.lacks_workers(at_last_step=True)
+        if consensus is not None and not lacks_workers:
             summary["consensus_error"] = consensus.error
         return summary
 

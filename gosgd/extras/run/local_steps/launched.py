@@ -225,6 +225,12 @@ class LaunchedTrainings(Trainings, Listener):
                     self.save(exchange)
             self._checkpoint_due = time.monotonic() + self._options.checkpoint_every_s
 
+    def leaves(self) -> None:
+        """Publish the last weights for the summary's consensus error. Other hosts would not download them."""
+        assert self.exchange is not None
+        if self.exchange.status.started and self.exchange.job.hosts is None:
+            self.exchange.publish_without_recovery()
+
     def ends(self, last: bool) -> None:
         """Write the final consensus of a training to the run directory."""
         assert self.exchange is not None

@@ -88,6 +88,8 @@ class AttachedTraining(Training):
         if self._records is None:
             self.close()
             self._on_end()
+        else:
+            self._records.leaves()
 
     def ends(self, last: bool) -> None:
         """Give the final model to all ranks, so that their scripts go on with the same one."""

@@ -62,6 +62,29 @@ def run(folder, *options, **parts):
     return process.returncode, out, error
 
 
+APART = """
+import torch
+
+import gosgd
+
+model = torch.nn.ParameterList([torch.zeros(1)])
+with gosgd.build("gosgd", model, rho=0) as exchange:
+    exchange.start()
+    for step in range(6):
+        exchange.publish_regularly(step < 2)
+        model[0].data += exchange.me.rank
+        exchange.step()
+"""
+
+
+@pytest.mark.slow
+def test_the_summary_has_the_consensus_error_of_the_last_weights(job):
+    (job / "train.py").write_text(APART)
+    with Command(job, ["run", "--workers", "2", "--run-dir", "run", "train.py"], environment()) as process:
+        assert process.wait() == 0, process.output(1)
+    assert json.loads((job / "run/final/summary.json").read_text())["consensus_error"] == pytest.approx(2 * 3**2)
+
+
 def test_a_killed_first_worker_returns_and_all_end_with_the_saved_consensus(job):
     during = """
         if exchange.me == (0, 0) and exchange.steps == 5:
