@@ -284,11 +284,22 @@ class FlatParameters:
             self._note_unknown_changes()
         else:
             self._changes.add(elements.indices(self.dimension)[:2])
+        self._undo_buffer_overflow(*(elements or slice(None)).indices(self.dimension)[:2])
         for mirror in self._mirrors:
             start = (mirror.part.data_ptr() - self.vector.data_ptr()) // self.vector.element_size()
             if elements is None or (start < elements.stop and elements.start < start + mirror.part.numel()):
                 mirror.tensor.data.copy_(mirror.part)
         self._version = self.vector._version
+
+    def _undo_buffer_overflow(self, start: int, stop: int) -> None:
+        """Restore buffer values whose sum over the workers has overflowed, such as a mask of `finfo(dtype).min`."""
+        offset = self.parameter_size
+        for values, last_finite in self._buffers_and_last_finite:
+            if start < offset + len(values) and offset < stop:
+                span = slice(max(0, start - offset), stop - offset)
+                written = values[span]
+                torch.where(written.isfinite(), written, last_finite[span], out=written)
+            offset += len(values)
 
     def _note_unknown_changes(self) -> None:
         """Mark the whole vector as modified if it was written without a call to `write_back`."""
