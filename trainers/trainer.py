@@ -281,7 +281,12 @@ class Worker:
         if isinstance(self.job.clock, AsynchronousClock) and 0 < eval_every < self.local.steps:
             eval_steps = range(eval_every, self.local.steps, eval_every)
             self._simultaneous_evaluation = SimultaneousEvaluation(
-                self.job.clock, exchange, self._evaluation, self._sent_bytes, eval_steps
+                self.job.clock,
+                exchange,
+                self._evaluation,
+                self._sent_bytes,
+                eval_steps,
+                self._write_metrics_during_step,
             )
         self._start_time = time.monotonic()
         self._last_log_time = self._start_time
@@ -402,6 +407,14 @@ class Worker:
         num_samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
         metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
+        self._write_line(step, metrics | local_metrics)
+        self._last_log_time = now
+
+    def _write_metrics_during_step(self, local_metrics: dict[str, Any]) -> None:
+        """Log an evaluation of the last completed step. The training averages already include the current one."""
+        self._write_line(self.exchange.steps, {"seconds": 0.0} | local_metrics)
+
+    def _write_line(self, step: int, metrics: dict[str, Any]) -> None:
         metrics["job_step"] = self._global_step
         metrics["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
         metrics["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
@@ -425,8 +438,7 @@ class Worker:
             )
         if self._checkpoints.files.failures:
             metrics["checkpoints_failed"] = self._checkpoints.files.failures
-        self._metrics_writer.write(step, metrics | local_metrics | self._simulation.worker_time_metrics())
-        self._last_log_time = now
+        self._metrics_writer.write(step, metrics | self._simulation.worker_time_metrics())
 
     def _leave(self, job_start_time: float) -> None:
         """Take part in the final weight averaging and leave the job. The last worker to leave saves the final model."""

@@ -62,7 +62,9 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
     weighted_values = defaultdict(list)
     last_lines: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
-        for previous, line in itertools.pairwise([{"step": 0}, *_without_repeated_steps(lines)]):
+        # A line without a throughput has only an evaluation, and does not end the averages.
+        training_lines = [line for line in lines if key in line or "samples_per_second" in line]
+        for previous, line in itertools.pairwise([{"step": 0}, *_without_repeated_steps(training_lines)]):
             if key in line:
                 interval = -(-global_step(line) // log_every)
                 num_steps = line.get("averaged_steps") or min(log_every, max(1, line["step"] - previous["step"]))

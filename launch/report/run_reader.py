@@ -321,9 +321,10 @@ def _apply_simulated_time(run: RunData) -> None:
     for event in run.events:
         event[SIMULATED_TIME_KEY] = float(np.interp(event["time"], times, simulated_times))
     for lines in (run.evaluations, *run.workers.values()):
-        next_position = math.inf, math.inf, True
+        next_position = math.inf, math.inf, True, math.inf
         for index in reversed(range(len(lines))):
-            position = lines[index][SIMULATED_TIME_KEY], lines[index]["step"], "eval_final" in lines[index]
+            line = lines[index]
+            position = line[SIMULATED_TIME_KEY], line["step"], "eval_final" in line, line.get("eval_step", 0)
             if position < next_position:
                 next_position = position
             else:

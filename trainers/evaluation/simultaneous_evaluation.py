@@ -7,8 +7,10 @@ which comes last, evaluates their average. A straggler therefore delays neither 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
+
+from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
@@ -30,7 +32,11 @@ def _keeping_changed_ranges(flat: FlatParameters) -> Iterator[None]:
 
 
 class SimultaneousEvaluation:
-    """One worker's part in the evaluations at the global steps `eval_steps`."""
+    """One worker's part in the evaluations at the global steps `eval_steps`.
+
+    Args:
+        log_during_step: logs the local model's metrics under the last completed step, while the next is in progress.
+    """
 
     def __init__(
         self,
@@ -39,18 +45,20 @@ class SimultaneousEvaluation:
         evaluation: ConsensusEvaluation,
         sent_bytes: SentBytesCounter,
         eval_steps: range,
+        log_during_step: Callable[[dict[str, Any]], None],
     ) -> None:
         self._clock = clock
         self._exchange = exchange
         self._evaluation = evaluation
         self._sent_bytes = sent_bytes
         self._eval_steps = eval_steps
+        self._log_during_step = log_during_step
         self._last_eval_step = self._latest_due_step(exchange.job_step)
         # A process computes its step ahead of simulated time, so its model may already hold future weights.
         self._weights_before_step = exchange.flat.vector.clone()
+        self._local_tensors_before_step: dict[str, Tensor] = {}
         self._steps_before_step = -1
         self._local_record: dict[str, Any] = {}
-        self._steps_of_local_record = -1
         clock.on_interrupt = self._take_part
 
     def _latest_due_step(self, job_step: int) -> int:
@@ -61,10 +69,26 @@ class SimultaneousEvaluation:
 
     def before_step(self) -> None:
         self._weights_before_step.copy_(self._exchange.flat.vector)
+        self._local_tensors_before_step = self._copy_local_tensors()
         self._steps_before_step = self._exchange.steps
 
+    def _copy_local_tensors(self) -> dict[str, Tensor]:
+        return {name: tensor.detach().clone() for name, tensor in self._exchange.flat.local_tensors().items()}
+
+    def _load_local_tensors(self, values: dict[str, Tensor]) -> None:
+        for name, tensor in self._exchange.flat.local_tensors().items():
+            tensor.data.copy_(values[name])
+
+    @contextlib.contextmanager
+    def _model_before_step(self) -> Iterator[None]:
+        future_values = self._copy_local_tensors()
+        self._load_local_tensors(self._local_tensors_before_step)
+        with self._exchange.flat.replaced(self._weights_before_step):
+            yield
+        self._load_local_tensors(future_values)
+
     def after_step(self, job_step: int) -> dict[str, Any]:
-        """Run an evaluation if one is due. Return the local model's metrics, if it was evaluated during this step."""
+        """Run an evaluation if one is due. Return the local model's metrics, if it was evaluated after its update."""
         step = self._latest_due_step(job_step)
         if step > self._last_eval_step and step in self._eval_steps:
             self._clock.interrupt_all()
@@ -75,19 +99,19 @@ class SimultaneousEvaluation:
         exchange = self._exchange
         self._last_eval_step = step = self._latest_due_step(exchange.job_step)
         is_computing = exchange.steps == self._steps_before_step
-        current_weights = (
-            exchange.flat.replaced(self._weights_before_step) if is_computing else contextlib.nullcontext()
-        )
+        current_weights = self._model_before_step() if is_computing else contextlib.nullcontext()
         with _keeping_changed_ranges(exchange.flat), current_weights:
             self._sent_bytes.share()
             exchange.publish_without_recovery()
             self._evaluate_local_model(step)
+            if is_computing and self._local_record:
+                self._log_during_step(self._local_record)
+                self._local_record = {}
             if exchange.evaluates():
                 self._evaluation.evaluate_published(step)
 
     def _evaluate_local_model(self, step: int) -> None:
-        if self._local_record and self._steps_of_local_record == self._exchange.steps:
-            self._local_record["eval_step"] = step  # the weights of a straggler have not changed
+        if self._local_record:
+            self._local_record["eval_step"] = step  # this worker still waits for the same exchange
         elif record := self._evaluation.evaluate_local_model(step, is_final=False):
             self._local_record = record | {"eval_simulated_seconds": self._clock.now()}
-            self._steps_of_local_record = self._exchange.steps
