@@ -153,6 +153,8 @@ class AsyncDiLoCo(PeerExchange):
             return
         self._base.exchange(self.job.clock.now())
         state = self.status.state
+        if state == State.JOINING:  # otherwise, the updates of peers with faster links would crowd out the download
+            self._period_controller.share_transfer_time()
         if state == State.ACTIVE and not self.delivery.complete:
             log.warning(
                 "worker %d: missed updates that are no longer buffered; fetching the current global weights from a"

@@ -101,6 +101,12 @@ class PeriodController:
         """
         return self._pause_steps >= 1
 
+    def share_transfer_time(self) -> None:
+        """Tell the peers how long one update from each of them takes to arrive here."""
+        peers = [peer for peer in self._channels.reachable() if not peer.status.finished]
+        bytes_per_period = self._bytes_per_period + self._delivery.overhead_bytes()
+        self._channels.status.set_link_interval_s(seconds_per_byte(peers) * bytes_per_period)
+
     def after_step(self, now: float, shortest_period: int) -> None:
         """Time a step, and retune the sync period and bit width. An automatic period is at least `shortest_period`."""
         previous_time, self._last_step_time = self._last_step_time, now
@@ -111,8 +117,7 @@ class PeriodController:
         channels = self._channels
         channels.status.set_step_s(step_s)
         peers = [peer for peer in channels.reachable() if not peer.status.finished]
-        bytes_per_period = self._bytes_per_period + self._delivery.overhead_bytes()
-        channels.status.set_link_interval_s(seconds_per_byte(peers) * bytes_per_period)
+        self.share_transfer_time()
         transfer_s = max(status.link_interval_s for status in (channels.status, *(peer.status for peer in peers)))
         if not transfer_s and any(map(self._is_remote, peers)):
             self._unmeasured_steps += 1

@@ -51,16 +51,19 @@ class SharedBase:
     def _delivery_limits(self, transport: Transport) -> DeliveryLimits:
         base, num_blocks, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
         packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
+        log_bytes = max(
+            base.nbytes // num_blocks,
+            min(_SMALL_MODEL_LOG_BYTES // num_blocks, _SMALL_MODEL_LOG_PACKETS * packet_bytes),
+        )
+        # A joining worker requests enough to fill all in-flight buffers. But about as many bytes of updates pile up
+        # during the download, and if they overflowed the peers' logs, it would have to start again.
+        requested_bytes = min(transport.blocks * slot_bytes, num_blocks * log_bytes // 8)
         return DeliveryLimits(
             blocks=num_blocks,
             slot_bytes=slot_bytes,
             timed_bytes=min(packet_bytes, slot_bytes),
-            log_bytes=max(
-                base.nbytes // num_blocks,
-                min(_SMALL_MODEL_LOG_BYTES // num_blocks, _SMALL_MODEL_LOG_PACKETS * packet_bytes),
-            ),
-            requests=1
-            + transport.blocks * slot_bytes * num_blocks // base.nbytes,  # enough to fill all in-flight buffers
+            log_bytes=log_bytes,
+            requests=1 + requested_bytes * num_blocks // base.nbytes,
         )
 
     def _write_back_block(self, block: int) -> None:

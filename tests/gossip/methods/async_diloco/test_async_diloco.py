@@ -137,21 +137,33 @@ def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
 
 
 @pytest.mark.slow
-def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch):
-    # Both buffers get the proportions of a large model. A small model's slots would overflow a large model's log.
+@pytest.mark.parametrize(("copy_s", "peers_are_fast"), [(40, False), (120, True)], ids=["all_links", "own_link"])
+def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch, copy_s, peers_are_fast):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
-    monkeypatch.setattr("gosgd.gossip.methods.async_diloco.options._SMALL_SLOT_BYTES", 0)
-    size = 8 * SIZE
+    if peers_are_fast:  # the slots of a large model
+        monkeypatch.setattr("gosgd.gossip.methods.async_diloco.options._SMALL_SLOT_BYTES", 0)
+    size = 4 * SIZE
+    has_joined = threading.Event()
 
     def train(job):
-        exchange = started(job, size, joins_after=30)
-        waited_s = job.clock.now() - 30
-        drift(exchange, 0 if job.rank == 3 else 140)
+        exchange = started(job, size, joins_after=10)
+        waited_s = job.clock.now() - 10
+        if job.rank == 3:
+            drift(exchange, 20)
+            has_joined.set()
+        while not has_joined.is_set():
+            if exchange.steps < 3.5 * copy_s:
+                drift(exchange, 1)
+            else:  # a pause in training lets any worker join, so that a failing test ends
+                pass_time(exchange)
+                exchange.answer()
         exchange.abandon()
-        return waited_s
+        return waited_s, exchange.delivery.bases_received
 
-    waited_s = run_workers(3, train, joining=1, bandwidth=bandwidth(0.025 * 4 * size))[3]
-    assert 40 < waited_s < 100, "one copy takes 40 s alone, and about twice as long beside the updates"
+    link = bandwidth(4 * size / copy_s)
+    waited_s, downloads = run_workers(3, train, joining=1, bandwidth=[None if peers_are_fast else link] * 3 + [link])[3]
+    assert copy_s < waited_s < 2.5 * copy_s, "a copy takes about twice as long beside the updates"
+    assert downloads == 1
 
 
 @pytest.mark.slow
