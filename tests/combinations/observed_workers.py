@@ -33,7 +33,7 @@ def read_states(rank):
         return pickle.load(file)
 
 
-def _spy(owner, name, before=None, after=None):
+def spy(owner, name, before=None, after=None):
     original = getattr(owner, name)
 
     def call(*arguments, **options):
@@ -53,22 +53,22 @@ class Observer:
         self.sent_bytes = 0
         self.states = []
         self.note("start")
-        _spy(MailboxWriter, "announce", before=self.count_message)
-        _spy(CentralClient, "_move", after=self.count_request)
-        _spy(worker, "_train", before=self.watch_collectives, after=self.end_training)
+        spy(MailboxWriter, "announce", before=self.count_message)
+        spy(CentralClient, "_move", after=self.count_request)
+        spy(worker, "_train", before=self.watch_collectives, after=self.end_training)
         if isinstance(exchange, gosgd.GoSGD | PeerToPeer):
-            _spy(exchange, "answer", after=self.note_late_bytes)
-        _spy(exchange, "count_step", after=lambda: self.note("before"))
-        _spy(exchange, "step", after=self.end_step)
+            spy(exchange, "answer", after=self.note_late_bytes)
+        spy(exchange, "count_step", after=lambda: self.note("before"))
+        spy(exchange, "step", after=self.end_step)
         if not exchange.job.clock.simulated:  # an evaluating worker merges messages between its steps
-            _spy(exchange, "publish", before=lambda: self.note("between"))
+            spy(exchange, "publish", before=lambda: self.note("between"))
 
     def watch_collectives(self):
         if self.exchange.kind.divides_batches:
-            _spy(QuorumGroup, "begin_sum", before=lambda group, tensor, *_: self.count_all_reduce(tensor))
+            spy(QuorumGroup, "begin_sum", before=lambda group, tensor, *_: self.count_all_reduce(tensor))
         elif not self.exchange.options.averages_gradients:
-            _spy(dist, "all_reduce", before=self.count_all_reduce)
-            _spy(dist, "batch_isend_irecv", before=self.count_sends)
+            spy(dist, "all_reduce", before=self.count_all_reduce)
+            spy(dist, "batch_isend_irecv", before=self.count_sends)
 
     def add_all_reduce(self, nbytes):
         workers = self.exchange.job.workers
@@ -130,6 +130,6 @@ def _kill_once(worker):
 def install():
     """Apply $OBSERVED and $KILLED_STEP to the workers, which are forks of this process."""
     if "OBSERVED" in os.environ:
-        _spy(Worker, "work", before=Observer)
+        spy(Worker, "work", before=Observer)
     if "KILLED_STEP" in os.environ:
-        _spy(Worker, "_step", before=_kill_once)
+        spy(Worker, "_step", before=_kill_once)

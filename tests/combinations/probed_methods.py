@@ -1,0 +1,109 @@
+"""Every method, rule and compressor, with what its mathematics predicts for the model in probe.py."""
+
+from collections.abc import Callable
+from statistics import fmean
+from typing import NamedTuple
+
+from probe import LR
+
+
+class Variant(NamedTuple):
+    """An `exchange` section, and the expected results as functions of the number of workers.
+
+    Attributes:
+        gain: how far the consensus moves per mean update of the workers. None if that depends on the timing.
+        limit: the weights at which the workers meet, as a multiple of their initial mean. None if it is not preserved.
+        tolerance: relative error of both.
+        spread: the workers' remaining distance from their mean, which is about 1 at the start.
+        noise: without a `limit`, how far outside the range of their initial weights the workers may meet.
+        adopts: whether to unfreeze a tensor during training.
+    """
+
+    exchange: dict
+    gain: Callable[[int], float] | None = lambda workers: 1
+    limit: Callable[[int], float] | None = lambda workers: 1
+    tolerance: float = 0.01
+    spread: float = 0.02
+    noise: float = 1e-5
+    adopts: bool = False
+
+    def scaled(self, factor):
+        return self._replace(gain=factor, limit=factor)
+
+
+def method(name, **options):
+    return Variant({"method": name, **options})
+
+
+def gossip(rho=1, **options):
+    """The learning rate compensation is an estimate, which ignores deviations below 2%."""
+    return method("gosgd", rho=rho, **options)._replace(tolerance=0.05)
+
+
+def rule(name, schedule="complete", tau=1, **options):
+    return method("matrix", schedule=schedule, tau=tau, rule={"name": name, **options})
+
+
+def diloco(**options):
+    variant = rule("gosgd:DiLoCo", tau=2, outer_lr=0.7, outer_momentum=0.5, **options)
+    return variant.scaled(lambda workers: 0.7 / (1 - 0.5))
+
+
+def share_beside_center(workers):
+    return workers / (workers + 1)
+
+
+def relay_gain(workers):
+    """A model reaches a worker at distance d with a delay of d - 1 steps."""
+    return 1 / (1 + fmean(max(0, abs(one - other) - 1) for one in range(workers) for other in range(workers)))
+
+
+def without_invariant_mean(variant):
+    return variant._replace(gain=None, limit=None)
+
+
+VARIANTS = {
+    "none": method("none"),
+    "fully_sync": method("fully_sync"),
+    "balanced_sync": method("balanced_sync"),
+    "persyn": method("persyn", tau=3),
+    "streamed_persyn": method("persyn", tau=3, blocks=3, overlap_steps=2),
+    "ring": method("matrix", schedule="ring"),
+    "streamed_matrix": method("matrix", schedule="one_peer_exponential", tau=2, blocks=2, overlap_steps=2),
+    "push_sum": method("matrix", schedule="tiny_components:column_stochastic"),
+    "easgd": method("easgd", tau=1).scaled(share_beside_center),
+    "async_easgd": method("easgd", tau=1, mode="async").scaled(share_beside_center),
+    "downpour": method("downpour", n_push=2, n_fetch=2).scaled(lambda workers: workers),
+    "async_diloco": method("async_diloco", period=3),
+    "gosgd": gossip(rho=0.5),
+    "gosgd_adopting": gossip()._replace(adopts=True),
+    "gosgd_streamed": gossip(blocks=3),
+    "gosgd_uniform": gossip(peers="uniform"),
+    "gosgd_adaptive": gossip(rho=0.5, peers="adaptive"),
+    "gosgd_auto": gossip(rho="auto", max_bandwidth=1000),
+    **{f"wire_{name}": gossip(wire_dtype=name) for name in ("float16", "bfloat16", "int8")},
+    **{f"compress_{name}": gossip(compress=name) for name in ("float16", "bfloat16", "int8")},
+    # After a jump, groups are out of range until the period has grown, and receive mass without weights. This shifts
+    # the mean at the start, and costs a few steps when the gradient sets in. The noise is relative to the distance.
+    "compress_modulo": gossip(compress="modulo")._replace(limit=None, noise=0.7, tolerance=0.15),
+    "ad_psgd": method("p2p", rule="gosgd:AdPsgd", tau=2),
+    "ad_psgd_ring": method("p2p", schedule="ring"),
+    "ad_psgd_directed": method("p2p", schedule="probe:directed_ring"),
+    "tracking": rule("gosgd:GradientTracking", "ring"),
+    "choco_sign": rule("gosgd:ChocoSign")._replace(spread=0.1),  # signs correct the largest entries slowly
+    "choco_top_k": rule("gosgd:ChocoTopK", fraction=0.5, gamma=0.5),
+    # The proximal term shrinks the distance from the last average by LR * mu in each of the two steps of a round.
+    "fedprox": rule("gosgd:FedProx", tau=2, mu=8)._replace(
+        gain=lambda _: 1 - 4 * LR, limit=lambda _: (1 - 8 * LR) ** 2
+    ),
+    "scaffold": rule("gosgd:Scaffold", tau=2),
+    "diloco": diloco(),
+    "diloco_8_bits": diloco(bits=8)._replace(tolerance=0.02),
+    "diloco_4_bits": diloco(bits=4)._replace(tolerance=0.2),  # without error feedback
+    "pairs": method("p2p", rule="my_pairs:Pairs", tau=2),
+    "a2cid2": method("p2p", rule="peer_rules:A2CiD2", schedule="ring"),
+    "gossip_learning": without_invariant_mean(method("p2p", rule="peer_rules:GossipLearning")),
+    "staleness_aware": without_invariant_mean(gossip(rule="custom_rules:StalenessAware")),
+    "median": rule("custom_rules:Median")._replace(limit=None),
+    "relay_sum": rule("relay_sum:RelaySum", "relay_sum:chain")._replace(gain=relay_gain, limit=None),
+}
