@@ -34,14 +34,14 @@ from gosgd.utils.compile_with_fallback import CompiledWithFallback
 _ROWS, _COLUMNS = 8, 16
 GROUP_SIZE = _ROWS * _COLUMNS
 """Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
-_RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
+_RANGES = {2: 3.4, 3: 5.0, 4: 7.0}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
 _DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
 _NOISE_THRESHOLD = 0.7
 """A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
 _OUT_OF_RANGE_SPREAD = 0.35
-"""The RMS phase difference that is assumed for such a group. At 2 bits, it triples the period."""
+"""The RMS phase difference that is assumed for such a group. It more than doubles the next period."""
 _IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
 _MIN_SIGNAL_TO_NOISE = 0.8
@@ -70,6 +70,7 @@ class Modulo(InPlaceCompressor):
 
     Attributes:
         groups: the number of groups.
+        widening: multiplies the periods of the next messages.
         out_of_range: which groups the last merge had to skip, shape [groups, 1].
     """
 
@@ -79,6 +80,7 @@ class Modulo(InPlaceCompressor):
         if type(bits) is not int or bits not in _RANGES:
             raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
         self.bits = bits
+        self.widening = 1.0
 
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
         groups = sum(group_counts(placement.tensor_sizes, GROUP_SIZE))
@@ -96,7 +98,7 @@ class Modulo(InPlaceCompressor):
         self._chunks = [*split_into_chunks(placement.tensor_sizes, GROUP_SIZE, chunk_groups)]
         counts = group_counts(placement.tensor_sizes, GROUP_SIZE)
         self.groups = sum(counts)
-        self._groups_per_tensor = torch.tensor(counts, device=vector.device)
+        self._tensor_ends = torch.tensor(counts, device=vector.device).cumsum(0)
         self._sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
         self._distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
         # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
@@ -117,9 +119,9 @@ class Modulo(InPlaceCompressor):
         moved = _norms(sketch - self._sketch).nan_to_num_(0.0, 0.0)
         self._sketch = sketch
         # The receiver may have trained the rows of an embedding that were idle here.
-        tensor = torch.repeat_interleave(self._groups_per_tensor, output_size=self.groups)
+        tensor = torch.bucketize(torch.arange(self.groups, device=moved.device), self._tensor_ends, right=True)
         flat = moved.view(-1)
-        zeros = flat.new_zeros(len(self._groups_per_tensor))
+        zeros = flat.new_zeros(len(self._tensor_ends))
         typical = (zeros.index_add(0, tensor, flat * flat) / zeros.index_add(0, tensor, flat)).nan_to_num_(0.0)
         if_idle = typical.mul_(_IDLE_MARGIN).index_select(0, tensor).view(-1, 1)
         if_idle.mul_(moved <= _IDLE_MOVEMENT * self._distances)
@@ -130,7 +132,8 @@ class Modulo(InPlaceCompressor):
         seed, period_bytes, codes = message
         kernels = self._kernels
         chunks = [self._read(chunk, vector) for chunk in self._chunks]
-        wanted = self._expected_distances(self._sketch_of(chunks)).mul_(2 * _RANGES[self.bits] * math.sqrt(GROUP_SIZE))
+        factor = 2 * _RANGES[self.bits] * self.widening * math.sqrt(GROUP_SIZE)
+        wanted = self._expected_distances(self._sketch_of(chunks)).mul_(factor)
         period_bytes.copy_((wanted.view(torch.int32) >> _PERIOD_SHIFT).sub_(_PERIOD_BIAS).clamp_(0, 255))
         noise = kernels.noise(seed.fill_(kernels.generator.randrange(_SEEDS)))
         periods = _decode_periods(period_bytes, noise)

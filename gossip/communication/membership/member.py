@@ -37,6 +37,15 @@ class State(IntEnum):
     """The worker has left the job."""
 
 
+class RangeRequest(IntEnum):
+    """What a worker asks of its peers if their `modulo` messages for a block have been out of range."""
+
+    NONE = 0
+    DOUBLE = 1
+    QUADRUPLE = 2
+    EXACT = 3
+
+
 class StopReason(IntEnum):
     """The reason why a worker has stopped training."""
 

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.membership.control_block import (
     UINT64_MASK,
     ControlBlock,
 )
-from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason
+from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, RangeRequest, State, StopReason
 
 _NS_PER_SECOND = 1e9
 _JOINING_STATE = int(State.JOINING)
@@ -252,8 +252,10 @@ class WorkerStatus:
         return self._control_block[control_block.MESSAGE_NS] / _NS_PER_SECOND
 
     def wants_exact(self, block: int) -> bool:
-        """Return whether the worker is too far from its peers to decode their compressed messages for a block."""
-        return bool(self._control_block[control_block.WANTS_EXACT] >> block & 1)
+        return self.range_request(block) == RangeRequest.EXACT
+
+    def range_request(self, block: int) -> RangeRequest:
+        return RangeRequest(self._control_block[control_block.RANGE_REQUESTS] >> 2 * block & 3)
 
     @property
     def link_interval_s(self) -> float:
@@ -500,9 +502,8 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.PLANNED_PUSHES] += round(in_job * control_block.PUSH_SCALE)
         self._control_block[control_block.PLANNED_HOST_PUSHES] += round(in_host * control_block.PUSH_SCALE)
 
-    def set_wants_exact(self, block: int, wanted: bool) -> None:
-        if wanted != self.wants_exact(block):
-            self._control_block[control_block.WANTS_EXACT] ^= 1 << block
+    def set_range_request(self, block: int, request: RangeRequest) -> None:
+        self._control_block[control_block.RANGE_REQUESTS] ^= (request ^ self.range_request(block)) << 2 * block
 
     def set_link_interval_s(self, seconds: float) -> None:
         self._control_block[control_block.LINK_INTERVAL_NS] = round(seconds * _NS_PER_SECOND)

@@ -13,6 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.compression.base import RoundingCompressor
 from gosgd.gossip.compression.modulo import Modulo
@@ -21,10 +22,12 @@ from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.divergence import event_recorder
 
+_WIDENING_FRACTION = 0.15
+"""A worker asks for a wider range if more than this fraction of a message was out of range."""
 _FAILURE_SCORE = 4
 """A group's score rises by this when it is out of range, and otherwise falls by 1. Consecutive failures would not do,
 because a single distant weight is detected in only about half of the messages."""
-_BLOCK_LIMIT, _GROUP_LIMIT = 2 * _FAILURE_SCORE, 10 * _FAILURE_SCORE
+_BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 10 * _FAILURE_SCORE
 """A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
 _WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
 """Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""
@@ -43,6 +46,9 @@ class CompressionMonitor:
 
     def weights_replaced(self, block: int) -> None:
         """Note that a block was initialized, loaded or copied from a peer."""
+
+    def before_write(self, block: int, receiver: WorkerId) -> None:
+        """Note who gets the next message."""
 
     def before_merge(self, block: int) -> None:
         """Note that a message is about to change a block."""
@@ -63,10 +69,10 @@ class CompressionMonitor:
 
 
 class RangeMonitor(CompressionMonitor):
-    """Counts the groups that `modulo` could not decode, and asks for exact blocks if longer periods do not help.
+    """Counts the groups that `modulo` could not decode, and asks the peers for a wider range, or for exact blocks.
 
-    A worker that has fallen behind can only lengthen the periods of its own messages. Without exact blocks, it would
-    pull all others back to its stale weights, and not move itself.
+    A worker that has drifted away cannot decode the very messages that would bring it back. Without these requests, it
+    would only pull the others towards its own weights. Exact blocks are the last resort, because they fill a slow link.
     """
 
     def __init__(self, codec: WeightCodec, queue: MessageQueue) -> None:
@@ -74,6 +80,7 @@ class RangeMonitor(CompressionMonitor):
         self._parameters = codec.parameters
         self._compressors = {block: modulo for block, modulo in codec.compressors.items() if isinstance(modulo, Modulo)}
         self._status = queue.status
+        self._status_of = queue.transport.status_of
         self._scores = {
             block: self._parameters[block].new_zeros(modulo.groups, 1, dtype=torch.int8)
             for block, modulo in self._compressors.items()
@@ -88,6 +95,10 @@ class RangeMonitor(CompressionMonitor):
         if block in self._compressors:
             self._compressors[block].reset(self._parameters[block])
 
+    def before_write(self, block: int, receiver: WorkerId) -> None:
+        if block in self._compressors:
+            self._compressors[block].widening = 2 ** self._status_of(receiver).range_request(block)
+
     def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
         if not is_exact:
             failed = self._compressors[block].out_of_range
@@ -96,12 +107,19 @@ class RangeMonitor(CompressionMonitor):
             self._read_later(counts, partial(self._count, block))
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
-            self._status.set_wants_exact(block, False)
+            self._status.set_range_request(block, RangeRequest.QUADRUPLE)
             self._scores[block].clamp_(max=_BLOCK_LIMIT)
 
     def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
         groups = self._compressors[block].groups
-        self._status.set_wants_exact(block, failed_again >= groups / 2 or highest_score > _GROUP_LIMIT)
+        request = self._status.range_request(block)
+        if failed_again >= groups / 2 or highest_score > _GROUP_LIMIT:
+            request = RangeRequest.EXACT
+        elif failed > _WIDENING_FRACTION * groups:
+            request = RangeRequest.QUADRUPLE if request else RangeRequest.DOUBLE
+        elif request:
+            request = RangeRequest(request - 1)
+        self._status.set_range_request(block, request)
         self._groups += groups
         self._failed_groups += failed
         groups_before, failed_before = self._window_start

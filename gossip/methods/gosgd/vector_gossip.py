@@ -256,6 +256,7 @@ class VectorGossip(PeerExchange):
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block = message_id.block
         event = None
+        self._compression_monitor.before_write(block, message_id.receiver)
         if slot is not None and self._copier.can_measure_magnitude:
             self._newest_copies[block] = _BlockCopy(self._copier.write_and_measure(slot, block), slot.nbytes)
         elif slot is not None:

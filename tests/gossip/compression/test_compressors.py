@@ -42,9 +42,9 @@ ROWS = {
     "int4": Row("int4", 4.25, 0.13),
     "sign": Row("sign", 1, 0.62),
     "topk": Row({"name": "topk", "fraction": 0.25}, 16, 0.55),
-    "modulo": Row("modulo", 2.0625, 0.01),
-    "modulo 3": Row({"name": "modulo", "bits": 3}, 3.0625, 0.006),
-    "modulo 4": Row({"name": "modulo", "bits": 4}, 4.0625, 0.004),
+    "modulo": Row("modulo", 2.0625, 0.009),
+    "modulo 3": Row({"name": "modulo", "bits": 3}, 3.0625, 0.007),
+    "modulo 4": Row({"name": "modulo", "bits": 4}, 4.0625, 0.005),
     "rotated sign": Row(RotatedSign, 1.03125, 0.62),
 }
 each_row = pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
@@ -150,6 +150,14 @@ def test_modulo_is_unbiased_within_its_range():
     sender.load_state_dict({"distances": torch.full((8, 1), 0.015)})
     errors = torch.stack([receiver.decode(sender.encode(sent), own) - sent for _ in range(100)])
     assert rms(errors.mean(0)) < 0.12 * rms(errors)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_modulo_keeps_under_a_tenth_of_a_model_copy(dtype):
+    own, sent = nearby_vectors(128_000, dtype)
+    compressor = bound("modulo", own)
+    compressor.decode(compressor.encode(sent), own)
+    assert sum(value.nbytes for value in vars(compressor).values() if torch.is_tensor(value)) < 0.1 * own.nbytes
 
 
 @pytest.mark.parametrize("distance", [0.1, 1e3, 1e5])

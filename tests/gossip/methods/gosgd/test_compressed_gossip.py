@@ -8,6 +8,7 @@ from support.gossip_in_process import gossip_workers, make_model, push
 from torch import nn
 
 import gosgd
+from gosgd.gossip.communication.membership.member import RangeRequest
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd import receiving
 from gosgd.utils.errors import UserError
@@ -127,7 +128,7 @@ def test_a_suspended_worker_catches_up_without_undoing_the_training(peers):
         if team[0].options.compress:
             assert team[0].stats()["out_of_range_groups"] > 0
             assert team[0].stats()["exact_blocks"] > 0
-            assert not any(worker.status.wants_exact(0) for worker in team)
+            assert not any(worker.status.range_request(0) == RangeRequest.EXACT for worker in team)
 
     (moved, apart), (exact, exact_apart) = with_and_without(scenario, tensors(2048), peers=peers, patience=2)
     # Lossless gossip gives the stale weights their full share. Without them, the consensus would be a third further.
@@ -189,7 +190,7 @@ def test_persistent_failures_are_warned_about_once(workers, caplog):
 
 def test_exact_blocks_count_towards_max_bandwidth(workers):
     sender, receiver = workers(*[MODULO | {"max_bandwidth": 1e-3}] * 2, model=tensors(1024))
-    receiver.queue.status.set_wants_exact(0, True)
+    receiver.queue.status.set_range_request(0, RangeRequest.EXACT)
     train([sender, receiver], 3)
     assert sender.count_sent_bytes() == 4096
     assert sender._byte_budget._left == pytest.approx(sender.transport.spec.message_bytes() - 4096, abs=1)
@@ -306,3 +307,17 @@ def test_a_worker_with_another_compressor_cannot_join(workers):
             joining.start()
     finally:
         joining.abandon()
+
+
+def test_a_sender_widens_its_range_for_a_receiver_that_it_never_hears_from(workers):
+    sender, receiver = workers(MODULO, MODULO, model=tensors(4096), apart=False)
+    receiver.flat.vector.add_(3e-3 * torch.randn(4096))
+    failed = []
+    for _ in range(3):
+        sender.flat.vector.add_(1e-3 * torch.randn(4096))
+        push(sender, receiver)
+        receiver.queue.poll()
+        failed.append(receiver.stats()["out_of_range_groups"] - sum(failed))
+    assert failed[0] > 24
+    assert failed[2] < 4
+    assert receiver.stats()["exact_blocks"] == 0
