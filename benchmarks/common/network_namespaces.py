@@ -97,7 +97,7 @@ class Network:
             command = ["tc", "qdisc", "replace", "dev", self._port(host), "root", *back]
             subprocess.run(command, check=True, capture_output=True)
         if shaped.returncode:
-            self._emulate(host, delay_ms / 1e3, loss, 1e6 * mbits_per_s)
+            self.emulate(host, delay_ms / 1e3, loss, 1e6 * mbits_per_s)
 
     def limit(
         self, host: int, mbits_per_s: float, queue_ms: float, also_received: bool = False, burst_kb: int = 8
@@ -110,7 +110,12 @@ class Network:
             command = ["tc", "qdisc", "replace", "dev", self._port(host), "root", *bucket]
             subprocess.run(command, check=True, capture_output=True)
 
-    def _emulate(self, host: int, *how: float) -> None:
+    def use_cubic(self, host: int) -> None:
+        """Give a host Linux's usual congestion control, whatever this machine's default is."""
+        _ip("-n", self.names[host], "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", "cubic")
+
+    def emulate(self, host: int, *how: float) -> None:
+        """Insert link_emulator.py with the arguments `how`. Unlike netem, it leaves the queues of `limit` in place."""
         outer = f"{self._tag}o{host}"
         inner = f"{self._tag}i{host}"
         _ip("link", "set", self._port(host), "nomaster")
