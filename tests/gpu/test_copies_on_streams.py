@@ -1,6 +1,7 @@
 """The order of copy, event, announcement, merge and acknowledgement, on streams whose completion the test controls."""
 
 import threading
+import time
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import RECLAIM_OR_PARITY_BIT, State, WorkerId
+from gosgd.gossip.communication.queue import copy_backends
 from gosgd.gossip.communication.queue.copy_backends import GpuBackend, MemoryPinner, Streams
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS, initial_masses
@@ -203,7 +205,39 @@ def test_model_buffers_are_copied_before_next_forward_modifies_them(stand_in_log
     assert slot.tolist() == [1.0] * D and not stand_in_log.events("race")
 
 
-def test_host_messages_share_one_staging_buffer_without_races(stand_in_log):
+@pytest.mark.parametrize(("room", "expected"), [(8, 8), (3, 3), (0, 1)])
+def test_uploads_run_during_the_backward_pass_as_far_as_the_staging_memory_goes(
+    monkeypatch, stand_in_log, room, expected
+):
+    monkeypatch.setattr(copy_backends, "_STAGING_BYTES", room * 4 * D)
+    streams, total = Streams(GPU), torch.zeros(D, device=GPU)
+    backend, slots = GpuBackend(streams), [torch.full((D,), float(value), pin_memory=True) for value in range(8)]
+    for _ in range(2):  # the first step allocates
+        torch.cuda.synchronize(GPU)
+        with blocked(torch.accelerator.current_stream(GPU)):
+            uploads = []
+            for slot in slots:
+                total += backend.fetch(slot)
+                backend.record()
+                uploads.append(streams.record(copy_backends._RECEIVE_STREAM))
+            time.sleep(0.01)
+            overlapped = sum(upload.query() for upload in uploads)
+    assert overlapped == expected
+    assert total.tolist() == [56.0] * D and not stand_in_log.events("race")
+
+
+def test_compressing_a_block_does_not_wait_for_the_download_of_the_previous_one():
+    streams = Streams(GPU)
+    backend, slots = GpuBackend(streams), [torch.zeros(D, dtype=torch.int8, pin_memory=True) for _ in range(3)]
+    with blocked(streams._stream(copy_backends._SEND_STREAM)):
+        for slot in slots:
+            backend.compute_into(slot, torch.Tensor.zero_)
+        time.sleep(0.01)
+        assert torch.accelerator.current_stream(GPU).query()
+
+
+def test_host_messages_share_one_staging_buffer_without_races(monkeypatch, stand_in_log):
+    monkeypatch.setattr(copy_backends, "_STAGING_BYTES", 0)
     backend, total = GpuBackend(Streams(GPU)), torch.zeros(D, device=GPU)
     slots = [torch.ones(D, dtype=dtype, pin_memory=True) for dtype in (torch.float32, torch.float16, torch.int8)]
     storages = set()
@@ -217,7 +251,8 @@ def test_host_messages_share_one_staging_buffer_without_races(stand_in_log):
     assert total.tolist() == [3.0] * D
 
 
-def test_staging_buffer_is_not_overwritten_during_copy_to_host(stand_in_log):
+def test_staging_buffer_is_not_overwritten_during_copy_to_host(monkeypatch, stand_in_log):
+    monkeypatch.setattr(copy_backends, "_STAGING_BYTES", 0)
     backend, slots = GpuBackend(Streams(GPU)), [torch.zeros(D, dtype=torch.int8, pin_memory=True) for _ in range(3)]
     for value, slot in enumerate(slots):
         event = backend.compute_into(slot, lambda message, value=value: message.fill_(value))

@@ -12,11 +12,13 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Event, Tensor
 
+from gosgd.gossip.communication.queue.staging import StagingBuffer, StagingRing
 from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
 
 _log = logging.getLogger("gosgd")
@@ -24,6 +26,8 @@ TRANSIT_STEPS = 3
 """Steps until a GPU message is acknowledged: one to copy it, one for the receiver to notice it, one to merge it."""
 _SEND_STREAM, _RECEIVE_STREAM = 1, 2
 """Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
+_STAGING_BYTES = 256 << 20
+"""GPU memory for messages on their way from host memory, and as much for the other direction."""
 
 
 class CopyBackend:
@@ -58,7 +62,7 @@ class CopyBackend:
         return None
 
     def fetch(self, slot: Tensor) -> Tensor:
-        """Return the message buffer `slot` as a tensor on the model's device, valid until the next call."""
+        """Return the message buffer `slot` as a tensor on the model's device, valid until the next `record`."""
         return slot
 
     def record(self) -> Event | None:
@@ -160,9 +164,9 @@ class GpuBackend(CopyBackend):
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
         self._copy_done_event: Event | None = None
-        self._send_buffer: Tensor | None = None
-        self._receive_buffer: Tensor | None = None
-        self._merge_done_event: Event | None = None
+        self._send_buffers = StagingRing(_STAGING_BYTES)
+        self._receive_buffers = StagingRing(_STAGING_BYTES)
+        self._fetched_buffer: StagingBuffer | None = None  # holds a message whose merge has not been recorded
         self._last_step_events: list[Event] = []
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
@@ -180,12 +184,16 @@ class GpuBackend(CopyBackend):
         if slot.device == self._streams.device:
             compute(slot)
             return self._streams.record()
-        self.protect_snapshot()  # the previous transfer may still be reading the staging buffer
-        if self._send_buffer is None or len(self._send_buffer) < slot.nbytes:
-            self._send_buffer = self._allocate(slot.nbytes)
-        message = self._send_buffer[: slot.nbytes].view(slot.dtype)
+        buffer = self._send_buffers.take(slot.nbytes, self._new_buffer, self._streams.wait)
+        message = buffer.like(slot)
         compute(message)
-        return self.snapshot(slot, message, len(message))
+        self.snapshot(slot, message, len(message))
+        buffer.released = self._streams.record(stream_index=_SEND_STREAM)
+        return buffer.released
+
+    def _new_buffer(self, nbytes: int) -> StagingBuffer:
+        """Allocate memory, which earlier kernels of the compute stream may still be using."""
+        return StagingBuffer(self._allocate(nbytes), self._streams.record())
 
     def _allocate(self, nbytes: int) -> Tensor:
         return torch.empty(nbytes, dtype=torch.uint8, device=self._streams.device)
@@ -194,19 +202,19 @@ class GpuBackend(CopyBackend):
         """Return the message buffer `slot` on the GPU, uploading it on a side stream if it is in host memory."""
         if slot.device == self._streams.device:
             return slot
-        if self._receive_buffer is None or len(self._receive_buffer) < slot.nbytes:
-            self._receive_buffer = self._allocate(slot.nbytes)
-            self._merge_done_event = self._streams.record()
-        if self._merge_done_event is not None:  # the previous merge may still be reading the staging buffer
-            self._streams.wait(self._merge_done_event, stream_index=_RECEIVE_STREAM)
-        message = self._receive_buffer[: slot.nbytes].view(slot.dtype)
+        wait = partial(self._streams.wait, stream_index=_RECEIVE_STREAM)
+        self._fetched_buffer = self._receive_buffers.take(slot.nbytes, self._new_buffer, wait)
+        message = self._fetched_buffer.like(slot)
         self._streams.copy(message, slot, stream_index=_RECEIVE_STREAM)
         self._streams.wait(self._streams.record(stream_index=_RECEIVE_STREAM))
         return message
 
     def record(self) -> Event | None:
-        self._merge_done_event = self._streams.record()
-        return self._merge_done_event
+        event = self._streams.record()
+        if self._fetched_buffer is not None:
+            self._fetched_buffer.released = event
+            self._fetched_buffer = None
+        return event
 
     def protect_snapshot(self) -> None:
         if self._copy_done_event is not None:
