@@ -31,6 +31,8 @@ def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, f
     """Check that this host has enough shared memory. If not, raise under a gosgd launcher, and warn otherwise."""
     if kind.steps_together:
         return
+    if job.hosts is not None and not flat.vector.is_cpu:
+        options = options.for_gpu_hosts(flat.dimension)
     in_gpu_memory = options.message_memory() == "device" and flat.vector.device.type != "cpu"
     num_slots = 0 if in_gpu_memory else options.message_slots(flat.dimension)
     num_processes = len(job.local_ranks) * (job.shard or Shard()).count

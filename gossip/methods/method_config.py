@@ -160,6 +160,10 @@ class MethodConfig(Config):
         """
         return self
 
+    def for_gpu_hosts(self, dimension: int) -> Self:
+        """Return the options that size the buffers in host memory, if the job runs on the GPUs of several hosts."""
+        return self
+
     def chosen_blocks(self) -> int:
         """Return the user's requested number of weight blocks, or 0 (the default) to derive it from the model size."""
         return 0

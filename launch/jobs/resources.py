@@ -69,6 +69,8 @@ def required_memory(
         cpus: the host's CPU count; defaults to `required_cpus`.
     """
     exchange, flat, model = components.exchange, components.flat, components.model
+    if on_gpus and workers != run.run.workers:
+        exchange = exchange.for_gpu_hosts(flat.dimension)
     usage = memory_per_worker(run, exchange, flat, model.parameters(), model)
     data, gpus = components.data, workers * run.train.processes if on_gpus else 0
     auto_loaders = auto_loader_workers(run, data, workers, cpus or required_cpus(run, workers, gpus, data))

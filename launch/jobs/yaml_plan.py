@@ -497,6 +497,8 @@ def _required_shared_memory(
     job: ShmDirectory | None,
 ) -> int:
     """Return the shared memory in bytes for starting `new_workers` of this host's `local_workers` workers."""
+    if accelerators and local_workers != run.run.workers:
+        exchange = exchange.for_gpu_hosts(flat.dimension)
     buffer_location = exchange.message_memory()
     # Message buffers try GPU memory first and fall back to /dev/shm. Under single-node torchrun, do not require room
     # for that fallback, because containers often have a tiny /dev/shm.
@@ -516,7 +518,8 @@ def _check_host_and_gpu_memory(
     if isinstance(run.data, CustomData):
         memory["custom data"] = run.train.processes * components.data_bytes
     if local_workers != run.run.workers:
-        num_buffers = exchange.receive_buffers(flat.dimension, run.run.workers)
+        host_options = exchange.for_gpu_hosts(flat.dimension) if gpus else exchange
+        num_buffers = host_options.receive_buffers(flat.dimension, run.run.workers)
         memory["messages of other hosts"] = num_buffers * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
         gpu_copy_bytes = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)

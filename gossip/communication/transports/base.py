@@ -128,6 +128,10 @@ class Transport(MemberTable):
     def slots(self) -> int:
         """Return the number of message buffers that this worker has allocated."""
 
+    def slots_for(self, receiver: WorkerId) -> range:
+        """Return the indices of this worker's message buffers, starting with those that suit `receiver` best."""
+        return range(self.slots())
+
     @abstractmethod
     def grow(self) -> None:
         """Allocate another message buffer in the background, unless an allocation is already in progress."""

@@ -75,7 +75,7 @@ class SharedMemory(JobMembers, Transport):
 
     @property
     def in_gpu_memory(self) -> bool:
-        return self._storage is self._gpu
+        return self._gpu is not None and self._gpu.count > 0
 
     @property
     def _storage(self) -> SlotStorage:
@@ -88,10 +88,17 @@ class SharedMemory(JobMembers, Transport):
     def reserve(self) -> None:
         if self._storage.count:
             return
-        if self._gpu is not None and all(self.status_of(worker_id).reads_gpu for worker_id in self._live_workers()):
-            self._gpu.reserve(self.spec.slots)
+        if self._gpu is not None:
+            self._reserve_gpu_slots(self._gpu)
         while self._storage.count < self.spec.slots and self._storage is self._host_slots:
             self._host_slots.add()
+
+    def _reserve_gpu_slots(self, gpu: GpuSlots) -> None:
+        if all(self.status_of(worker_id).reads_gpu for worker_id in self._live_workers()):
+            gpu.reserve(self.spec.slots)
+
+    def _reads_gpu(self, receiver: WorkerId) -> bool:
+        return self.status_of(receiver).reads_gpu
 
     def _live_workers(self) -> list[WorkerId]:
         return [self.me, *(worker_id for worker_id in self.members() if not self.dead(worker_id))]
@@ -150,7 +157,7 @@ class SharedMemory(JobMembers, Transport):
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         """Encode a message's location, or return None while host buffers for this receiver are being allocated."""
         word = self.spec.encode(slot, exact)
-        if self._storage is self._gpu and self.status_of(receiver).reads_gpu:
+        if self._gpu is not None and slot < self._gpu.count and self._reads_gpu(receiver):
             return word | ON_GPU
         if slot < self._host_slots.count:
             return word

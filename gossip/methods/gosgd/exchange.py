@@ -75,9 +75,15 @@ class GoSGD(VectorGossip):
         if job.hosts is None:
             ipc = None if options.memory == "host" else get_cuda_ipc(self.flat.vector)
             return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(numel)), ipc=ipc)
-        ipc = get_cuda_ipc(self.flat.vector) if options.memory == "device" else None
+        has_local_peers = len(job.hosts.local_ranks) > 1
+        uses_ipc = options.memory == "device" or (options.memory == "auto" and has_local_peers)
+        ipc = get_cuda_ipc(self.flat.vector) if uses_ipc else None
+        local_gpu_slots = options.message_slots(numel) if ipc is not None and options.memory == "auto" else 0
+        if not self.flat.vector.is_cpu:
+            options = options.for_gpu_hosts(numel)
         spec = self._message_spec(options.slots_between_hosts(numel))
-        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(numel, job.workers))
+        receive_buffers = options.receive_buffers(numel, job.workers)
+        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, receive_buffers, local_gpu_slots)
 
     # ---- optimizers
 

@@ -61,7 +61,7 @@ class GoSGDConfig(MethodConfig):
             the times and receivers that lower the consensus error most.
         slots: number of preallocated message buffers per worker, each holding one block of weights. At least rho x
             blocks are allocated, and two per block if rho is 1 or more. With `auto`, the buffers of a model with 32M
-            parameters or more total one copy of the weights.
+            parameters or more total one copy of the weights, plus three in host memory on several hosts with GPUs.
         blocks: number of blocks that the weights are streamed in. More blocks arrive less stale and use less memory. 0
             chooses one per million parameters, up to 8; with `rho: auto` on several hosts, it chooses up to 32.
         patience: stop sending to a peer that has left a message unread for this many steps.
@@ -75,7 +75,7 @@ class GoSGDConfig(MethodConfig):
             joining workers and at the end of training.
         leave_host: with `hierarchical` peers, the probability that a message goes to another host. With more messages
             per step than there are other workers on this host, more of them go to other hosts.
-        memory: where workers on GPUs store messages: `auto`, in GPU memory if a test between the workers of one host
+        memory: where workers on GPUs store messages: `auto`, in GPU memory within a host if a test between its workers
             succeeds, else in host memory; `device`, in GPU memory, also between hosts if their network can read it; or
             `host`.
         compensate: scale the learning rate so that the consensus model learns as fast as with DDP despite message
@@ -215,6 +215,12 @@ class GoSGDConfig(MethodConfig):
             return max(self.slots, 2 * num_blocks)
         return max(self.slots, math.ceil(self.first_rho * num_blocks))
 
+    def for_gpu_hosts(self, dimension: int) -> Self:
+        """Double-buffer even a large model: GPU copies hold a buffer for two steps, and host memory is ample."""
+        if not self.saves_memory(dimension) or self.memory == "device":
+            return self
+        return self.model_copy(update={"slots": max(self.slots, 2 * self.blocks_of(dimension))})
+
     def slots_between_hosts(self, dimension: int) -> int:
         """Return the number of send buffers in a multi-host job. Large models give some up for receive buffers."""
         reserved = self._large_receive_buffers(dimension) if self.saves_memory(dimension) else 0
@@ -223,7 +229,7 @@ class GoSGDConfig(MethodConfig):
     def receive_buffers(self, dimension: int, workers: int) -> int:
         """Return the number of receive buffers: normally enough for one step's messages from other hosts."""
         if self.saves_memory(dimension):
-            return self._large_receive_buffers(dimension)
+            return max(self._large_receive_buffers(dimension), self.slots // 2)
         return max(self.slots, min(math.ceil(self.first_rho), workers - 1) * self.blocks_of(dimension))
 
     def _large_receive_buffers(self, dimension: int) -> int:

@@ -217,18 +217,24 @@ class MessageQueue(Peers[Peer]):
         earlier_send = reusable_sends.get(block)
         if (
             earlier_send is not None
+            and self._use_same_memory(earlier_send.id.receiver, peer.member)
             and self._slot_address(earlier_send.slot, exact, peer, block) == earlier_send.slot_descriptor
         ):
             return _SlotRef(earlier_send.slot, earlier_send.slot_descriptor, holds_weights=True)
         unread_messages = [message for other in self.peers if other.pending for message in other.pending.values()]
         occupied_slots = {message.slot for message in [*unread_messages, *reusable_sends.values()]}
-        slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
+        slot = next((slot for slot in self.transport.slots_for(peer.member) if slot not in occupied_slots), None)
         if slot is None:
             if self._may_add_slot(unread_messages, step):
                 self.transport.grow()
             return None
         slot_descriptor = self._slot_address(slot, exact, peer, block)
         return None if slot_descriptor is None else _SlotRef(slot, slot_descriptor, holds_weights=False)
+
+    def _use_same_memory(self, receiver: WorkerId, other: WorkerId) -> bool:
+        """Return False if only one of them reads GPU memory: another copy there is cheaper than an upload."""
+        transport = self.transport
+        return not transport.in_gpu_memory or transport.slots_for(receiver) == transport.slots_for(other)
 
     def _may_add_slot(self, unread_messages: list[PendingSend], step: int) -> bool:
         if self.status.state == State.LEAVING:  # always allow a new buffer: without steps, messages never age

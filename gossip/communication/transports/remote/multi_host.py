@@ -21,6 +21,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
+from gosgd.gossip.communication.transports.gpu_memory import GpuSlots
 from gosgd.gossip.communication.transports.remote.local_host import LocalHost
 from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_TIMEOUT_S, NetworkThread
 from gosgd.gossip.communication.transports.remote.nixl import (
@@ -35,6 +36,7 @@ from gosgd.gossip.communication.transports.remote.remote_member import RemoteCon
 from gosgd.gossip.communication.transports.remote.state_updates import Codec, NoteUpdate, WorkerAddress
 from gosgd.gossip.communication.transports.remote.weight_fetcher import Download, WeightFetcher
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.slot_storage import SlotStorage
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.utils.errors import UserError
 
@@ -51,8 +53,10 @@ class MultiHost(SharedMemory):
     Args:
         directory: this host's shared-memory directory. Its worker counts refer to the whole job.
         hosts: provides the store in which workers publish their addresses.
-        ipc: allocates GPU message buffers, which remote hosts can also read. If None, messages use host memory.
+        ipc: allocates GPU message buffers. If None, messages use host memory.
         buffers: number of receive buffers for remote messages. Defaults to the number of send buffers, `spec.slots`.
+        local_gpu_slots: if not 0, other hosts do not access GPU memory. All send buffers are then in host memory, and
+            this many of them have a twin in GPU memory for the peers on this host.
 
     Attributes:
         poll_callbacks: callbacks that the network thread calls with the current time on every iteration.
@@ -70,15 +74,18 @@ class MultiHost(SharedMemory):
         hosts: Hosts,
         ipc: CudaIpc | None = None,
         buffers: int = 0,
+        local_gpu_slots: int = 0,
     ) -> None:
         check_installed()
         if hosts.interface is not None:
             restrict_to_interface(hosts.interface)
+        self._local_gpu_slots = local_gpu_slots
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
         self._registrar: PeerDiscoveryThread | None = None
         self._local_host: LocalHost | None = None
         super().__init__(directory, rank, spec, hosts.next_generation(rank), ipc)
+        self._network_gpu = None if local_gpu_slots else self._gpu  # the GPU memory that other hosts access
         self.reaches_all = False
         self.hosts = hosts
         self._published_weights: Tensor | None = None
@@ -94,7 +101,8 @@ class MultiHost(SharedMemory):
         try:
             self._local_host = LocalHost(directory, self.me, spec.blocks)
             self._history = self._local_host.history
-            self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
+            device = ipc.device if ipc and self._network_gpu else None
+            self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", device)
             self._receive_buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._receive_buffers)
@@ -114,9 +122,9 @@ class MultiHost(SharedMemory):
     def _allocate_buffers(self, agent: Agent, count: int) -> list[Tensor]:
         """Allocate receive buffers for remote messages, in GPU memory if the network can write there directly."""
         spec = self.spec
-        if self._gpu is not None and self.status.reads_gpu:
+        if self._network_gpu is not None and self.status.reads_gpu:
             try:
-                buffers = [self._gpu.allocate(spec.block_size, spec.dtype)[0] for _ in range(count)]
+                buffers = [self._network_gpu.allocate(spec.block_size, spec.dtype)[0] for _ in range(count)]
                 agent.register(*buffers)
                 return buffers
             except (DriverError, LinkError) as error:
@@ -131,6 +139,30 @@ class MultiHost(SharedMemory):
         buffers = [page_aligned_tensor(spec.slot_size, dtype=spec.slot_dtype) for _ in range(count)]
         agent.register(*buffers)
         return buffers
+
+    @property
+    def _storage(self) -> SlotStorage:
+        return self._host_slots if self._local_gpu_slots else super()._storage
+
+    def _reserve_gpu_slots(self, gpu: GpuSlots) -> None:
+        if not self._local_gpu_slots:
+            super()._reserve_gpu_slots(gpu)
+        elif all(self.status_of(worker).reads_gpu for worker in self._live_workers() if self.is_local(worker)):
+            gpu.reserve(self._local_gpu_slots)
+
+    def _reads_gpu(self, receiver: WorkerId) -> bool:
+        return super()._reads_gpu(receiver) and (not self._local_gpu_slots or self._remote(receiver) is None)
+
+    def slots_for(self, receiver: WorkerId) -> range:
+        """Leave the first buffers, which have twins in GPU memory, to the local peers."""
+        slots = range(self.slots())
+        return slots[::-1] if self._local_gpu_slots and self._remote(receiver) is not None else slots
+
+    def describe_slots(self, device: torch.device) -> str:
+        description = super().describe_slots(device)
+        if self._local_gpu_slots and self.in_gpu_memory:
+            return f"{description}, and host memory for other hosts"
+        return description
 
     def appear(self) -> None:
         """Publish this worker's address and start networking. Raises `UserError` if memory registration fails."""
@@ -158,7 +190,7 @@ class MultiHost(SharedMemory):
             LinkError: registration failed before the network thread started. Later failures are only logged.
         """
         # The network thread asks on every poll. Memory is only ever added, so these counts identify the address.
-        gpu_slots = self._gpu.count if self._gpu else 0
+        gpu_slots = self._network_gpu.count if self._network_gpu else 0
         key = self._host_slots.count, gpu_slots, self._published_weights is not None, len(self._offers)
         if self._cached_address is None or self._cached_address[0] != key:
             self._cached_address = key, self._build_address()
@@ -167,7 +199,7 @@ class MultiHost(SharedMemory):
     def _build_address(self) -> WorkerAddress:
         assert self._agent is not None
         host_slots = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host_slots.own())}
-        gpu = {} if self._gpu is None else dict(enumerate(self._gpu.own()))
+        gpu = {} if self._network_gpu is None else dict(enumerate(self._network_gpu.own()))
         slots = host_slots | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
         control_ptr = self._register("words", self._control_tensor)
         published_ptr = self._register("snapshots", self._published_weights)
