@@ -25,6 +25,7 @@ from benchmarks.common import command_line, network_namespaces, report
 from benchmarks.common.report import spread
 from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop, timed
+from benchmarks.speed import slow_link
 from benchmarks.speed.exchange import Round, flattened, ratios
 from benchmarks.speed.socket_baseline import SocketExchange, connect
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
@@ -198,13 +199,19 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument("--batch", type=command_line.COUNT, default=BATCH_SIZE, help="batch size")
     parser.add_argument("--rounds", type=command_line.COUNT, default=8)
     parser.add_argument("--steps", type=command_line.COUNT, default=100, help="timed steps per round")
+    parser.add_argument(
+        "--slow-link", type=command_line.COUNT, metavar="MBITS", help="instead, time whole jobs on such a link"
+    )
     reason = "benchmarks.time_to_loss measures the time to a loss over a slow link"
     command_line.ignore_options(parser, "--seeds", "--target", "--longest", reason=reason)
     given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10)
     if why := network_namespaces.why_none():
         parser.error(why)
-    results: dict[str, Any] = {"cost": measure(given.model, given.rounds, given.steps, given.batch)}
-    show(results["cost"])
+    if given.slow_link:
+        results = {"slow_link": slow_link.measure(given.slow_link, given.steps)}
+    else:
+        results = {"cost": measure(given.model, given.rounds, given.steps, given.batch)}
+        show(results["cost"])
     print()
     report.finish(given, found, results)
 

@@ -1,0 +1,60 @@
+"""Part of `speed.hosts`: what a slow link adds to a whole `gosgd train` command on four hosts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import secrets
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from benchmarks.common import network_namespaces
+from benchmarks.common.joining_hosts import HostCommand, settings
+from gosgd.gossip.communication.membership.shm_directory import root
+
+_HOSTS = 4
+_STEP_S = 0.25
+_METHODS: dict[str, dict[str, Any]] = {"gosgd": {"rho": "auto", "wire_dtype": "int8"}, "async_diloco": {}}
+
+
+def _train(job: dict[str, Any], mbits: float | None) -> dict[str, float]:
+    with contextlib.ExitStack() as stack:
+        net = stack.enter_context(network_namespaces.network(_HOSTS))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        (folder / "job.yaml").write_text(json.dumps(job))
+        variables = {"GOSGD_SECRET": secrets.token_hex(32), "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
+        commands = []
+        for host in range(_HOSTS):
+            if mbits:
+                net.limit(host, mbits, queue_ms=50, also_received=True, burst_kb=32)
+            variables["GOSGD_SHM_DIR"] = stack.enter_context(tempfile.TemporaryDirectory(dir=root()))
+            command = [*net.inside(host), sys.executable, "-m", "torch.distributed.run", f"--nnodes={_HOSTS}"]
+            command += [f"--node-rank={host}", f"--master-addr={net.addresses[0]}"]
+            command += ["-m", "gosgd", "train", str(folder / "job.yaml")]
+            commands.append(HostCommand(command, folder / str(host), variables))
+            stack.callback(commands[-1].kill)
+        summary = commands[0].wait()
+        # Imports take a varying time, and do not use the link.
+        built_at = max(command.built_at(process) for command in commands for process in command.step_times())
+        return {"seconds": time.monotonic() - built_at, "sent_bytes": summary["sent_bytes_per_worker"]}
+
+
+def measure(mbits: float, steps: int) -> dict[str, Any]:
+    """Train a model whose copy takes about 8 s on the link, and print the comparison with an unlimited link."""
+    width = round(500 * math.sqrt(mbits))
+    copy_s = 32 * (width**2 + 76 * width + 10) / (1e6 * mbits)  # 64 inputs, two hidden layers and 10 classes
+    found: dict[str, Any] = {"mbits": mbits, "steps": steps, "copy_s": copy_s}
+    for method, options in _METHODS.items():
+        job = settings([width, width], steps, _STEP_S, method=method, **options)
+        evaluated_job = job | {"run": {"eval_every": 50, "checkpoint_every": 100}}
+        fast, slow = _train(evaluated_job, None), _train(evaluated_job, mbits)
+        found[method] = {"unlimited": fast, "limited": slow}
+        print(f"{method}: the link adds the time of {(slow['seconds'] - fast['seconds']) / copy_s:.1f} model copies")
+        if method == "gosgd":
+            plain = found[method]["limited without evaluations"] = _train(job, mbits)
+            print(f"{method}: evaluations leave {slow['sent_bytes'] / plain['sent_bytes']:.2f} of the bytes")
+    return found
