@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import (
@@ -16,7 +17,9 @@ from gosgd.gossip.communication_matrices import (
     SyncMixing,
     combine_rules,
 )
+from gosgd.gossip.compression.int4 import GROUP_SIZE, quantize
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
+from gosgd.gossip.methods.balanced_sync.split import divide
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules import DiLoCo
@@ -24,7 +27,6 @@ from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
 from gosgd.gossip.schedules.streaming import blocks_by_lead
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
 
-_DILOCO_GROUP_SIZE, _DILOCO_SCALE_BYTES = 128, 4
 _MAX_STEPS = 2000
 """The replay ends after about this many steps. The step times of a longer period are sampled."""
 _MAX_MESSAGES = 20_000
@@ -33,20 +35,27 @@ _MAX_MESSAGES = 20_000
 
 def gradient_all_reduce(dry_run: DryRun, options: MethodConfig) -> StepCost:
     flat = dry_run.flat
-    split = options.split if isinstance(options, BalancedSyncConfig) else None
-    speeds = 1 / dry_run.mean_step_s if split == "auto" else np.ones(dry_run.workers)
-    shares = np.array(split) if isinstance(split, list) else speeds
+    shares = _batch_shares(dry_run, options) if isinstance(options, BalancedSyncConfig) else np.ones(dry_run.workers)
     step_times = dry_run.sampled_step_s if dry_run.has_stragglers else dry_run.sampled_step_s[:1]
     for step, seconds in enumerate(step_times):
         dry_run.begin_step(step)
         dry_run.divide_step(dry_run.step_began(), dict(enumerate(seconds * shares / shares.mean())))
         dry_run.all_reduce_gradients(reversed(flat.parameters))
         dry_run.all_reduce(flat.vector[flat.parameter_size :].nbytes)
-        if split is not None:
+        if isinstance(options, BalancedSyncConfig):
             dry_run.all_gather()
     node_bytes = dry_run.all_reduce_bytes(flat.vector.nbytes, dry_run.workers * dry_run.cluster.processes)
     step_s = dry_run.now() / len(step_times)
     return StepCost(node_bytes, step_s, longest_exchange_s=step_s - float(dry_run.mean_step_s.min()))
+
+
+def _batch_shares(dry_run: DryRun, options: BalancedSyncConfig) -> np.ndarray:
+    """Return the workers' relative batch sizes. A small batch cannot be divided in proportion to their speeds."""
+    if options.split != "auto":
+        return np.array(options.split) if isinstance(options.split, list) else np.ones(dry_run.workers)
+    run = dry_run.run
+    samples = options.batch_size or dry_run.workers * (run.data.batch_size or 0) * run.train.grad_accum_steps
+    return np.array(divide(samples, tuple(dry_run.mean_step_s.tolist())) if samples else 1 / dry_run.mean_step_s)
 
 
 def mixing(dry_run: DryRun, options: MethodConfig) -> StepCost:
@@ -123,8 +132,8 @@ class _MixingReplay:
         if self._diloco.bits is None:
             return [MixingTraffic.of(op, weights[:size]), buffers]
         numel = sum(parameter.numel() for parameter in self._dry_run.flat.parameters)
-        groups = -(-numel // (self._dry_run.workers * _DILOCO_GROUP_SIZE))
-        group_bytes = _DILOCO_GROUP_SIZE * self._diloco.bits // 8 + _DILOCO_SCALE_BYTES
+        groups = -(-numel // (self._dry_run.workers * GROUP_SIZE))
+        group_bytes = quantize(torch.zeros(1, GROUP_SIZE), self._diloco.bits).nbytes
         parts = MixingTraffic(op, groups * group_bytes, is_all_reduce=False)
         return [parts, parts, buffers]  # the reduce-scatter and the all-gather
 

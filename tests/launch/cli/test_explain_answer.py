@@ -77,6 +77,13 @@ def test_joining_gradient_buckets_does_not_change_the_step_time(bandwidth, monke
     assert predict(run, run.exchange, run.simulate, None) == pytest.approx(separate, rel=1e-12)
 
 
+@pytest.mark.parametrize(("batch_size", "step_s"), [(1, 2), (2, 1.5), (5, 1.2)])
+def test_balanced_sync_divides_whole_samples(batch_size, step_s):
+    job = ["exchange={method: balanced_sync}", "simulate={step_time: [1, 1, 1, 3]}", "run.workers=4"]
+    run = load("digits", [*job, f"data.batch_size={batch_size}"], RunConfig).config
+    assert predict(run, run.exchange, run.simulate, None).step_s == pytest.approx(step_s)
+
+
 def test_a_rule_without_a_cost_model_is_not_predicted(explain):
     cluster = explain("digits", RING, "exchange.rule=gosgd:ChocoSign", *LINK, "--json")
     assert cluster["this"]["step_s"] is None
