@@ -357,8 +357,11 @@ def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat
     from gosgd.gossip.methods.gosgd.options import GoSGDConfig
     from gosgd.gossip.methods.matrix.options import MatrixConfig
     from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
+    from gosgd.launch.jobs.prediction.asynchronous import message_spec
 
-    if isinstance(config, GoSGDConfig | AsyncDiLoCoConfig):  # they quantize parameters, but not buffers
+    if isinstance(config, GoSGDConfig):
+        message_bytes = message_spec(config, flat).message_bytes(for_scaling=False)
+    elif isinstance(config, AsyncDiLoCoConfig):  # it quantizes parameters, but not buffers
         message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype, flat.dimension - flat.parameter_size)
     else:
         message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype)

@@ -10,6 +10,7 @@ from functools import partial
 
 import numpy as np
 
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.communication_matrices import (
     Copy,
     PushAccumulator,
@@ -18,12 +19,13 @@ from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import base_dtype, split_into_blocks, split_large_matrices
 from gosgd.gossip.methods.async_diloco.period import MAX_TWO_BIT_PERIOD, target_utilization
-from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, best_rho, simulated_message_s, split_rate
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, assumed_message_cost_s, best_rho, split_rate
 from gosgd.gossip.methods.gosgd.link_pacer import BUSY_FRACTION
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.simulation.event_queue import EventQueue
+from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
 
 _NUM_SAMPLED_PUSHES = 2**13
@@ -48,9 +50,13 @@ def gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     return _automatic_gossip(dry_run, options)
 
 
+def message_spec(options: GoSGDConfig, flat: FlatParameters) -> VectorSpec:
+    buffers = flat.dimension - flat.parameter_size
+    return options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
+
+
 def _push_bytes(dry_run: DryRun, options: GoSGDConfig) -> int:
-    flat, is_scaled = dry_run.flat, dry_run.model_bytes is not None
-    return options.message_bytes(flat.dimension, flat.vector.dtype, flat.dimension - flat.parameter_size, is_scaled)
+    return message_spec(options, dry_run.flat).message_bytes(for_scaling=dry_run.model_bytes is not None)
 
 
 def _gossip_step_s(dry_run: DryRun, options: GoSGDConfig, rho: float) -> float:
@@ -80,7 +86,7 @@ def _fixed_rate_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
 def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     """Predict gossip at the rate that `rho: auto` reaches if no transfer delays another."""
     flat, cluster = dry_run.flat, dry_run.cluster
-    message_s = simulated_message_s(dry_run.simulated_bytes(flat.vector.nbytes), options.blocks_of(flat.dimension))
+    message_s = assumed_message_cost_s(message_spec(options, flat), dry_run.model_bytes)
     rho = min(best_rho(dry_run.mean_step_s.tolist(), [message_s]), options.highest_rate(cluster.workers))
     nbytes = dry_run.simulated_bytes(_push_bytes(dry_run, options))
     step_s = _gossip_step_s(dry_run, options, rho)
@@ -91,8 +97,12 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     else:
         node_bytes = _fixed_rate_gossip(dry_run, options.model_copy(update={"rho": rho})).node_bytes
     bytes_per_s = statistics.median_low(dry_run.link_bytes_per_s())
-    is_unequal = cluster.nodes > 1 and (dry_run.has_stragglers or len(set(cluster.bytes_per_s)) > 1)
-    return StepCost(min(node_bytes, BUSY_FRACTION * bytes_per_s * step_s), step_s, bytes_are_upper_bound=is_unequal)
+    link_bytes = BUSY_FRACTION * bytes_per_s * step_s
+    is_unequal = dry_run.has_stragglers or len(set(cluster.bytes_per_s)) > 1
+    # Simulated jobs fall short of a rate that addresses most peers in every step.
+    is_near_peer_limit = node_bytes < link_bytes and rho > (cluster.workers - 1) / 2
+    is_bound = cluster.nodes > 1 and (is_unequal or is_near_peer_limit)
+    return StepCost(min(node_bytes, link_bytes), step_s, bytes_are_upper_bound=is_bound)
 
 
 def _sample_pushes(dry_run: DryRun, options: GoSGDConfig, pushes_per_step: int) -> Iterator[tuple[int, int]]:

@@ -28,6 +28,8 @@ CASES = {  # by method: its options, the Mbit/s, and the steps that it needs to 
     "easgd": {"sync": ("tau: 4", 200, 36), "async": ("tau: 4, mode: async", 2000, 48)},
     "fully_sync": {"plain": ("", 200, 36)},
     "gosgd": {
+        "modulo": ("rho: auto, compress: modulo", 200, 72),
+        "upper_bound": ("rho: auto, compress: modulo", 100_000, 72),
         "auto": ("rho: auto, wire_dtype: int8", 200, 96),
         "fixed": ("rho: 0.25", 2000, 48),
         "saturated": ("rho: 1", 1000, 96),
@@ -76,4 +78,7 @@ def test_the_prediction_matches_the_simulation(method, case, tmp_path, monkeypat
     predicted = [explained["cluster"]["this"][key] for key in ("step_s", "inter_node_bytes")]
     simulated = [measured_per_step("simulated_seconds"), node_bytes]
     print(f"{method}-{case}: predicted {predicted}, simulated {np.array(simulated).tolist()}")
-    assert predicted == pytest.approx(simulated, rel=0.15)
+    is_bound = explained["cluster"]["this"]["bytes_are_upper_bound"]
+    assert is_bound == (case == "upper_bound")
+    assert predicted[0] == pytest.approx(simulated[0], rel=0.15)
+    assert predicted[1] >= node_bytes if is_bound else predicted[1] == pytest.approx(node_bytes, rel=0.15)
