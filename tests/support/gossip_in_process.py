@@ -44,11 +44,13 @@ def gossip_workers():
                 worker.flat.vector.normal_()
         return made
 
-    yield start
-    for worker in made:
-        worker.abandon()
-    for directory in directories:
-        directory.remove()
+    try:
+        yield start
+    finally:
+        for worker in made:
+            worker.abandon()
+        for directory in directories:
+            directory.remove()
 
 
 def push(sender, *receivers):

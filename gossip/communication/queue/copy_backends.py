@@ -92,25 +92,23 @@ class MemoryPinner:
         self._has_warned = False
 
     def request(self, tensor: Tensor) -> None:
-        """Pin a tensor's storage in the background. It stays pinned until the tensor is freed."""
-        address = tensor.untyped_storage().data_ptr()
+        """Pin a tensor's storage in the background. It stays pinned until it is freed."""
+        storage = tensor.untyped_storage()  # not `_base`, which a view with another dtype lacks
+        address = storage.data_ptr()
         if address not in self._pinned_addresses:
             self._pinned_addresses.add(address)
-            base_tensor = tensor if tensor._base is None else tensor._base
-            threading.Thread(
-                target=self._lock, args=(base_tensor, address), name="gosgd-page-lock", daemon=True
-            ).start()
+            threading.Thread(target=self._lock, args=(storage, address), name="gosgd-page-lock", daemon=True).start()
 
-    def _lock(self, base_tensor: Tensor, address: int) -> None:
+    def _lock(self, storage: torch.UntypedStorage, address: int) -> None:
         try:
-            was_pinned = self._register(address, base_tensor.untyped_storage().nbytes())
+            was_pinned = self._register(address, storage.nbytes())
         except DriverError as error:
             if not self._has_warned:
                 self._has_warned = True
                 _log.warning("host memory cannot be pinned, so message copies will block the CPU: %s", error)
             return
-        # Unpin when the tensor is freed, because its address may be reused.
-        weakref.finalize(base_tensor, self._unpin, address, was_pinned).atexit = False
+        # Unpin when the storage is freed, because its address may be reused.
+        weakref.finalize(storage, self._unpin, address, was_pinned).atexit = False
 
     def _unpin(self, address: int, was_pinned: bool) -> None:
         self._pinned_addresses.discard(address)
