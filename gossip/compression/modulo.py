@@ -144,7 +144,7 @@ class Modulo(InPlaceCompressor):
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
         self.encode_into(vector, message)
         sketch = self._sketch.view(-1)
-        return sketch.dot(sketch) * GROUP_SIZE
+        return torch.dot(sketch, sketch) * GROUP_SIZE
 
     def merge(
         self, message: Tensors, vector: Tensor, weight: float, distances: ConsensusErrorEstimator | None = None

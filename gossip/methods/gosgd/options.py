@@ -101,9 +101,8 @@ class GoSGDConfig(MethodConfig):
     compensate: bool = True
     adopt: bool = True
     rule: Any = None
-    not_inherited: ClassVar[tuple[str, ...]] = (
-        "rule",
-    )  # dropped on a switch from `matrix`, whose rules use other hooks
+    # These are dropped on a switch from `matrix`, where they mean something else.
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule", "compress")
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -131,6 +130,11 @@ class GoSGDConfig(MethodConfig):
         return create_rule(self.rule, "gosgd") if self.has_rule else None
 
     def check_sharding(self) -> None:
+        if (compression := self.compression()) is not None and not compression.is_built_in:
+            raise UserError(
+                f"got the compressor {compression.name} with a sharded model, expected a built-in one, because a"
+                " checkpoint holds the compressor's state for only one shard; or use train.replicate"
+            )
         if self.has_rule:
             raise UserError(
                 "got an update rule with a sharded model, expected only one of them, because a rule needs all weights;"
@@ -306,6 +310,11 @@ class GoSGDConfig(MethodConfig):
         return {"rho": AUTO}
 
     def assumption(self) -> str:
-        if self.rho != AUTO:
-            return ""
-        return f"rho auto: the rate is tuned during training; these results assume the initial rate, {INITIAL_RHO:g}"
+        notes = []
+        if self.rho == AUTO:
+            notes.append(
+                f"rho auto: the rate is tuned during training; these results assume the initial rate, {INITIAL_RHO:g}"
+            )
+        if (compression := self.compression()) is not None:
+            notes.append(f"the consensus error omits the noise of {compression.name}")
+        return "; ".join(notes)
