@@ -34,14 +34,14 @@ from gosgd.utils.compile_with_fallback import CompiledWithFallback
 _ROWS, _COLUMNS = 8, 16
 GROUP_SIZE = _ROWS * _COLUMNS
 """Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
-_RANGES = {2: 3.4, 3: 5.0, 4: 7.0}
+_RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
 _DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
 _NOISE_THRESHOLD = 0.7
 """A group is out of range if its excess is above this fraction of that of uniform noise, which has an SD of 0.08."""
 _OUT_OF_RANGE_SPREAD = 0.35
-"""The RMS phase difference that is assumed for such a group. It more than doubles the next period."""
+"""The RMS phase difference that is assumed for such a group. At 2 bits, it triples the next period."""
 _IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
 _MIN_SIGNAL_TO_NOISE = 0.8

@@ -22,12 +22,12 @@ from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.divergence import event_recorder
 
-_WIDENING_FRACTION = 0.15
+_WIDENING_FRACTION = 0.25
 """A worker asks for a wider range if more than this fraction of a message was out of range."""
 _FAILURE_SCORE = 4
 """A group's score rises by this when it is out of range, and otherwise falls by 1. Consecutive failures would not do,
 because a single distant weight is detected in only about half of the messages."""
-_BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 10 * _FAILURE_SCORE
+_BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 30 * _FAILURE_SCORE
 """A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
 _WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
 """Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""

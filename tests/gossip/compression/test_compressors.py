@@ -42,7 +42,7 @@ ROWS = {
     "int4": Row("int4", 4.25, 0.13),
     "sign": Row("sign", 1, 0.62),
     "topk": Row({"name": "topk", "fraction": 0.25}, 16, 0.55),
-    "modulo": Row("modulo", 2.0625, 0.009),
+    "modulo": Row("modulo", 2.0625, 0.01),
     "modulo 3": Row({"name": "modulo", "bits": 3}, 3.0625, 0.007),
     "modulo 4": Row({"name": "modulo", "bits": 4}, 4.0625, 0.005),
     "rotated sign": Row(RotatedSign, 1.03125, 0.62),

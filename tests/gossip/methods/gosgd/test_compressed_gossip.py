@@ -142,7 +142,7 @@ def test_workers_that_resume_far_apart_without_state_converge_on_a_ring(workers,
     team = workers(*[MODULO | {"peers": "ring"}] * 3, model=tensors(1024), apart=False)
     team[0].flat.vector[part] += 1
     team[0]._weights_ready()
-    train(team, 80, noise(1e-5))
+    train(team, 200, noise(1e-5))
     consensus(team)
     assert spread(team).max() < 1e-3
     assert team[0].stats()["out_of_range"] > 0
@@ -311,7 +311,7 @@ def test_a_worker_with_another_compressor_cannot_join(workers):
 
 def test_a_sender_widens_its_range_for_a_receiver_that_it_never_hears_from(workers):
     sender, receiver = workers(MODULO, MODULO, model=tensors(4096), apart=False)
-    receiver.flat.vector.add_(3e-3 * torch.randn(4096))
+    receiver.flat.vector.add_(4e-3 * torch.randn(4096))
     failed = []
     for _ in range(3):
         sender.flat.vector.add_(1e-3 * torch.randn(4096))
