@@ -75,6 +75,8 @@ def under_torchrun(settings: Settings, folder: Path, checkout: Path, round_trip_
     config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
     config.write_text(json.dumps(settings))
     environment = os.environ | {"GOSGD_SECRET": secrets.token_hex(32), "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
+    # An earlier checkout lacks the optimizer.
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), str(Path(__file__).parent)]))
     with contextlib.ExitStack() as stack:
         network = stack.enter_context(slow_links(hosts, round_trip_ms))
         output = stack.enter_context(log.open("w"))
@@ -124,7 +126,7 @@ def main(arguments: list[str] | None = None) -> None:
         command.error(reason)
     settings = job({"method": "gosgd", "rho": "auto"}, args.hosts, args.steps)
     settings["model"]["hidden"] = _HIDDEN
-    paced = settings["optimizer"] | {"name": "benchmarks.simulation.fidelity:PacedSGD", "workers": args.hosts}
+    paced = settings["optimizer"] | {"name": "exact_steps:ExactStepSGD", "workers": args.hosts}
     checkouts = {"real": ROOT} | ({"before": args.before} if args.before else {})
     with tempfile.TemporaryDirectory() as folder:
         train(settings | {"simulate": SIMULATE | {"latency": f"{args.round_trip / 2}ms"}}, Path(folder, "simulated"))

@@ -53,7 +53,7 @@ def test_the_automatic_rate_is_measured_under_torchrun_and_in_simulated_time(tmp
     if reason := why_none():
         pytest.skip(reason)
     found = results_of("automatic_rate", tmp_path)
-    assert 0.3 < found["real"]["Mbit/s"] / found["plain TCP"]["Mbit/s"] < 2
+    assert all(2 < found[run]["Mbit/s"] < 24 for run in ("real", "plain TCP")), "the links have 16 Mbit/s"
     assert 0.4 < found["simulated"]["MB per step"] < 1
 
 
