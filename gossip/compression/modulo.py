@@ -10,9 +10,9 @@ signs s, a uniform dither u and the Hadamard matrix H:
 H makes the differences within a group Gaussian, so one period suits them all. Because its entries are integers, the
 whole periods are removed before the matmul, and TF32 is precise enough.
 
-The sender chooses P from how far the group has moved since its last message, and from the distances in the
-messages that it has received. If P is too short, the differences decode to uniform noise. The receiver detects that,
-keeps its own values for this group, and uses a longer period itself. No operation synchronizes the device.
+The sender chooses P from how far the group has moved since its last message, and from the distances in the messages
+that it has received. If P is too short, the differences decode to uniform noise. The receiver detects that, keeps its
+own values for this group, and uses a longer period itself. No operation synchronizes the device.
 """
 
 from __future__ import annotations
@@ -233,16 +233,20 @@ def _sketch(groups: Tensor, probe: Tensor) -> Tensor:
 
 def _rotate(values: Tensor, constants: _Constants) -> Tensor:
     """Apply the Hadamard transform to each group."""
-    rotation = constants.rotation
-    if torch.compiler.is_compiling():
-        # Butterflies between the rows fuse with the operations before them, and leave an eighth of the matmul.
-        rows = values.unbind(1)
-        for _ in range(_ROWS.bit_length() - 1):
-            pairs = [*zip(rows[::2], rows[1::2], strict=True)]
-            rows = (*(a + b for a, b in pairs), *(a - b for a, b in pairs))
-        values, rotation = torch.stack(rows, dim=1), rotation[:_COLUMNS, :_COLUMNS]
-    flat = values.view(-1, rotation.shape[0])
-    return torch.mm(flat, rotation, out=torch.empty_like(flat)).view_as(values)  # `out=` disables autocast
+    if not torch.compiler.is_compiling():
+        return _matmul(values, constants.rotation)
+    # Butterflies between the rows fuse with the operations before them, and leave an eighth of the matmul.
+    rows = values.unbind(1)
+    for _ in range(_ROWS.bit_length() - 1):
+        pairs = [*zip(rows[::2], rows[1::2], strict=True)]
+        rows = (*(a + b for a, b in pairs), *(a - b for a, b in pairs))
+    # The clone is optimized away. Without it, in-place operations on the view compile to nested index divisions.
+    return _matmul(torch.stack(rows, dim=1), constants.rotation[:_COLUMNS, :_COLUMNS]).clone()
+
+
+def _matmul(values: Tensor, matrix: Tensor) -> Tensor:
+    flat = values.view(-1, matrix.shape[0])
+    return torch.mm(flat, matrix, out=torch.empty_like(flat)).view_as(values)  # `out=` disables autocast
 
 
 def _phases(groups: Tensor, periods: Tensor, noise: Tensor, constants: _Constants) -> Tensor:
@@ -281,5 +285,7 @@ def _merge(
     gain = spread.clamp(min=expected).mul_(spread).div_(_MIN_SIGNAL_TO_NOISE * step**2 / 12).clamp_(max=1)
     differences = _rotate(offsets, constants).mul_(noise[0].view(_ROWS, _COLUMNS))
     factors = gain.mul_(in_range).mul_(periods) * (-weight / GROUP_SIZE)
-    groups.addcmul_(differences, factors.view(-1, 1, 1))
-    return torch.where(in_range, spread, _OUT_OF_RANGE_SPREAD)
+    # Stacking makes the compiler store the factors, instead of computing them again for each row.
+    results = torch.stack([factors, torch.where(in_range, spread, _OUT_OF_RANGE_SPREAD)])
+    groups.addcmul_(differences, results[0].view(-1, 1, 1))
+    return results[1]
