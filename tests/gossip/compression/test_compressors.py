@@ -198,6 +198,6 @@ def test_compiled_modulo_equals_eager(bits, caplog):
     with caplog.at_level("INFO", "gosgd"):
         eager, compiled = (bound(option, own, compile_after=after).encode(sent) for after in (1 << 60, 0))
         decoded = [bound(option, own, compile_after=after).decode(eager, own) for after in (1 << 60, 0)]
-    assert [record.message.split()[0] for record in caplog.records if record.name == "gosgd"] == ["compiling"] * 3
+    assert [record.message.split()[0] for record in caplog.records if record.name == "gosgd"] == ["compiling"] * 4
     assert (eager[2] == compiled[2]).float().mean() > 0.995
     assert ((decoded[0] - decoded[1]).abs() < 1e-5).float().mean() > 0.995
