@@ -37,6 +37,7 @@ class Job:
 
     def release(self, name):
         """End the pause of a rank that opens a FIFO."""
+        until((self.folder / name).exists)
         os.close(os.open(self.folder / name, os.O_WRONLY))
 
     def ends(self, code):
