@@ -177,9 +177,7 @@ class Job:
         if self.hosts is None or self.supervised or own_replica:  # a local file survives the failure of other hosts
             # Use a separate file per store, because a process killed during a write blocks all readers of that file.
             folder = Path(os.environ.get(REPLICA_DIR_ENV) or self.directory.top_level_directory().path)
-            path = folder / f"store-{name}"
-            path.touch(mode=0o600)  # FileStore would create the file world-readable
-            return FileStore(str(path))
+            return _open_file_store(folder / f"store-{name}")
         # torchrun's store survives restarts, so a per-attempt prefix hides the addresses of dead workers.
         return PrefixStore(f"{_key_prefix(None)}/{name}", _stores[-1])
 
@@ -229,6 +227,16 @@ class Job:
             return False
         all_devices = {store.get(f"device/{peer_rank}") for peer_rank in range(size)}
         return len(all_devices) == size and not any(device_id.endswith(b"/cpu") for device_id in all_devices)
+
+
+def _open_file_store(path: Path) -> Store:
+    """Return a store that keeps working after a peer has removed the job's directory.
+
+    `FileStore` reopens its file in every operation, even in its destructor, and retries for 300 s if the directory is
+    missing. The descriptor is never closed, because process groups keep the store alive beyond its Python object.
+    """
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    return FileStore(f"/proc/self/fd/{descriptor}")
 
 
 def _env_int(name: str, default: int) -> int:

@@ -6,6 +6,7 @@ import logging
 import socket
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,17 @@ def test_job_defaults_to_single_worker_without_launcher(environment):
     time.sleep(0.02)
     assert job.started_at() == began, "a worker that is restarted did not begin the job"
     job.directory.remove()
+
+
+def test_a_store_outlives_the_directory_of_its_job(environment):
+    """Worker 0 removes the directory while its peers destroy their process group, which writes to the store."""
+    environment()
+    job = Job.from_environment()
+    store, of_peer = job.store("group"), job.store("group")
+    store.set_timeout(timedelta(seconds=1))
+    job.directory.remove()
+    store.set("key", "value")
+    assert of_peer.get("key") == b"value"
 
 
 def test_job_uses_shm_directory_provided_by_launcher(environment):
