@@ -248,7 +248,8 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
         sock.send(str(os.getpid()).encode())
     except OSError:
         # A live launcher has timed out and is starting a replacement, so exit. If it died, let `main` clean up.
-        if os.getppid() == launcher_pid:
+        # It need not be the parent, because it adopts orphans only while it waits for a fork.
+        if _is_alive(launcher_pid):
             os._exit(1)
     sock.close()
     os.chdir(request["cwd"])
@@ -270,6 +271,13 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
         sys.exit(importlib.import_module(request["module"]).main(arguments))
     finally:
         atexit._run_exitfuncs()
+
+
+def _is_alive(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
 
 
 def _reset_interpreter() -> None:

@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -218,19 +217,30 @@ def test_exactly_one_process_starts_if_fork_server_fails_mid_request(tmp_path, m
     assert count_started(tmp_path, monkeypatch) == 1
 
 
-def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypatch):
-    live = fork_server_module._run_forked_process
+@pytest.mark.parametrize("is_adopted", [True, False])
+def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypatch, is_adopted):
+    """The launcher adopts a fork only while it waits for it."""
+    live, wait, late_pid = fork_server_module._run_forked_process, ForkServer._answer, tmp_path / "late"
 
     def late(*arguments):
-        time.sleep(1.0)
+        late_pid.symlink_to(str(os.getpid()))
+        until((tmp_path / "count").exists)
         live(*arguments)
 
-    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._run_forked_process", late)
-    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._RESPONSE_TIMEOUT_S", 0.5)
-    assert count_started(tmp_path, monkeypatch, 1.5) == 1
+    def time_out(server):
+        if server._imports_done:
+            until(late_pid.is_symlink)
+        return wait(server)
+
+    monkeypatch.setattr(fork_server_module, "_run_forked_process", late)
+    monkeypatch.setattr(fork_server_module, "_RESPONSE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(ForkServer, "_answer", time_out)
+    if not is_adopted:
+        monkeypatch.setattr(fork_server_module, "_set_child_subreaper", lambda enabled: None)
+    assert count_started(tmp_path, monkeypatch, lambda: process_state(int(late_pid.readlink().name)) in ("", "Z")) == 1
 
 
-def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
+def count_started(folder, monkeypatch, all_ended=lambda: True) -> int:
     """Request one process, and count those that start."""
     monkeypatch.chdir(folder)
     monkeypatch.setenv("PYTHONPATH", str(folder))
@@ -239,7 +249,7 @@ def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
     with ForkServer() as server:
         until(lambda: server.ready)
         assert code_of(server.start(start(folder, "count"))) == 0
-        time.sleep(patience_s)
+        until(all_ended)
         return len((folder / "count").read_text().splitlines())
 
 
