@@ -12,7 +12,7 @@ from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
-from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
+from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import Checkpoints, estimate_global_step, find_common_step
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
@@ -188,6 +188,8 @@ class WorkerCheckpoints:
         }
         if not exchange.coordination.takes_state_of(metadata.worker):
             trainer.batches.load_state_dict(trainer_state["batches"])  # a new worker continues at a peer's batch index
+            if "model" in state:
+                load_unfrozen_parameters(trainer.bare_model, exchange.flat, state["model"])
             if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
                 exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
             return

@@ -56,6 +56,14 @@ def load_unexchanged_state(model: nn.Module, state: dict[str, Any]) -> None:
         _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
 
 
+def load_unfrozen_parameters(model: nn.Module, flat: FlatParameters, state: dict[str, Any]) -> None:
+    """Restore the part of another worker's `unexchanged_state` that all share: layers that were unfrozen later."""
+    local_ids = flat.local_ids()
+    for name, parameter in model.named_parameters():
+        if name in state["tensors"] and id(parameter) not in local_ids:
+            parameter.detach().copy_(shard_like(parameter, state["tensors"][name]))
+
+
 def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Split the state dict into the tensors that safetensors can store and all remaining entries.
 

@@ -38,6 +38,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
+from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
@@ -90,7 +91,7 @@ class LocalTrainer:
         self.optimizer = optimizers.build(
             run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare_model
         )
-        self._initial_group_options = optimizers.param_group_options(self.optimizer)
+        self._unfrozen_layers = UnfrozenLayers(run.optimizer, self.optimizer, bare_model)
         self._wrapped_model = model
         self.model = maybe_compile(model, run.train.compile)
         # Compile the language model loss too, because eager mode stores several copies of the large logits.
@@ -146,6 +147,8 @@ class LocalTrainer:
         for batches_left, batch in zip(reversed(range(self._grad_accum_steps)), batches, strict=True):
             with self._no_sync() if batches_left else contextlib.nullcontext():
                 self._accumulate_gradient(batch, total_weight)
+        if self._unfrozen_layers.add_new():
+            self.learning_rate.set(step)
         with self.profile.range("optimizer"):
             self._clip_and_step()
         self._data_wait.end_step()
@@ -267,7 +270,7 @@ class LocalTrainer:
         """State of the optimizer, regularizers, batches, loss scaling and random generators."""
         return {
             "optimizer": self.optimizer.state_dict(),
-            "given": self._initial_group_options,
+            "given": [*self._unfrozen_layers.group_options],
             "batches": dict(self.batches.state_dict()),
             "epoch_steps": self.epoch_steps,
             "scaler": self._precision.state_dict(),
@@ -313,7 +316,8 @@ class LocalTrainer:
             own: whether this worker wrote the checkpoint; otherwise the random generators are not restored, because
                 two workers would then draw the same numbers.
         """
-        initial_options = self._initial_group_options
+        self._unfrozen_layers.match(state["optimizer"])
+        initial_options = self._unfrozen_layers.group_options
         if not optimizer or not optimizers.restore(
             self.optimizer, state["optimizer"], state.get("given", initial_options), initial_options
         ):

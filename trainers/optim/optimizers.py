@@ -179,7 +179,7 @@ def sgd(config: SgdConfig, groups: list[ParamGroup]) -> Optimizer:
     """Stochastic gradient descent with optional (Nesterov) momentum."""
     fused = supports_fused_kernels(groups) or None
     optimizer = SGD(groups, fused=fused, lr=float(config.lr), momentum=config.momentum, nesterov=config.nesterov)
-    return _init_momentum_buffers(optimizer)
+    return init_momentum_buffers(optimizer)
 
 
 def _adam_kwargs(config: AdamConfig) -> dict[str, Any]:
@@ -254,19 +254,26 @@ def build(
     if getattr(config, "lr", None) == "auto" and model is not None:
         config = config.model_copy(update={"lr": fine_tuning_rate(model)})
     if isinstance(config, OptimizerConfig):
-        if model is not None:
-            parameters = config.split(_as_groups(parameters), model)
-            if config.groups:
-                parameters = _split_by_patterns(parameters, model, config.groups, config.resolve_group_options)
-        groups = parameter_groups(parameters, config.weight_decay, config.decay)
-        return _init_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
+        groups = configured_groups(config, parameters, model)
+        return init_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
     pattern_groups = config.parse_pattern_groups() if isinstance(config, CustomOptimizer) else []
     if pattern_groups and model is not None:
         parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
     optimizer = _build_custom_optimizer(config, parameters)
     for index, group in enumerate(pattern_groups):  # validate the options, because torch ignores unknown keys
         _check_option_names(group, optimizer.defaults, f"optimizer.groups.{index}.")
-    return _init_momentum_buffers(optimizer)
+    return init_momentum_buffers(optimizer)
+
+
+def configured_groups(
+    config: OptimizerConfig, parameters: Iterable[Tensor] | Iterable[ParamGroup], model: nn.Module | None
+) -> list[ParamGroup]:
+    """Group the trainable parameters by layer type, by `config.groups` and by weight decay."""
+    if model is not None:
+        parameters = config.split(_as_groups(parameters), model)
+        if config.groups:
+            parameters = _split_by_patterns(parameters, model, config.groups, config.resolve_group_options)
+    return parameter_groups(parameters, config.weight_decay, config.decay)
 
 
 def _split_by_patterns(
@@ -289,7 +296,7 @@ def _split_by_patterns(
     return subgroups
 
 
-def _init_momentum_buffers(optimizer: Optimizer) -> Optimizer:
+def init_momentum_buffers(optimizer: Optimizer) -> Optimizer:
     """Create fused SGD's momentum buffers as zeros before training. This does not change the updates.
 
     torch creates the buffers of all parameters in the first step. That fails if some parameters receive their first
@@ -386,5 +393,5 @@ def restore(
         group.update(overrides)
         if "lr" in overrides:
             group["initial_lr"] = overrides["lr"]  # the schedule computes `lr` from `initial_lr`
-    _init_momentum_buffers(optimizer)
+    init_momentum_buffers(optimizer)
     return True
