@@ -91,7 +91,8 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     nbytes = dry_run.simulated_bytes(_push_bytes(dry_run, options))
     step_s = _gossip_step_s(dry_run, options, rho)
     if options.peers == "exponential" and dry_run.has_links:
-        _, inter_host_rho = split_rate(rho, math.inf, cluster.workers_per_node - 1)
+        # A worker sends to one counterpart on each other node.
+        _, inter_host_rho = split_rate(rho, cluster.nodes - 1, cluster.workers_per_node - 1)
         worker_bytes = min(inter_host_rho * nbytes, (options.max_bandwidth or math.inf) * step_s)
         node_bytes = cluster.workers_per_node * worker_bytes
     else:
@@ -99,9 +100,10 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     bytes_per_s = statistics.median_low(dry_run.link_bytes_per_s())
     link_bytes = BUSY_FRACTION * bytes_per_s * step_s
     is_unequal = dry_run.has_stragglers or len(set(cluster.bytes_per_s)) > 1
-    # Simulated jobs fall short of a rate that addresses most peers in every step.
-    is_near_peer_limit = node_bytes < link_bytes and rho > (cluster.workers - 1) / 2
-    is_bound = cluster.nodes > 1 and (is_unequal or is_near_peer_limit)
+    # A peer gets no message until it has read the previous one, which matters if it is due one in most steps.
+    is_near_peer_limit = node_bytes < link_bytes and rho > (cluster.nodes - 1) / 2
+    arrives_late = cluster.latency_s + node_bytes / bytes_per_s > step_s
+    is_bound = cluster.nodes > 1 and (is_unequal or (is_near_peer_limit and arrives_late))
     return StepCost(min(node_bytes, link_bytes), step_s, bytes_are_upper_bound=is_bound)
 
 

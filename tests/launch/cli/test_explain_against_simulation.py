@@ -29,7 +29,7 @@ CASES = {  # by method: its options, the Mbit/s, and the steps that it needs to 
     "fully_sync": {"plain": ("", 200, 36)},
     "gosgd": {
         "modulo": ("rho: auto, compress: modulo", 200, 72),
-        "upper_bound": ("rho: auto, compress: modulo", 100_000, 72),
+        "every_peer": ("rho: auto, compress: modulo", 100_000, 72),
         "auto": ("rho: auto, wire_dtype: int8", 200, 96),
         "fixed": ("rho: 0.25", 2000, 48),
         "saturated": ("rho: 1", 1000, 96),
@@ -50,14 +50,14 @@ EVERY_CASE = [  # the first case of each method runs in CI
 ]
 
 
-def measured_per_step(key):
-    """The mean over the workers, without the first third of the job and its end."""
+def measured_per_step(key, combine=np.mean):
+    """Combine the workers' slopes, without the first third of the job and its end."""
     slopes = []
     for rank in range(WORKERS):
         values = {line["step"]: line[key] for line in lines(Path(f"run/workers/{rank}/metrics.jsonl"))}
         first, *_, last = [step for step in values if max(values) / 3 <= step < max(values)]
         slopes.append((values[last] - values[first]) / (last - first))
-    return np.mean(slopes)
+    return combine(slopes)
 
 
 @pytest.mark.slow
@@ -72,13 +72,13 @@ def test_the_prediction_matches_the_simulation(method, case, tmp_path, monkeypat
     capsys.readouterr()
     assert main(["explain", "job.yaml", *overrides, "--json"]) == 0
     explained = json.loads(capsys.readouterr().out)
-    node_bytes = measured_per_step("total_sent_bytes") * MODEL_BYTES / explained["vector_bytes"]
+    # The prediction is for the busiest node. Where all nodes send alike, their mean estimates it with less noise.
+    busiest = max if case == "every_peer" else np.mean
+    node_bytes = measured_per_step("total_sent_bytes", busiest) * MODEL_BYTES / explained["vector_bytes"]
     if method == "downpour" or "mode: async" in options:  # workers count both directions, and the server sends half
         node_bytes *= WORKERS / 2
     predicted = [explained["cluster"]["this"][key] for key in ("step_s", "inter_node_bytes")]
     simulated = [measured_per_step("simulated_seconds"), node_bytes]
     print(f"{method}-{case}: predicted {predicted}, simulated {np.array(simulated).tolist()}")
-    is_bound = explained["cluster"]["this"]["bytes_are_upper_bound"]
-    assert is_bound == (case == "upper_bound")
-    assert predicted[0] == pytest.approx(simulated[0], rel=0.15)
-    assert predicted[1] >= node_bytes if is_bound else predicted[1] == pytest.approx(node_bytes, rel=0.15)
+    assert not explained["cluster"]["this"]["bytes_are_upper_bound"]
+    assert predicted == pytest.approx(simulated, rel=0.15)
