@@ -630,6 +630,7 @@ MOVED = {
     "launch.sweep.runs:locked": "file_lock",
     "launch.sweep.tuning:select": "apply_best_candidates",
     "launch.sweep.values:MOST_RUNS": "MAX_RUNS",
+    "launch.tools.advice:MOST_DILOCO_HOSTS": "MOST_DILOCO_WORKERS",
     "launch.tools.advice:Rule": "Recommendation",
     "launch.tools.chaos.comparison:changed": "with_run_overrides",
     "launch.tools.chaos.fault_injector:JobState": "ProgressSnapshot",

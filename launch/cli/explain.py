@@ -142,7 +142,7 @@ def run(args: Namespace) -> int:
     if args.json:
         print(json.dumps(results, indent=2))
     elif args.config is not None:
-        print(format_results(results, planned_model().error))
+        print(_format_analysis(results, planned_model().error))
     return DONE
 
 
@@ -374,6 +374,19 @@ def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat
 
 
 def format_results(results: dict[str, Any], load_error: str) -> str:
+    """Format all results of `--json` at once. The command prints the answer earlier, before it has the analysis."""
+    from gosgd.launch.tools.cluster_view import format_estimates
+    from gosgd.launch.tools.recommendation import describe_link, format_advice
+
+    lines = [_format_analysis(results, load_error)]
+    if cluster := results.get("cluster"):
+        lines += format_estimates(cluster)
+    if link := results["link"]:
+        lines += ["", describe_link(link), *format_advice(link["advice"])]
+    return "\n".join(lines)
+
+
+def _format_analysis(results: dict[str, Any], load_error: str) -> str:
     size = results["vector_bytes"]
     vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({load_error})"
     rows = [results["this"], *results["others"]]

@@ -10,8 +10,8 @@ FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
 VERY_SLOW_LINK = 0.1
 """Model copies per step. It lies between the links on which gossip (0.125) and `async_diloco` (0.03) were studied."""
-MOST_DILOCO_HOSTS = 16
-"""An estimate. `async_diloco` sends each packet to all hosts, so its lead over gossip shrinks with their number."""
+MOST_DILOCO_WORKERS = 16
+"""An estimate. `async_diloco` sends each packet to all workers, so its lead over gossip shrinks with their number."""
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
 Stragglers = Literal["none", "permanent", "random"]
@@ -23,6 +23,11 @@ class Cluster(NamedTuple):
     hosts: int
     gpus: int
     copies_per_step: float
+    gpus_per_worker: int = 1
+
+    @property
+    def workers(self) -> int:
+        return self.hosts * self.gpus // self.gpus_per_worker
 
     @property
     def has_slow_link(self) -> bool:
@@ -94,15 +99,15 @@ RULES = [
         n_formula=", with N = 2 / copies per step, rounded",
     ),
     Recommendation(
-        f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_HOSTS} hosts",
+        f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_WORKERS} workers",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
-        lambda cluster: cluster.has_very_slow_link and cluster.hosts <= MOST_DILOCO_HOSTS,
+        lambda cluster: cluster.has_very_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
         f"[Faster than GoSGD and blocking DiLoCo]({_LANGUAGE_MODEL}) on a language model with four workers",
     ),
     Recommendation(
-        f"a very slow network and more than {MOST_DILOCO_HOSTS} hosts",
+        f"a very slow network and more than {MOST_DILOCO_WORKERS} workers",
         "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
-        lambda cluster: cluster.has_very_slow_link and cluster.hosts > MOST_DILOCO_HOSTS,
+        lambda cluster: cluster.has_very_slow_link and cluster.workers > MOST_DILOCO_WORKERS,
         "Not measured; the traffic of each host grows with the job for `async_diloco`, but not for GoSGD",
     ),
     Recommendation(

@@ -30,7 +30,7 @@ def recommend(
     bytes_per_s *= min(1, gpus / options.links_per_node)  # a network card without a GPU is unused
     step_s = mean_compute_s(run, options)
     copies_per_step = bytes_per_s * step_s / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
-    cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step)
+    cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step, dry_run.cluster.processes)
     stragglers = _find_stragglers(dry_run)
     rules = [rule.filled_in(cluster) for rule in advice_for(cluster)]
     rules.sort(key=lambda rule: rule.stragglers not in (None, stragglers))
@@ -65,12 +65,15 @@ def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> li
         step_s, ddp_s = (format_seconds(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
         lines.append(f"# predicted: {step_s} s per step, and {ddp_s} s with DDP")
     best, *others = link["advice"]
-    lines += [
-        "",
+    return [*lines, "", describe_link(link), f"This is the choice for {best['situation']}.", *format_advice(others)]
+
+
+def describe_link(link: dict[str, Any]) -> str:
+    return (
         f"{size(link['bytes_per_s'])}/s can transfer {link['copies_per_step']:.3g} copies of the weights in a"
-        f" step of {link['step_s']:.3g} s.",
-        f"This is the choice for {best['situation']}.",
-    ]
-    for rule in others:
-        lines += [f"With {rule['situation']}, choose", f"  {rule['choice']}"]
-    return lines
+        f" step of {link['step_s']:.3g} s."
+    )
+
+
+def format_advice(rules: list[dict[str, str]]) -> list[str]:
+    return [f"With {rule['situation']}, choose\n  {rule['choice']}" for rule in rules]

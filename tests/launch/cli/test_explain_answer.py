@@ -9,6 +9,7 @@ from gosgd.configs import load
 from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.persyn import PerSynConfig
+from gosgd.launch.cli.explain import format_results
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.cluster_prediction import predict, traffic_warning
 from gosgd.launch.jobs.yaml_plan import make_plan
@@ -61,6 +62,24 @@ def test_the_answer_suits_the_stragglers_of_the_simulate_section(explain, timing
 def test_a_huge_period_costs_no_time(explain, options):
     cluster = explain("digits", f"exchange={{method: {options}: 1000000000}}", *LINK, "--json")
     assert cluster["this"]["step_s"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize(
+    ("layout", "method"), [("--workers=32", "gosgd"), ("--workers=4 train.replicate=8", "async_diloco")]
+)
+def test_the_limit_of_async_diloco_counts_workers(explain, layout, method):
+    assert explain("cifar10", "--model-size=4GB", *LINK, *layout.split()).startswith(f"exchange: {{method: {method}")
+
+
+def test_the_automatic_rate_sends_at_most_one_message_per_step_to_each_other_host(explain):
+    job = ["cifar10", "exchange.rho=auto", "--model-size=25MB", *LINK, "--hosts=2", "--bandwidth=100Gbit/s", "--json"]
+    assert explain(*job)["this"]["inter_node_bytes"] == pytest.approx(2 * 25e6)
+
+
+def test_format_results_contains_the_prediction_and_the_advice(explain, capsys):
+    assert main(["explain", "cifar10", "--model-size=4GB", *LINK, "--json"]) == 0
+    text = format_results(json.loads(capsys.readouterr().out), "")
+    assert text.index("spectral gap") < text.index("relative to DDP") < text.index("exchange: {method: ")
 
 
 def test_a_huge_model_is_predicted(explain):
