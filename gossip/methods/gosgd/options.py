@@ -55,10 +55,11 @@ class GoSGDConfig(MethodConfig):
             distinct peers per step. `auto` tunes the rate from the measured step time, message cost and network
             throughput.
         peers: gossip topology: `exponential` (1, 2, 4, ... ranks ahead, in turn), `ring` (the next worker),
-            `hierarchical` (mostly on this host), or a user-defined function `package.module:name`. With these, workers
-            push in proportion to their mass (push-sum weight), so that slow workers do not accumulate it. `uniform` is
-            the rule of the thesis: after each local step, with probability rho, to a random worker. `adaptive` chooses
-            the times and receivers that lower the consensus error most.
+            `hierarchical` (mostly on this host), or a user-defined function `package.module:name`. With these, slow
+            workers do not accumulate mass (push-sum weight): a streamed model follows the mean step count, and
+            otherwise workers push in proportion to their mass. `uniform` is the rule of the thesis: after each local
+            step, with probability rho, to a random worker. `adaptive` chooses the times and receivers that lower the
+            consensus error most.
         slots: number of preallocated message buffers per worker, each holding one block of weights. At least rho x
             blocks are allocated, and two per block if rho is 1 or more. With `auto`, the buffers of a model with 32M
             parameters or more total one copy of the weights, plus three in host memory on several hosts with GPUs.
