@@ -7,6 +7,7 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.utils.deprecation import warn_deprecated
 
 
 class JoinPolicy:
@@ -39,7 +40,7 @@ class JoinPolicy:
         """Return the digest of the initial weights that another host offers, if any. None on a single host."""
         return None
 
-    def fetch_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
+    def obtain_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
         """Obtain these weights for this host, and return whether they are in place. Call it until they are.
 
         Args:
@@ -47,3 +48,7 @@ class JoinPolicy:
             place: allocates a new destination tensor.
         """
         return False
+
+    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
+        """Start downloading the initial weights into `place()`, even if this host has them. A no-op on one host."""
+        warn_deprecated("JoinPolicy.fetch_initial_weights", "obtain_initial_weights")

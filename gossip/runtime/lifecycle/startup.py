@@ -69,7 +69,7 @@ def broadcast_initial_weights(
             if lowest and remote_digest is None:
                 place().copy_(vector)
                 rename_if_absent(temp_path, initial)
-            elif remote_digest is not None and joining.fetch_initial_weights(remote_digest, vector, place):
+            elif remote_digest is not None and joining.obtain_initial_weights(remote_digest, vector, place):
                 rename_if_absent(temp_path, initial)
             else:
                 time.sleep(poll_s)

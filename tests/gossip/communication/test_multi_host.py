@@ -303,7 +303,7 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
             until(lambda member=member: reader._remote(member.me).address.offers)
         sizes, weights = count_reads(reader, monkeypatch), torch.zeros(D)
         joining, places = MultiHostJoinPolicy(reader), [weights]
-        until(lambda: joining.fetch_initial_weights(joining.remote_initial_weights(), torch.ones(D), places.pop))
+        until(lambda: joining.obtain_initial_weights(joining.remote_initial_weights(), torch.ones(D), places.pop))
         assert weights.tolist() == [2.0] * D
         assert len(sizes) == 1
 

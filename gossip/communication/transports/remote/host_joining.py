@@ -15,6 +15,7 @@ from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_TIMEOUT_S
 from gosgd.gossip.communication.transports.remote.sponsor import BootstrapPeerSelector
+from gosgd.gossip.communication.transports.remote.state_updates import INITIAL_WEIGHTS
 from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.errors import UserError
 
@@ -22,7 +23,7 @@ _JOIN_S = 20.0
 """Timeout for the first response from a remote peer when a worker joins from a new host."""
 _SLOW_STEP_S = 0.25
 """If steps take longer than this, allocate enough buffers to send all weight blocks to a joining worker at once."""
-_OFFER_PREFIX = "initial weights "
+_OFFER_PREFIX = f"{INITIAL_WEIGHTS} "
 _INITIAL_HOST_MARKER = "founded"
 """Marker file in the shared-memory directory of a host that has run one of the job's initial workers."""
 
@@ -38,6 +39,7 @@ class MultiHostJoinPolicy(JoinPolicy):
         self._transport = transport
         self._status = transport.status
         self._peer_responded = False
+        self._download_started = False
         self._requested_digest: int | None = None
         self._has_arrived = threading.Event()
         self._last_step_and_time = 0, 0.0
@@ -99,21 +101,28 @@ class MultiHostJoinPolicy(JoinPolicy):
         names = (name for _, name in self._transport.remote_offers() if name.startswith(_OFFER_PREFIX))
         return next((int(name.removeprefix(_OFFER_PREFIX)) for name in names), None)
 
-    def fetch_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
+    def obtain_initial_weights(self, weights_digest: int, own: Tensor, place: Callable[[], Tensor]) -> bool:
         """Copy or download the job's initial weights, if this worker is the lowest live rank on its host."""
-        transport = self._transport
-        worker_id = transport.me
-        lower_ranked_peers = (
-            member for member in transport.members() if member < worker_id and transport.same_host(member, worker_id)
-        )
         # The digest changes if the source fails, and the next rank offers its own weights.
-        if weights_digest != self._requested_digest and all(map(transport.dead, lower_ranked_peers)):
+        if weights_digest != self._requested_digest and self._downloads_for_host():
             self._requested_digest = weights_digest
             if digest(own) == weights_digest:
                 place().copy_(own)
                 return True
-            self._has_arrived = transport.fetch(f"{_OFFER_PREFIX}{weights_digest}", place())
+            self._has_arrived = self._transport.fetch(f"{_OFFER_PREFIX}{weights_digest}", place())
         return self._has_arrived.is_set()
+
+    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
+        super().fetch_initial_weights(place, on_complete)
+        if not self._download_started and self._downloads_for_host():
+            self._download_started = True
+            self._transport.fetch(INITIAL_WEIGHTS, place(), on_complete=on_complete)
+
+    def _downloads_for_host(self) -> bool:
+        transport, me = self._transport, self._transport.me
+        return all(
+            transport.dead(member) for member in transport.members() if member < me and transport.same_host(member, me)
+        )
 
     def _update_bootstrap(self, now: float) -> None:
         """Choose the peer to get weights from, and add message buffers if a joining worker wants our weights."""

@@ -19,6 +19,8 @@ from gosgd.gossip.communication.membership.control_block import ControlBlock, Ma
 from gosgd.gossip.communication.store.signed_records import sign, verify
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX
 
+INITIAL_WEIGHTS, FINAL_MODEL = "initial weights", "final model"
+"""Names of offers. A last word, such as a digest, tells different versions apart."""
 _TAG_BYTES = 8
 _MSG_ADDRESS, _MSG_HISTORY, _MSG_NOTE, _MSG_UPDATE = b"A", b"H", b"N", b"U"
 _HEADER = struct.Struct("<QQQQ??ddI")
@@ -34,9 +36,11 @@ class WorkerAddress:
     words: int  # pointer to the worker's status array
     slots: Mapping[int, int] = field(default_factory=dict)  # buffer index (with `ON_GPU` flag) -> pointer
     published: int = 0  # pointer to the weight snapshot for evaluation, or 0 if there is none
-    offers: Mapping[str, int] = field(default_factory=dict)  # name -> pointer; see `MultiHost.offer`
+    initial: int = 0  # for backward compatibility, the pointer in `offers` to the initial weights
     device: int = HOST_DEVICE_INDEX  # index of the GPU that holds the message buffers, if any
     edition: int = 0  # version number, incremented whenever a field changes
+    final: int = 0  # likewise for the final model
+    offers: Mapping[str, int] = field(default_factory=dict)  # name -> pointer; see `MultiHost.offer`
 
     def to_record(self) -> dict[str, Any]:
         """Return the address as a JSON-serializable dict."""
@@ -54,6 +58,11 @@ class WorkerAddress:
                 f"cannot parse the address that another worker has published ({error!r}); install the same version of"
                 " gosgd on every host"
             ) from None
+
+
+def find_offer(offers: Mapping[str, int], name: str) -> int:
+    """Return the pointer to the offer `name` or to any version of it, or 0 if there is none."""
+    return next((pointer for offer, pointer in offers.items() if name in (offer, offer.rpartition(" ")[0])), 0)
 
 
 class StateUpdate(NamedTuple):

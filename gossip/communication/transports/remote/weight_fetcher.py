@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from gosgd.gossip.communication.membership.published_weights import BlockMetadat
 from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.remote.snapshot_budget import MAX_PROBE_BYTES, SnapshotBudget
+from gosgd.gossip.communication.transports.remote.state_updates import find_offer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 _THROUGHPUT_WINDOW = 7
@@ -35,12 +36,18 @@ class Download(NamedTuple):
     source: WorkerId | None
     span: slice
     has_arrived: threading.Event
+    on_complete: Callable[[], None] | None = None
 
     def pointer_at(self, remote: RemotePeer) -> int:
         """Return the tensor's address in a peer's memory, or 0 if there is nothing to read from that peer."""
         if self.has_arrived.is_set() or self.source not in (None, remote.member) or remote.address is None:
             return 0
-        return remote.address.offers.get(self.name, 0)
+        return find_offer(remote.address.offers, self.name)
+
+    def complete(self) -> None:
+        self.has_arrived.set()
+        if self.on_complete is not None:
+            self.on_complete()
 
 
 class WeightFetcher:
@@ -168,9 +175,12 @@ class WeightFetcher:
             owner.member, block, sequence
         )
 
+    def has_registered(self, vector: Tensor) -> bool:
+        return any(vector is registered for registered in self._registered_tensors)
+
     def register(self, tensor: Tensor) -> None:
         """Register a tensor with NIXL unless it is registered, because pages must not be pinned twice."""
-        if not any(tensor is registered for registered in self._registered_tensors):
+        if not self.has_registered(tensor):
             self.agent.register(tensor)
             self._registered_tensors.append(tensor)
 
@@ -178,7 +188,7 @@ class WeightFetcher:
         self.register(request.tensor)
         part = request.tensor[request.span]
         pointer += request.span.start * part.itemsize
-        remote.connection.read(part, pointer, part.nbytes, request.has_arrived.set, HOST_DEVICE_INDEX)
+        remote.connection.read(part, pointer, part.nbytes, request.complete, HOST_DEVICE_INDEX)
 
     def _wants_snapshot(self, remote: RemotePeer) -> bool:
         step = self.snapshot_budget.step
