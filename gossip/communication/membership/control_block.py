@@ -77,7 +77,8 @@ CHAIN_ID = 37  # hash of the members of the final average (see chain_average.py)
 AVERAGED_ELEMENTS = 38  # number of leading weights that the worker has added to the final average
 IN_FINAL_AVERAGE = 39  # 1 once that average is committed
 RANGE_REQUESTS = 40  # a `RangeRequest` of two bits for each block
-SNAPSHOT_METADATA = 41  # start of the metadata of each entry in the ring buffer of published weights
+RELAYED_ELEMENTS = 41  # number of leading weights of the final model that the worker has downloaded
+SNAPSHOT_METADATA = 42  # start of the metadata of each entry in the ring buffer of published weights
 SNAPSHOT_METADATA_SIZE = 6
 HEADER_SIZE = (SNAPSHOT_METADATA + SNAPSHOT_METADATA_SIZE * (MAX_BLOCKS + 1) + 7) // 8 * 8  # whole cache lines
 

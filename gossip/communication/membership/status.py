@@ -145,6 +145,10 @@ class WorkerStatus:
         return self._control_block[control_block.AVERAGED_ELEMENTS]
 
     @property
+    def relayed_elements(self) -> int:
+        return self._control_block[control_block.RELAYED_ELEMENTS]
+
+    @property
     def is_in_final_average(self) -> bool:
         """Whether the final model includes the worker's weights and mass, although no message has carried them."""
         return bool(self._control_block[control_block.IN_FINAL_AVERAGE])
@@ -449,6 +453,9 @@ class OwnStatus(WorkerStatus):
 
     def set_averaged_elements(self, count: int) -> None:
         self._control_block[control_block.AVERAGED_ELEMENTS] = count
+
+    def set_relayed_elements(self, count: int) -> None:
+        self._control_block[control_block.RELAYED_ELEMENTS] = count
 
     def commit_final_average(self) -> None:
         self._control_block[control_block.IN_FINAL_AVERAGE] = 1

@@ -8,7 +8,6 @@ with the largest push-sum weight provides its model instead, so that all hosts s
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from collections.abc import Callable
 
@@ -18,13 +17,14 @@ from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, W
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.nixl import page_aligned_tensor
+from gosgd.gossip.communication.transports.remote.relayed_download import RelayedDownload
+from gosgd.gossip.communication.transports.remote.state_updates import FINAL_MODEL
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 
 _log = logging.getLogger("gosgd")
 _POLL_INTERVAL_S = 0.005
 _FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
-_OFFER_NAME = "final model"
 _SERVE_TIMEOUT_S = 60.0
 _MIN_BYTES_PER_S = 1e5
 """Worst-case bandwidth. Other hosts get `_SERVE_TIMEOUT_S` + model size / this rate to download the final model."""
@@ -47,8 +47,7 @@ class FinalModelSharing:
         self._status = transport.status
         self._weights = weights
         self._interrupted = interrupted
-        self._model_buffer: Tensor | None = None
-        self._download_done = threading.Event()
+        self._download: RelayedDownload | None = None
 
     def request(self) -> None:
         """Signal that this worker wants the final model. Call this before it stops exchanging messages."""
@@ -77,10 +76,9 @@ class FinalModelSharing:
         last_progress = None
         timeout = TransferTimeout(transport, 2 * timeout_s)  # the model's sender may itself wait for `timeout_s`
         while not self._interrupted() and not self._held_on_this_host():
-            if self._download_done.is_set():
-                assert self._model_buffer is not None
-                self._weights.copy_(self._model_buffer)
-                return self._offer_final_model()
+            if self._download is not None and self._download.poll():
+                self._weights.copy_(self._download.buffer)
+                return self._offer_final_model(self._download)
             peers = self._live_peers()
             model_available = any(status.final_model == FinalModel.HELD for status in peers.values())
             waiting_peers = {
@@ -103,7 +101,7 @@ class FinalModelSharing:
                     " produce the final model has failed",
                     transport.me.rank,
                 )
-                return self._offer_final_model(own=True)
+                return self._offer_final_model()
             time.sleep(_POLL_INTERVAL_S)
         return False
 
@@ -122,18 +120,19 @@ class FinalModelSharing:
         return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting_peers.items())
 
     def _start_download(self) -> None:
-        if self._model_buffer is None:
-            self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype)
-            self._download_done = self._transport.fetch(_OFFER_NAME, self._model_buffer)
+        """Start again if another worker's model has replaced the one in progress, because the pieces must not mix."""
+        names = [name for _, name in self._transport.remote_offers() if name.startswith(FINAL_MODEL)]
+        if names and (self._download is None or self._download.name not in names):
+            self._download = RelayedDownload(self._transport, names[0], self._weights, relays=self._download is None)
 
-    def _offer_final_model(self, own: bool = False) -> bool:
-        """Offer this worker's weights for download as the final model. Returns True for the first worker per host."""
-        if self._requested_by_other_host():
-            if own or self._model_buffer is None:  # allocate a new buffer, as a download may still write the old one
-                self._model_buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(
-                    self._weights
-                )
-            self._transport.offer(_OFFER_NAME, self._model_buffer)
+    def _offer_final_model(self, download: RelayedDownload | None = None) -> bool:
+        """Offer a complete download, or else this worker's weights. Returns True for the first worker per host."""
+        transport = self._transport
+        if download is not None:
+            transport.offer(download.name, download.buffer)
+        elif self._requested_by_other_host():
+            buffer = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
+            transport.offer(f"{FINAL_MODEL} {transport.me.rank}.{transport.me.generation}", buffer)
         self._status.set_job_phase(JobPhase.OVER)
         self._status.set_final_model(FinalModel.HELD)
         return self._transport.directory.claim(_FINAL_MODEL_MARKER)
