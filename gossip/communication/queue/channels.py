@@ -79,7 +79,8 @@ class Channel(KnownPeer):
     @property
     def bytes_read(self) -> int:
         """The position in the outgoing byte stream up to which the peer has acknowledged everything."""
-        return min((fragment.start for fragment in self.unread.values()), default=self.bytes_sent)
+        fragments = [*self.unread.values()]  # a copy, because the progress display asks from another thread
+        return min((fragment.start for fragment in fragments), default=self.bytes_sent)
 
     def has_read(self, fragment_count: int) -> bool:
         """Return whether the peer has acknowledged the first `fragment_count` fragments, which must already be sent."""

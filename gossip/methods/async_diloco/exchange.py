@@ -6,6 +6,7 @@ weights, called the *base*, which accumulates all packets. Its local weights are
 
 from __future__ import annotations
 
+import contextlib
 import random
 import time
 from collections.abc import Callable
@@ -24,12 +25,13 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.compression.rotated_sign import NUM_ROTATIONS
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
 from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SEND_BUFFERS, AsyncDiLoCoConfig, slot_bytes
 from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
-from gosgd.gossip.methods.async_diloco.packets import Header
+from gosgd.gossip.methods.async_diloco.packets import Header, round_bytes
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
 from gosgd.gossip.methods.base import METHODS, log
@@ -262,6 +264,26 @@ class AsyncDiLoCo(PeerExchange):
         """Return whether this worker is refetching the global weights, which it keeps doing while its peers finish."""
         return self.status.state == State.JOINING and self._had_global_weights
 
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        with self._showing_last_updates() if self.job.hosts and not self._closed else contextlib.nullcontext():
+            return super().leave(timeout_s, stay)
+
+    def _showing_last_updates(self) -> contextlib.AbstractContextManager[None]:
+        """Show how much other hosts have read of the queued packets and of one last packet per block."""
+        peers = [peer for peer in self.queue.expected() if not self.transport.same_host(self.me, peer.member)]
+        read_bytes = sum(peer.bytes_read for peer in peers)
+        last_bytes = round_bytes(self._base.weights.blocks, self._last_packet_bits(), self.flat.vector.dtype)
+        return show_progress(
+            "the last updates",
+            sum(peer.bytes_queued + last_bytes for peer in peers) - read_bytes,
+            enabled=bool(peers) and self.job.local_rank == 0,
+            done_bytes=lambda: sum(peer.bytes_read for peer in peers) - read_bytes,
+        )
+
+    def _last_packet_bits(self) -> int:
+        """Error feedback cannot correct the last update, so use two bits unless a network link would delay shutdown."""
+        return self._period_controller.bits if seconds_per_byte(self.queue.peers) else 2
+
     def _stay(self, timeout_s: float) -> None:
         self.after_late_answer = None  # the last packets take the place of a final average, whose bytes do not count
         self._send_last_packets(final=True)
@@ -271,8 +293,7 @@ class AsyncDiLoCo(PeerExchange):
         if self.delivery.closed:
             return
         if self.delivery.complete:
-            # Error feedback cannot correct the last update, so use two bits unless a network link would delay shutdown.
-            bits = self._period_controller.bits if seconds_per_byte(self.queue.peers) else 2
+            bits = self._last_packet_bits()
             for block in self._base.blocks:
                 self._send_block_update(block, bits, final)
         self._base.finish()
