@@ -79,7 +79,10 @@ class NodeWorker:
 
     def close(self):
         self.backward_pass.close()
-        return self.model[0].detach().cpu().numpy() if self.exchange.close() else None
+        is_last = self.exchange.leave()
+        assert self.exchange.status.is_in_final_average, "the average has passed along the chain"
+        self.exchange.release(is_last)
+        return self.model[0].detach().cpu().numpy() if is_last else None
 
 
 def test_local_messages_stay_on_the_gpus_and_the_buffers_suffice_for_the_tuned_rate(tmp_path, stand_in_log):

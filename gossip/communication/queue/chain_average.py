@@ -4,8 +4,8 @@ The running mean passes from the highest rank to the lowest, the *root*, in piec
 one shared buffer, so each link carries one copy of the model, and all links work at the same time.
 
 No weights or masses change until the root has the whole result and commits it. After a failure, the survivors can
-therefore still finish with their method's own protocol. A worker that withdraws before its last piece knows that the
-root cannot commit, and any other worker waits for the root's decision.
+therefore still finish with their method's own protocol, the *hand-over*. The root then restores the pieces that it had
+completed, because these include the failed worker.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from gosgd.gossip.communication.membership.member import MAX_BLOCKS, StopReason,
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.remote.relayed_download import piece_length
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -33,8 +34,6 @@ _log = logging.getLogger("gosgd")
 _BUFFER_NAME = "average"
 _HEADER_BYTES = MAX_BLOCKS * torch.int64.itemsize
 """The buffer begins with the total mass of each block of the running mean."""
-_PIECES_PER_WORKER, _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 8, 64 << 10, 32 << 20
-"""Each worker delays the pipeline by one piece, but each piece costs a round trip."""
 _POLL_S = 0.003
 
 
@@ -60,12 +59,14 @@ class ChainAverage:
         self._masses = masses
         self._timeout = TransferTimeout(self._transport, timeout_s)
         self._fence = load_fence()
+        self._completed = torch.empty(0, device="cpu")  # on the root, the leading elements of the result
 
-    def run(self, drain: Callable[[], bool]) -> bool | None:
-        """Return whether this worker now holds the average, or None if the workers must compute it in another way.
+    def run(self, drain: Callable[[], bool], hand_over: Callable[[], bool]) -> bool:
+        """Return whether this worker now holds the average.
 
         Args:
             drain: handles arriving messages, and returns whether the peers have read all messages of this worker.
+            hand_over: averages the survivors without the chain, and returns whether this worker holds the result.
         """
         transport = self._transport
         self._status.become_leaving()
@@ -79,23 +80,38 @@ class ChainAverage:
                 enabled=transport.me == min(filter(transport.is_local, chain)),
                 done_bytes=lambda: root_status.averaged_elements * vector.itemsize,
             ):
-                mean, total_masses = self._reduce(chain)
+                total_masses = self._reduce(chain)
                 if transport.me != root:
                     self._wait_until(lambda: root_status.is_in_final_average, root)
         except _BrokenChainError as error:
             _log.info("worker %d: the final average is not pipelined, because %s", transport.me.rank, error)
-            transport.cancel_fetch()
-            self._status.withdraw_from_chain()
-            return None
+            return self._finish_without_chain(hand_over)
         self._status.commit_final_average()
-        self._masses[:] = total_masses.tolist() if transport.me == root else [0] * len(self._masses)
         if transport.me != root:
+            self._masses[:] = [0] * len(self._masses)
             self._status.become_gone()
             return False
-        self._flat.load(mean)
         for worker_id in chain[:-1]:  # the mass audit needs the counters that they send when they leave
             self._await_departure(worker_id)
+        if any(transport.status_of(worker_id).has_left_chain for worker_id in chain[:-1]):
+            hand_over()  # a worker that has missed the commit would otherwise consider itself the last one
+        self._masses[:] = total_masses.tolist()
+        self._flat.load(self._completed)
         return True
+
+    def _finish_without_chain(self, hand_over: Callable[[], bool]) -> bool:
+        self._transport.cancel_fetch()
+        self._status.withdraw_from_chain()
+        is_last = hand_over()
+        if is_last and (count := len(self._completed)):
+            self._flat.vector[:count].copy_(self._completed)
+            self._flat.write_back(slice(0, count))
+            _log.warning(
+                "the final average was interrupted: %d%% of the final model is the average of all workers, and the rest"
+                " is that of the remaining ones",
+                100 * count // len(self._flat.vector),
+            )
+        return is_last
 
     def _agree_on_chain(self, drain: Callable[[], bool]) -> list[WorkerId]:
         """Wait until no message is in flight and all workers see the same members. Return these, with the root last."""
@@ -115,8 +131,8 @@ class ChainAverage:
             time.sleep(_POLL_S)
         raise _BrokenChainError("a worker is unresponsive")
 
-    def _reduce(self, chain: list[WorkerId]) -> tuple[Tensor, Tensor]:
-        """Add this worker's weights to the running mean piece by piece, and return the mean and its masses."""
+    def _reduce(self, chain: list[WorkerId]) -> Tensor:
+        """Add this worker's weights to the running mean piece by piece, and return the masses of its blocks."""
         transport, vector = self._transport, self._flat.vector
         position = chain.index(transport.me)
         buffer = self._open_buffer(chain)
@@ -125,8 +141,7 @@ class ChainAverage:
         successor = chain[min(position + 1, len(chain) - 1)]
         if not transport.is_local(successor):
             transport.offer(_BUFFER_NAME, buffer)
-        piece_bytes = vector.nbytes // (_PIECES_PER_WORKER * (len(chain) - 1))
-        length = min(max(piece_bytes, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES) // vector.itemsize
+        length = piece_length(vector, hops=len(chain) - 1)
         fractions: list[float] = []
         for start in range(0, len(vector), length):
             stop = min(start + length, len(vector))
@@ -139,11 +154,13 @@ class ChainAverage:
                 part = transport.spec.part(block)
                 if (span := slice(max(start, part.start), min(stop, part.stop))).start < span.stop:
                     mean[span].lerp_(vector[span].cpu(), fraction)
+            if transport.me == chain[-1]:
+                self._completed = mean[:stop]
             self._fence()
             self._status.set_averaged_elements(stop)
             transport.send_status(successor)
             self._timeout.restart()
-        return mean, total_masses
+        return total_masses
 
     def _open_buffer(self, chain: list[WorkerId]) -> Tensor:
         transport = self._transport

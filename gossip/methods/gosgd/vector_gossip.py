@@ -374,11 +374,14 @@ class VectorGossip(PeerExchange):
         has_finished = self.status.state == State.ACTIVE and self.status.finish == StopReason.ALL_STEPS_DONE
         # A trace can only record merges of messages.
         if self.job.hosts is not None and has_finished and must_be_last in (None, is_root) and not self.tracer.on:
-            is_last = ChainAverage(self.queue, self.flat, self.queue.masses, timeout_s).run(self._drain)
-            if is_last is not None:
-                self.queue.mass = sum(self.queue.masses)
-                return is_last
+            chain = ChainAverage(self.queue, self.flat, self.queue.masses, timeout_s)
+            is_last = chain.run(self._drain, lambda: self._contribute_in_messages(timeout_s, must_be_last))
+            self.queue.mass = sum(self.queue.masses)
+            return is_last
         self.status.withdraw_from_chain()
+        return self._contribute_in_messages(timeout_s, must_be_last)
+
+    def _contribute_in_messages(self, timeout_s: float, must_be_last: bool | None) -> bool:
         if must_be_last:
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         with show_progress(

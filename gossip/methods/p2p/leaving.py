@@ -12,6 +12,7 @@ from gosgd.gossip.communication.membership.member import FinalModel, State, Stop
 from gosgd.gossip.communication.queue.chain_average import ChainAverage
 from gosgd.gossip.communication.queue.channels import Channel, Channels, seconds_per_byte
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.p2p import records
 from gosgd.gossip.methods.p2p.options import HEADER_ROOM, MESSAGE_BUFFERS
@@ -54,8 +55,7 @@ class Shutdown:
                 self._drain(number)
             self._status.become_leaving()
             self._wait_for(lambda: self._peers(State.ACTIVE))
-            is_root = self._average_along_chain() if isinstance(self._transport, MultiHost) else None
-            return self._average() if is_root is None else is_root
+            return self._average_along_chain() if isinstance(self._transport, MultiHost) else self._average()
         self._status.withdraw_from_chain()
         self._status.become_leaving()
         deadline = time.monotonic() + min(_JOINT_STOP_S, self._timeout_s)
@@ -73,15 +73,16 @@ class Shutdown:
         note_of = self._transport.note_of
         self._wait_for(lambda: [peer for peer in self._peers(State.ACTIVE) if int(note_of(peer.member) or 0) < number])
 
-    def _average_along_chain(self) -> bool | None:
+    def _average_along_chain(self) -> bool:
         def drain() -> bool:
             self._poll()
             return True  # a leaving worker passes no messages to its rule, so its weights are final
 
-        is_root = ChainAverage(self._channels, self._flat, [1] * self._transport.blocks, self._timeout_s).run(drain)
-        if is_root:
+        chain = ChainAverage(self._channels, self._flat, [1] * self._transport.blocks, self._timeout_s)
+        is_last = chain.run(drain, self._average)
+        if is_last:
             self._status.set_final_model(FinalModel.HELD)
-        return is_root
+        return is_last
 
     def _average(self) -> bool:
         """Send the weights to the lowest rank that is leaving, or collect them if that is this worker."""
@@ -117,7 +118,9 @@ class Shutdown:
 
     def _collect(self, peers: list[Channel]) -> None:
         self._status.set_final_model(FinalModel.HELD)
-        self._wait_for(lambda: self._peers(State.LEAVING))
+        remote_peers = sum(not self._transport.same_host(self._transport.me, peer.member) for peer in peers)
+        with show_progress("the last weights", remote_peers * self._flat.vector.nbytes, enabled=remote_peers > 0):
+            self._wait_for(lambda: self._peers(State.LEAVING))
         senders = min(self._senders_by_start.values(), key=len, default=set[Channel]())
         if missing := sorted(peer.member.rank for peer in {*peers, *self._unresponsive} - senders):
             log.warning("the final model lacks the last weights of workers %s, which did not send them", missing)

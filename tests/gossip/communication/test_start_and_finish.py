@@ -1,7 +1,11 @@
 """What crosses the network when a job on several hosts starts, evaluates and finishes. Workers are threads."""
 
 import contextlib
+import io
+import re
+import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -16,10 +20,14 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.store.rendezvous import Hosts
+from gosgd.gossip.communication.transports import transfer_progress
 from gosgd.gossip.communication.transports.remote import multi_host, network_thread
+from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
 from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 from gosgd.gossip.communication.transports.remote.nixl import Agent
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
 from gosgd.gossip.runtime.job import Job
+from gosgd.utils.deprecation import GosgdDeprecationWarning
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())]
 THREE_HOSTS = (0,), (1,), (2,)
@@ -75,6 +83,11 @@ def together(workers, call):
 def start(workers):
     deadline = time.monotonic() + PATIENCE_S
     together(workers, lambda worker: worker.start(0, lambda: time.monotonic() > deadline))
+
+
+def close(worker):
+    with contextlib.suppress(MemoryError), worker:
+        return worker.close()
 
 
 def randomize(workers):
@@ -134,23 +147,89 @@ def test_the_final_average_respects_masses_and_messages_in_flight(build):
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("method", ["gosgd", "p2p"])
 @pytest.mark.in_ci("gosgd-0", "gosgd-1", "p2p-2")
-def test_a_failure_during_the_final_average_loses_only_that_worker(build, monkeypatch, method, victim):
+def test_a_failure_during_the_final_average_loses_only_unsent_weights(build, monkeypatch, caplog, method, victim):
     workers = build(THREE_HOSTS, method)
     start(workers)
-    survivors = [rank for rank in range(3) if rank != victim]
-    expected = randomize(workers)[survivors].mean(0)
+    weights = randomize(workers)
 
     def fail_halfway(successor):
-        if workers[victim].status.averaged_elements > len(expected) / 2:
+        if (count := workers[victim].status.averaged_elements) > weights.shape[1] / 2:
+            until(lambda: workers[0].status.averaged_elements == count)
             raise MemoryError
-
-    def close(worker):
-        with contextlib.suppress(MemoryError), worker:
-            return worker.close()
 
     monkeypatch.setattr(workers[victim].transport, "send_status", fail_halfway)
     (holder,) = (worker for worker, is_last in zip(workers, together(workers, close), strict=True) if is_last)
+    expected = weights[[rank for rank in range(3) if rank != victim]].mean(0)
+    if victim:
+        sent = slice(workers[victim].status.averaged_elements)
+        expected[sent] = weights.mean(0)[sent]
+        assert "64% of the final model is the average of all workers" in caplog.text
     torch.testing.assert_close(holder.flat.vector, expected)
+
+
+@pytest.mark.parametrize("method", ["gosgd", "p2p"])
+def test_a_worker_that_gives_up_just_before_the_commit_holds_no_second_final_model(build, monkeypatch, method):
+    root, _, impatient = workers = build(THREE_HOSTS, method)
+    start(workers)
+    expected = randomize(workers).mean(0)
+
+    def has_expired(timeout):
+        is_waiting = timeout._transport is impatient.transport and not impatient.status.has_left_chain
+        return is_waiting and root.status.averaged_elements == len(expected)
+
+    def hesitate(successor):
+        until(lambda: root.status.averaged_elements < len(expected) or impatient.status.has_left_chain)
+
+    monkeypatch.setattr(TransferTimeout, "has_expired", has_expired)
+    monkeypatch.setattr(root.transport, "send_status", hesitate)
+    assert together(workers, close) == [True, False, False]
+    torch.testing.assert_close(root.flat.vector, expected)
+
+
+@pytest.mark.parametrize("victim", [None, 1])
+def test_the_hosts_of_an_elastic_job_relay_the_final_model(build, monkeypatch, victim):
+    workers = build(((0,), (1,), (2,), (3,)))
+    start(workers)
+    expected = randomize(workers)[0]
+    sharings = {worker: FinalModelSharing(worker.transport, worker.flat.vector, lambda: False) for worker in workers}
+    for sharing in sharings.values():
+        sharing.request()
+    until(lambda: all(peer.status.final_model for worker in workers for peer in worker.transport.remotes()))
+    fetch, pieces = multi_host.MultiHost.fetch, Counter()
+
+    def counted(transport, name, tensor, source, span):
+        rank = transport.me.rank
+        if rank == victim and span.start > len(tensor) / 2:
+            raise MemoryError
+        if span.start:
+            pieces[source.rank, rank] += 1
+        else:  # the first piece may be requested before the relays are known
+            until(lambda: sum("final model" in name for _, name in transport.remote_offers()) >= 3)
+        return fetch(transport, name, tensor, source, span)
+
+    def share(worker):
+        try:
+            return sharings[worker].share(worker is workers[0], PATIENCE_S)
+        except MemoryError:
+            worker.abandon()
+
+    monkeypatch.setattr(multi_host.MultiHost, "fetch", counted)
+    holders = [worker for worker, holds in zip(workers, together(workers, share), strict=True) if holds]
+    assert len(holders) == 4 - bool(victim)
+    assert all(torch.equal(worker.flat.vector, expected) for worker in holders)
+    assert victim or pieces == {(0, 1): 6, (1, 2): 6, (2, 3): 6}
+
+
+def test_the_last_updates_of_async_diloco_show_their_progress(build, monkeypatch):
+    *early, late = workers = build(THREE_HOSTS, "async_diloco")
+    start(workers)
+    until(lambda: [worker.answer() or len(worker.queue.peers) for worker in workers] == [2, 2, 2])
+    monkeypatch.setattr(transfer_progress, "_PROGRESS_INTERVAL_S", 0.0)
+    with contextlib.redirect_stderr(io.StringIO()) as output, ThreadPoolExecutor(2) as pool:
+        outcomes = pool.map(close, early)
+        # Two bits for each of 102,400 weights, which one of two peers has read.
+        until(lambda: re.search(r"the last updates: 2\S+ kB of 5\S+ kB, [\d:]+ left", output.getvalue()))
+        assert [close(late), *outcomes] == [False, True, False]
 
 
 def test_the_final_consensus_error_is_estimated_from_samples(build, downloads):
@@ -175,9 +254,9 @@ def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, 
         until(lambda: here.transport.published_step(there.me) == step)
 
     def evaluate(step, bytes_per_s):
+        publish(step)  # first, or a faster link would fetch the skipped snapshot
         here.publishing.budget.record_probe(bytes_per_s, 1.0)
         here.publishing.plan_downloads(step)
-        publish(step)
         until(lambda: here.all_published(step))
         return here.consensus().steps
 
@@ -187,3 +266,27 @@ def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, 
     assert here.publishing.lacks_workers()
     assert evaluate(30, bytes_per_s=1e9) == [30, 30]
     assert downloads(workers) == pytest.approx([2, 0], abs=0.05)
+
+
+def test_the_released_calls_still_transfer_initial_and_final_weights(build):
+    sender, receiver = workers = build(((0,), (1,)))
+    for worker in workers:
+        worker.transport.appear()
+    initial, final = torch.randn(5000), torch.randn(5000)
+
+    def download(fetch, **options):
+        weights, has_arrived = torch.zeros(5000), threading.Event()
+        with pytest.warns(GosgdDeprecationWarning):
+            fetch(weights, has_arrived.set, **options)
+        until(has_arrived.is_set)
+        return weights
+
+    for weights in (initial, final):
+        with pytest.warns(GosgdDeprecationWarning):
+            sender.transport.offer_vector(weights, final=weights is final)
+    assert download(receiver.transport.fetch_vector).equal(initial)
+    assert download(receiver.transport.fetch_vector, final=True).equal(final)
+    joining = receiver.queue.joining
+    assert download(lambda weights, done: joining.fetch_initial_weights(lambda: weights, done)).equal(initial)
+    (peer,) = receiver.transport.remotes()
+    assert (peer.address.initial, peer.address.final) == (initial.data_ptr(), final.data_ptr())
