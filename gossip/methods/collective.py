@@ -35,6 +35,7 @@ class Collective(Exchange):
     """The instances that use a default process group created by gosgd. The last one to close destroys the group."""
     _joined_group = False
     _keeps_group = False
+    _is_leaving = False
     _collective_op_count = 0
     _mean: Consensus | None = None  # in a multi-host job, the mean weights all-reduced by the last `publish`
     group: dist.ProcessGroup | None = None
@@ -104,6 +105,13 @@ class Collective(Exchange):
             with self._showing_progress(subject, all_reduce=False):
                 dist.broadcast(self.flat.vector, group=self.group, group_src=source)
 
+    def _sum_weights(self, weights: Tensor, subject: str) -> Tensor:
+        """Sum this worker's weights, or a copy of them, over all workers in place. Equal weights are not sent."""
+        if self._hosts_have_equal_weights():
+            return weights.mul_(self.job.workers)
+        with self._showing_progress(subject):
+            return self._all_reduce(weights)
+
     def _showing_progress(self, subject: str, all_reduce: bool = True) -> contextlib.AbstractContextManager[None]:
         job, nbytes = self.job, self.flat.vector.nbytes
         total_bytes = all_reduce_bytes(nbytes, job.workers) if all_reduce else nbytes
@@ -119,8 +127,13 @@ class Collective(Exchange):
             with self._showing_progress("the average to evaluate"):
                 self._all_reduce(mean).div_(self.job.workers)
         error = self._consensus_error_from_mean(iter_chunks(mean[: self.flat.parameter_size]))
-        if self.evaluates():
-            self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
+        # The other workers keep it too, so that `broadcast_weights` need not send it again.
+        self._mean = Consensus(mean if self.evaluates() else mean.cpu(), error, [self.steps] * self.job.workers)
+
+    def count_step(self) -> None:
+        super().count_step()
+        if self._mean is not None and not self.evaluates():
+            self._mean = None
 
     def publish_error_estimate(self) -> None:
         """Like `publish` on several hosts, if only the error of `consensus` is needed and not its weights."""
@@ -168,7 +181,7 @@ class Collective(Exchange):
         """Return the averaged model and the workers' squared distance from it, as of the last `publish`."""
         if self.job.hosts is None:
             return super().consensus()
-        consensus = self._mean
+        consensus = self._mean if self.evaluates() else None
         self._mean = None
         central_weights = self.central()
         return consensus if consensus is None or central_weights is None else consensus._replace(vector=central_weights)
@@ -222,11 +235,19 @@ class Collective(Exchange):
     @contextlib.contextmanager
     def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
         if self.job.rank != source:
-            weights = self.flat.vector.to("cpu", copy=True)  # if they equal the source's, nothing is sent
+            weights = self._take_known_consensus()  # if they equal the source's, nothing is sent
         with contextlib.nullcontext() if weights is None else self.flat.replaced(weights):
             self._broadcast_vector(source, "the weights to evaluate")
             self.flat.reshard()
             yield
+
+    def _take_known_consensus(self) -> Tensor:
+        """Return the consensus weights as far as this worker knows them, in a CPU tensor that may be overwritten."""
+        mean, self._mean = self._mean, None
+        if (central_weights := self.central()) is not None:
+            return central_weights.to("cpu", copy=True)
+        weights = self.flat.vector if mean is None else mean.vector
+        return weights.to("cpu", copy=weights is self.flat.vector)
 
     def evaluate_and_leave(
         self, evaluate: Callable[[bool], None], all_leave: bool, timeout_s: float, stay: bool
@@ -239,7 +260,9 @@ class Collective(Exchange):
     def average(self) -> None:
         """Average the weights of all workers with one all-reduce of the flat vector."""
         if self.job.workers > 1:
-            self._all_reduce(self.flat.vector).div_(self.job.workers)
+            weights = self.flat.vector
+            total = self._sum_weights(weights, "the final average") if self._is_leaving else self._all_reduce(weights)
+            total.div_(self.job.workers)
             self.job.clock.all_reduce(self.flat.vector.nbytes)
         self._record_collective_move("average")
 
@@ -247,9 +270,12 @@ class Collective(Exchange):
         self._collective_op_count += 1
         self._record_move(do, turn=self._collective_op_count, **fields)
 
+    def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
+        self._is_leaving = True
+        return super().leave(timeout_s, stay)
+
     def _leave(self, timeout_s: float) -> bool:
-        with self._showing_progress("the final average"):
-            self.average()
+        self.average()
         return self._leave_group()
 
     @contextlib.contextmanager

@@ -174,8 +174,10 @@ class EASGDSync(EASGD, Collective):
         """Initialize the central weights to the workers' mean, unless they were loaded from a checkpoint."""
         super()._weights_ready()
         if self.steps == 0 or not self._center_restored:
-            self._sum_over_workers(self.flat.vector)
-            self._center.copy_(self._weight_sum.div_(self.job.workers))
+            self._center.copy_(self.flat.vector)
+            if self.job.workers > 1:
+                self._sum_weights(self._center, "the initial weights").div_(self.job.workers)
+                self.job.clock.all_reduce(self._center.nbytes)
         self._record_center(self._center)
 
     def central(self) -> Tensor:

@@ -45,12 +45,12 @@ def _finish_copies(dry_run: DryRun, options: MethodConfig) -> float | None:
                 * update_bytes
                 / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
             )
-        case DownpourConfig():  # the last push and the last snapshot
+        case DownpourConfig():  # the central weights for the last checkpoint, and the last push
             return 2 * remote_workers
         case EASGDConfig(mode="async"):
             return remote_workers
-        case FullySyncConfig() | PerSynConfig() | MatrixConfig() | EASGDConfig():  # an all-reduce
-            return 2 * (cluster.workers - 1) / cluster.workers
-        case BalancedSyncConfig():
+        case FullySyncConfig() | BalancedSyncConfig() | EASGDConfig():  # every worker has the final model
             return 0
+        case PerSynConfig() | MatrixConfig():  # an all-reduce, unless the last step leaves equal weights
+            return 2 * (cluster.workers - 1) / cluster.workers
     return None

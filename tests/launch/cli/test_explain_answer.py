@@ -142,7 +142,13 @@ def test_launch_does_not_count_compressed_updates_as_float32(period):
 
 @pytest.mark.parametrize(
     ("method", "copies"),
-    [("fully_sync", [1, 1.5]), ("persyn, tau: 8", [0, 1.5]), ("gosgd", [0, 1.08]), ("async_diloco", [0, 0.097])],
+    [
+        ("fully_sync", [1, 0]),
+        ("easgd", [0, 0]),
+        ("persyn, tau: 8", [0, 1.5]),
+        ("gosgd", [0, 1.08]),
+        ("async_diloco", [0, 0.097]),
+    ],
 )
 def test_start_and_finish_are_shown(explain, method, copies):
     row = explain("cifar10", f"exchange={{method: {method}}}", "simulate.model_size=25MB", *LINK, "--json")["this"]

@@ -79,7 +79,7 @@ def test_all_numbers_of_a_streamed_ring(explain):
         "link": {"bytes_per_s": 5e6, "step_s": 0.1, "hosts": 2, "gpus": 2, "copies_per_step": 0.5},
     }
     expected["cluster"]["this"] |= {"start_s": 0, "finish_s": 0.3}
-    expected["cluster"]["ddp"] |= {"start_s": 0.2, "finish_s": 0.3}
+    expected["cluster"]["ddp"] |= {"start_s": 0.2, "finish_s": 0}
     pasted = explain(found["link"]["exchange"].replace(": ", "=", 1), "--bandwidth=40Mb/s", "--step-time=100ms")
     expected["cluster"]["recommended"] = pasted["cluster"]["this"]
     assert numbers(found) == pytest.approx(numbers(expected))
