@@ -24,6 +24,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
+from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.utils.deprecation import warn_deprecated
 
 _POLL_INTERVAL_S = 0.1
@@ -68,6 +69,7 @@ class ServerBased(Exchange):
     options: ServerBasedConfig
     client: CentralClient
     folder: Path | None = None
+    _publishes_samples = False
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -209,7 +211,18 @@ class ServerBased(Exchange):
         """Share a weight snapshot for evaluation. Remote workers also send it asynchronously to the server's host."""
         super().publish()
         if self._remote and self._joined and not self._runtime.guard.recovery.pending:
-            self.client.publish(self.flat.vector, self.steps, self.job_step)
+            self.client.publish(self.flat.vector, self.steps, self.job_step, self._publishes_samples)
+
+    def publish_error_estimate(self) -> None:
+        """Like `publish`, but from now on only a sample crosses the network. All workers must use the same call."""
+        self._publishes_samples = True
+        self.publish()
+
+    def consensus(self) -> Consensus | None:
+        if not self._publishes_samples:
+            return super().consensus()
+        center = self.central()
+        return None if center is None else self.publishing.estimate_error(self.published, center)
 
     def evaluates(self) -> bool:
         """Return whether this worker evaluates. In a job on several hosts, only workers on the server's host can."""

@@ -12,14 +12,23 @@ _STRIDE, _MIN_ELEMENTS, _MAX_ELEMENTS = 64, 1 << 14, 1 << 18
 
 def sample_stride(flat: FlatParameters) -> int:
     """Return the number of parameters per sampled one. It scales a sum over the sample to an unbiased estimate."""
-    elements = min(max(flat.parameter_size // _STRIDE, _MIN_ELEMENTS), _MAX_ELEMENTS)
-    return max(1, -(-flat.parameter_size // elements))
+    return _stride(flat.parameter_size)
+
+
+def _stride(parameters: int) -> int:
+    elements = min(max(parameters // _STRIDE, _MIN_ELEMENTS), _MAX_ELEMENTS)
+    return max(1, -(-parameters // elements))
+
+
+def sample_indices(parameters: int) -> Tensor:
+    """Return one random index of every `sample_stride` consecutive parameters. All processes get the same ones."""
+    stride = _stride(parameters)
+    indices = torch.arange(0, parameters, stride, device="cpu")
+    indices += torch.randint(stride, indices.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+    return indices[indices < parameters]
 
 
 def sample_weights(flat: FlatParameters) -> Tensor:
-    """Return one random element of every `sample_stride` consecutive parameters, at the same indices on all workers."""
-    stride = sample_stride(flat)
-    indices = torch.arange(0, flat.parameter_size, stride, device="cpu")
-    indices += torch.randint(stride, indices.shape, generator=torch.Generator().manual_seed(0), device="cpu")
-    indices = indices[(indices < flat.parameter_size) & ~torch.isin(indices, flat.padding_indices())]
-    return flat.vector[indices.to(flat.vector.device)]
+    """Return the weights at `sample_indices`, except padding."""
+    indices = sample_indices(flat.parameter_size)
+    return flat.vector[indices[~torch.isin(indices, flat.padding_indices())].to(flat.vector.device)]

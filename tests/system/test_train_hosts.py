@@ -466,6 +466,28 @@ def test_the_final_consensus_error_has_the_last_weights_of_all_hosts(job, cluste
     assert errors == pytest.approx([float((one - other).square().sum()) / 2] * 2, rel=1e-5)
 
 
+@needs_nixl
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["shard", "replicate"])
+@pytest.mark.in_ci("shard")
+def test_workers_of_several_processes_finish_along_the_chain_and_resume(job, cluster, kind):
+    """Without gossip, the final model is the plain mean of the last checkpoints."""
+    for last, resume in ((3, ()), (6, ("--resume", "auto"))):
+        hosts = cluster(2)
+        train = f"train={{steps: {last}, stop: each, {kind}: 2}}"
+        hosts.start_all("small.yaml", *resume, "exchange={method: gosgd, rho: 0}", train)
+        assert hosts.ended() == [0, 0], hosts.errors(0) + hosts.errors(1)
+        logs = "".join(path.read_text() for path in job.glob("run/logs/**/*.log"))
+        assert "is reachable" in logs and "not pipelined" not in logs
+        one, other = (load_file(path)["vector"] for path in job.glob(f"run/checkpoints/*/step-*{last}.safetensors"))
+        assert not one.equal(other)
+        mean = (one + other) / 2
+        final = torch.cat([tensor.flatten() for tensor in load_file(job / "run/final/model.safetensors").values()])
+        torch.testing.assert_close(final.sort().values, mean[mean != 0].sort().values)  # the layouts differ
+        summary = json.loads((job / "run/final/summary.json").read_text())
+        assert (summary["steps"], summary["mass_total"], summary["mass_lost"]) == (last, 1, 0)
+
+
 def consensus_errors_on_two_hosts(job, cluster, exchange, eval_every):
     """Return the errors of all evaluations and of the summary."""
     (job / "hosts.yaml").write_text(JOB)
@@ -492,17 +514,21 @@ def model(differs):
 WIDE_BYTES = 3e6
 
 
-def train_wide_model(job, cluster, exchange, differs=False, mbits=None):
-    """Take two steps on two hosts. Return their output, and the model copies that the second has received."""
+def train_wide_model(job, cluster, exchange, differs=False, mbits=None, eval_every=0, counted="rx"):
+    """Take two steps on two hosts. Return their output, and the model copies that the second has received (or sent)."""
     (job / "wide.py").write_text(WIDE)
-    overrides = f"model={{name: 'wide:model', differs: {differs}}}", f"exchange={exchange}", "train.steps=2"
+    overrides = (
+        f"model={{name: 'wide:model', differs: {differs}}}",
+        f"exchange={exchange}",
+        "train={steps: 2, stop: each}",
+    )
     with network(2) as net:
         if mbits:
             net.limit(0, mbits, queue_ms=50)
         hosts = cluster(2, net)
-        hosts.start_all("small.yaml", *overrides, "run.eval_every=0")
+        hosts.start_all("small.yaml", *overrides, f"run.eval_every={eval_every}")
         assert hosts.ended() == [0, 0], hosts.errors(1)
-        received = subprocess.check_output([*net.inside(1), "cat", "/sys/class/net/eth0/statistics/rx_bytes"])
+        received = subprocess.check_output([*net.inside(1), "cat", f"/sys/class/net/eth0/statistics/{counted}_bytes"])
     return hosts.errors(0) + hosts.errors(1), int(received) / WIDE_BYTES
 
 
@@ -510,12 +536,28 @@ def train_wide_model(job, cluster, exchange, differs=False, mbits=None):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "all_reduces"),
-    [("{method: persyn, tau: 5}", 1), ("{method: balanced_sync}", 2)],
-    ids=["persyn", "balanced"],
+    [
+        ("{method: persyn, tau: 5}", 2),  # the evaluated and the final average
+        ("{method: persyn, tau: 1}", 2),
+        ("{method: easgd, tau: 2}", 1),
+        ("{method: balanced_sync}", 2),
+    ],
+    ids=["persyn", "equal", "easgd", "balanced"],
 )
 def test_synchronous_hosts_send_no_models_for_the_start_or_for_metrics(job, cluster, exchange, all_reduces):
-    _, copies = train_wide_model(job, cluster, exchange)
-    assert all_reduces < copies < all_reduces + 0.5
+    _, copies = train_wide_model(job, cluster, exchange, eval_every=1)
+    assert all_reduces < copies < all_reduces + 0.7
+
+
+@needs_network
+@pytest.mark.slow
+def test_workers_send_the_server_only_a_sample_for_the_consensus_error(job, cluster):
+    _, copies = train_wide_model(job, cluster, "{method: easgd, mode: async, tau: 5}", eval_every=1, counted="tx")
+    assert copies < 0.3
+    one, other = (load_file(path)["vector"] for path in job.glob("run/checkpoints/worker-*/step-*2.safetensors"))
+    summary = json.loads((job / "run/final/summary.json").read_text())
+    assert summary["consensus_error"] == pytest.approx(float((one - other).square().sum()) / 2, rel=0.2)
+    assert summary["consensus_error_estimated"]
 
 
 @needs_network

@@ -17,6 +17,8 @@ from gosgd.gossip.communication.transports.remote.final_samples import FinalSamp
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods.easgd import EASGDSync
+from gosgd.gossip.methods.server_based import ServerBased
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.weight_sample import sample_stride
@@ -86,7 +88,7 @@ class ConsensusEvaluation:
         self._consensus_step, self._consensus_time = 0, 0.0  # global step and Unix time of the evaluated weights
         self._final_samples: FinalSamples | None = None
         self._missing_workers = 0  # in the evaluated weights
-        self._sample_is_partial = writers.shard.any(sample_stride(exchange.flat) > 1)
+        self._sample_is_partial = writers.shard.any(exchange.job.hosts is not None and sample_stride(exchange.flat) > 1)
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
         self._exporter = ModelExporter(run, local.bare_model, data, writers)
@@ -170,13 +172,13 @@ class ConsensusEvaluation:
 
     def _consensus_error_metrics(self, consensus: Consensus) -> dict[str, float]:
         metrics = {"consensus_error": consensus.error}
-        is_sampled = self._final_samples is not None
+        is_sampled = self._final_samples is not None or isinstance(self._exchange, ServerBased)
         if self._error_before_exchange is not None:
             metrics = {
                 "consensus_error": self._error_before_exchange,
                 "consensus_error_after_exchange": consensus.error,
             }
-            is_sampled = self._exchange.job.hosts is not None
+            is_sampled = True
         if is_sampled and self._sample_is_partial and math.isfinite(metrics["consensus_error"]):
             metrics["consensus_error_estimated"] = True
         return metrics
@@ -215,7 +217,7 @@ class ConsensusEvaluation:
         self._evaluate_pending()  # the previous evaluation may still be waiting for a slow worker's weights
         self._sent_bytes.share()  # a gossip worker also sends while it evaluates
         self._sent_bytes.gather()
-        exchange.publish()
+        self._publish(needs_mean=not isinstance(exchange, EASGDSync | ServerBased))  # these evaluate central weights
         options = self._run.run  # checkpoints also replace the snapshots
         exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
@@ -458,7 +460,11 @@ class ConsensusEvaluation:
         exchange = self._exchange
         if isinstance(exchange.transport, MultiHost):
             exchange.transport.stop_fetching_snapshots()
-        if isinstance(exchange, Collective) and exchange.job.hosts is not None:
+        self._publish(needs_mean=False)
+
+    def _publish(self, needs_mean: bool) -> None:
+        exchange = self._exchange
+        if not needs_mean and isinstance(exchange, Collective | ServerBased) and exchange.job.hosts is not None:
             exchange.publish_error_estimate()
         else:
             exchange.publish()

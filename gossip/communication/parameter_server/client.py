@@ -21,6 +21,7 @@ from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Ho
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.weights.tensor_pieces import digest
+from gosgd.gossip.weights.weight_sample import sample_indices
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -260,13 +261,16 @@ class CentralClient:
                 self._send({"do": "bye", "request": self._request_id})
         self._disconnect()
 
-    def publish(self, vector: Tensor, step: int, job_step: int = 0) -> None:
+    def publish(self, vector: Tensor, step: int, job_step: int = 0, as_sample: bool = False) -> None:
         """Send the weights to the server's host for evaluation. This is best-effort and awaits no response."""
-        if self._channel is not None:
-            with contextlib.suppress(OSError):  # the next request will detect the lost connection
-                self.buffer.copy_(vector)
-                progress = {"step": step, "job_step": job_step, "sent_bytes": self._transport.status.sent_bytes}
-                self._send({"do": "publish", **progress}, self.buffer)
+        if self._channel is None:
+            return
+        message = {"do": "publish", "step": step, "job_step": job_step, "sent_bytes": self._transport.status.sent_bytes}
+        if as_sample:
+            vector = vector[sample_indices(self._num_parameters).to(vector.device)]
+            message |= {"sample_of": self._num_parameters, "elements": len(vector)}
+        with contextlib.suppress(OSError):  # the next request will detect the lost connection
+            self._send(message, self.buffer[: len(vector)].copy_(vector))
 
     def total_steps(self, earlier: bool) -> int:
         """Return all workers' local steps as of the last request. `earlier` includes the steps before a resume."""

@@ -29,6 +29,7 @@ from gosgd.gossip.communication.parameter_server.central_variable import Central
 from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWorker
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
 from gosgd.gossip.weights.tensor_pieces import digest
+from gosgd.gossip.weights.weight_sample import sample_indices
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
@@ -326,6 +327,9 @@ class Server:
         arrival_time, op, rank = time.monotonic(), message["do"], client.member.rank
         if op == "publish" and client.remote is not None:  # outside the lock, so that this copy blocks no update
             client.remote.update(message["steps"], message["finished"])
+            if "sample_of" in message:  # the other weights are unknown
+                sample = client.buffer[: message["elements"]].clone()
+                client.buffer.fill_(math.nan)[sample_indices(message["sample_of"])] = sample
             client.remote.publish(client.buffer, message["step"], message["job_step"], message["sent_bytes"])
             return {}
         with self._lock:

@@ -98,7 +98,7 @@ class SocketChannel:
             unsent_bytes = unsent_bytes[os.write(self._connection.fileno(), unsent_bytes) :]
 
     def receive(self, vector: Tensor | None = None) -> dict[str, Any]:
-        """Receive a message, and read its tensor payload, if any, into `vector`.
+        """Receive a message, and read its tensor payload, if any, into `vector` or its first "elements".
 
         Raises:
             EOFError: the other end has closed the connection.
@@ -106,6 +106,8 @@ class SocketChannel:
             UserError: the message is malformed, or its payload has the wrong size.
         """
         message = json.loads(self._connection.recv_bytes(_MAX_MESSAGE_BYTES))
+        if vector is not None and isinstance(message, dict):
+            vector = vector[: message.get("elements")]
         destination = memoryview(b"") if vector is None else _as_bytes(vector)
         if not isinstance(message, dict) or message.get("bytes") not in (0, len(destination)):
             raise UserError(

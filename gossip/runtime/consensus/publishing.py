@@ -23,6 +23,7 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.weight_sample import sample_indices, sample_stride
 from gosgd.utils.usable_memory import available_memory
 
 _MAX_READ_ATTEMPTS = 3
@@ -147,6 +148,22 @@ class Publishing:
         if not self._read_blocks(published, average):
             return None
         return Consensus(vector, sum(errors), [source.job_step for source in self.sources])
+
+    def estimate_error(self, published: Callable[[int], list[PublishedWeights]], central: Tensor) -> Consensus | None:
+        """Like `consensus` with central weights, but read the snapshots only at `sample_indices`."""
+        spec = self._transport.spec
+        self.used_central_weights = True
+        errors = [0.0] * spec.blocks
+        indices = sample_indices(self._flat.parameter_size)
+
+        def measure(block: int, versions: list[PublishedWeights]) -> None:
+            part = spec.part(block)
+            offsets = indices[(part.start <= indices) & (indices < part.stop)] - part.start
+            errors[block] = consensus_error([snapshot.vector[offsets] for snapshot in versions])
+
+        if not self._read_blocks(published, measure):
+            return None
+        return Consensus(central, sample_stride(self._flat) * sum(errors), [source.job_step for source in self.sources])
 
     def lacks_workers(self, at_last_step: bool = False) -> bool:
         """Return whether the last average left out a live or finished worker, on this host or another.
