@@ -15,6 +15,7 @@ from typing import Any
 from benchmarks.common import network_namespaces
 from benchmarks.common.joining_hosts import HostCommand, settings
 from gosgd.gossip.communication.membership.shm_directory import root
+from gosgd.trainers.run_files.run_directory import read_lines
 
 _HOSTS = 4
 _STEP_S = 0.25
@@ -40,7 +41,16 @@ def _train(job: dict[str, Any], mbits: float | None) -> dict[str, float]:
         summary = commands[0].wait()
         # Imports take a varying time, and do not use the link.
         built_at = max(command.built_at(process) for command in commands for process in command.step_times())
-        return {"seconds": time.monotonic() - built_at, "sent_bytes": summary["sent_bytes_per_worker"]}
+        ended_at = time.monotonic()
+        step_times = [times for command in commands for times in command.step_times().values()]
+        evaluations = read_lines(commands[0].directory.metrics)
+        return {
+            "seconds": ended_at - built_at,
+            "start_s": max(times[0] for times in step_times) - built_at,
+            "finish_s": ended_at - max(times[-1] for times in step_times),
+            "sent_bytes": summary["sent_bytes_per_worker"],
+            "partial_evaluations": sum("missing_workers" in line for line in evaluations),
+        }
 
 
 def measure(mbits: float, steps: int) -> dict[str, Any]:
@@ -53,7 +63,8 @@ def measure(mbits: float, steps: int) -> dict[str, Any]:
         evaluated_job = job | {"run": {"eval_every": 50, "checkpoint_every": 100}}
         fast, slow = _train(evaluated_job, None), _train(evaluated_job, mbits)
         found[method] = {"unlimited": fast, "limited": slow}
-        print(f"{method}: the link adds the time of {(slow['seconds'] - fast['seconds']) / copy_s:.1f} model copies")
+        total, start, finish = ((slow[key] - fast[key]) / copy_s for key in ("seconds", "start_s", "finish_s"))
+        print(f"{method}: the link adds the time of {total:.1f} model copies (start {start:.1f}, finish {finish:.1f})")
         if method == "gosgd":
             plain = found[method]["limited without evaluations"] = _train(job, mbits)
             print(f"{method}: evaluations leave {slow['sent_bytes'] / plain['sent_bytes']:.2f} of the bytes")

@@ -14,7 +14,7 @@ from benchmarks.progress import __main__ as progress
 from benchmarks.scripts import diagnosis_cost, hangs, overhead
 from benchmarks.scripts.public import __main__ as public
 from benchmarks.scripts.recovery import __main__ as recovery
-from benchmarks.speed import corpora, gossip_cost, peer_rules, scaling, tables
+from benchmarks.speed import corpora, gossip_cost, hosts, peer_rules, scaling, tables
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
@@ -68,6 +68,15 @@ def test_hosts_in_a_tunnel_end_with_the_same_model(quick, results):
     tunnel.main(quick)
     assert results()["same_model"]
     assert all(sent["in_tunnel"] > sent["outside"] for sent in results()["sent_bytes"].values())
+
+
+@pytest.mark.skipif(bool(network_namespaces.why_none()), reason=network_namespaces.why_none())
+def test_the_finish_on_a_slow_link_takes_at_least_one_model_copy(quick, results, monkeypatch):
+    monkeypatch.setattr(hosts.slow_link, "_HOSTS", 2)
+    hosts.main([*quick, "--slow-link=4"])
+    found = results()["slow_link"]
+    assert found["gosgd"]["limited"]["finish_s"] > 0.9 * found["copy_s"]
+    assert found["async_diloco"]["limited"]["sent_bytes"] > 0
 
 
 def test_all_launchers_of_the_headline_reach_the_target(quick, results):
