@@ -42,7 +42,7 @@ class Messages:
         self.nbytes = spec.message_bytes()
         parts = [spec.part(block) for block in range(blocks)]
         self._copier = WeightCopier(
-            flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize, compression=spec.compression
+            flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize, wire_format=spec.wire_format
         )
         self._slots: list[Tensor] = []
         for block in range(blocks):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
@@ -13,7 +13,6 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.compression.base import Workspace
-from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.weight_codec import WeightCodec
 from gosgd.gossip.compression.wire_format import WireFormat
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
@@ -27,6 +26,11 @@ _ESTIMATE_INTERVAL_STEPS = 10
 """Steps between estimates of how far the workers' weights differ. An estimate doubles a small model's merge time."""
 
 
+def _wire_dtype_format(flat: FlatParameters, parts: Sequence[slice], wire_dtype: torch.dtype) -> WireFormat:
+    blocks = [range(len(flat.vector))[span] for span in parts]
+    return WireFormat(wire_dtype, None, blocks, flat.parameter_size, flat.parameter_starts, flat.vector.dtype)
+
+
 class WeightCopier:
     """Copies the model's weights into message buffers (slots), and averages received messages into the model.
 
@@ -36,7 +40,7 @@ class WeightCopier:
         parts: slices of the flat weights (blocks) that are sent as separate messages. Defaults to a single block.
         worker: worker id that is mixed into the seed, so that quantization noise is independent across workers.
         compile_after: number of elements to process eagerly before switching to `torch.compile`.
-        compression: the value of `exchange.compress`.
+        wire_format: returns the layout of the messages with a dtype. The default knows only those of `wire_dtype`.
 
     Attributes:
         timer: if set, times the writes and merges.
@@ -51,15 +55,13 @@ class WeightCopier:
         parts: Sequence[slice] = (slice(0, None),),
         worker: tuple[int, ...] = (),
         compile_after: int = COMPILE_BREAK_EVEN_NUMEL,
-        compression: Compression | None = None,
+        wire_format: Callable[[torch.dtype], WireFormat] | None = None,
     ) -> None:
         self._blocks = [flat.vector[span] for span in parts]
         self._parameters = [min(max(0, flat.parameter_size - span.start), len(flat.vector[span])) for span in parts]
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
-        self._flat = flat
-        self._parts = [range(len(flat.vector))[span] for span in parts]
-        self._compression = compression
+        self._wire_format = wire_format or partial(_wire_dtype_format, flat, parts)
         self._workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
         self._codecs: dict[torch.dtype, WeightCodec] = {}
         self._copy_and_measure = MeasuringCopy(compile_after)
@@ -73,10 +75,7 @@ class WeightCopier:
     def codec(self, message_dtype: torch.dtype) -> WeightCodec:
         """Return the codec for the compressed messages that have this dtype."""
         if message_dtype not in self._codecs:
-            flat = self._flat
-            layout = self._parts, flat.parameter_size, flat.parameter_starts, flat.vector.dtype
-            wire_format = WireFormat(message_dtype, self._compression, *layout)
-            self._codecs[message_dtype] = WeightCodec(wire_format, self._blocks, self._workspace)
+            self._codecs[message_dtype] = WeightCodec(self._wire_format(message_dtype), self._blocks, self._workspace)
         return self._codecs[message_dtype]
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:

@@ -69,11 +69,11 @@ class MessageQueue(Peers[Peer]):
     Attributes:
         masses: this worker's push-sum weight for each block of the model.
         on_delivered: if set, gets the receiver, and the start and end of the transfer, of each acknowledged message.
-        compresses: whether a compressor is in use, which may need the receiver's weights to decode a message.
+        decoding_needs_weights: whether a compressed message can only be decoded with the receiver's own weights.
     """
 
     on_delivered: Callable[[Peer, float, float], None] | None = None
-    compresses = False
+    decoding_needs_weights = False
 
     def __init__(
         self,
@@ -213,7 +213,7 @@ class MessageQueue(Peers[Peer]):
         self, peer: Peer, step: int, block: int, reusable_sends: ReusableSends, exact: bool
     ) -> _SlotRef | None:
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
-        exact = peer.state() == State.JOINING or exact or (self.compresses and peer.status.wants_exact(block))
+        exact = exact or peer.state() == State.JOINING or peer.status.wants_exact(block)
         earlier_send = reusable_sends.get(block)
         if (
             earlier_send is not None
@@ -365,7 +365,8 @@ class MessageQueue(Peers[Peer]):
     def _accept(self, message_id: MessageId, header: MessageDetails, slot: Slot | None) -> None:
         """Merge and acknowledge a message. If its data died with the sender (no `slot`), take only push-sum weight."""
         block = message_id.block
-        if self.compresses and is_compressed(header.slot_descriptor) and self.status.is_missing_block(block):
+        needs_weights = self.decoding_needs_weights and is_compressed(header.slot_descriptor)
+        if needs_weights and self.status.is_missing_block(block):
             slot = None  # it was sent before this worker diverged, and cannot be decoded with diverged weights
         is_bootstrap = slot is not None and self.status.is_missing_block(block)
         event = None

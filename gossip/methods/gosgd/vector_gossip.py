@@ -74,7 +74,7 @@ class VectorGossip(PeerExchange):
         spec = self.transport.spec
         block_slices = [spec.part(block) for block in range(spec.blocks)]
         self._copier = WeightCopier(
-            self.flat, self.seed, parts=block_slices, worker=self.me, compression=spec.compression
+            self.flat, self.seed, parts=block_slices, worker=self.me, wire_format=spec.wire_format
         )
         self._codec = None if spec.message_dtype is None else self._copier.codec(spec.message_dtype)
         slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
@@ -88,7 +88,7 @@ class VectorGossip(PeerExchange):
             transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous and not self.job.clock.simulated else 0,
             approve=self._approve,
         )
-        self.queue.compresses = self._codec is not None and self._codec.needs_own_weights
+        self.queue.decoding_needs_weights = self._codec is not None and self._codec.needs_own_weights
         self._compression_monitor = create_monitor(self._codec, self.queue)
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
@@ -274,7 +274,7 @@ class VectorGossip(PeerExchange):
         is_approved = self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
         if is_approved:
             self._sent_bytes += nbytes
-            if self.queue.compresses and self.view.status(message_id.receiver).state == State.ACTIVE:
+            if self.queue.decoding_needs_weights and self.view.status(message_id.receiver).state == State.ACTIVE:
                 # The receiver may have asked for an exact block.
                 usual_bytes = self.transport.spec.wire_format(COMPRESSED).nbytes(message_id.block)
                 self._byte_budget.spend_bytes(nbytes - usual_bytes)

@@ -5,6 +5,7 @@ import torch
 
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for
 from gosgd.gossip.communication.queue.copying import WeightCopier
+from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.compression.int8 import Int8Layout
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.wire_format import COMPRESSED
@@ -26,8 +27,8 @@ def test_message_write_and_merge_need_no_host_device_sync():
     """Tensors without memory have no values, so every operation that waits for a value fails."""
     meta = torch.device("meta")
     flat = type("FlatParameters", (), {"vector": torch.empty(100_000, device=meta), "parameter_size": 90_000})()
-    flat.parameter_starts = [0, 1000]
-    messages = WeightCopier(flat, 0, CopyBackend(), compression=Compression("modulo"))
+    spec = VectorSpec(100_000, buffers=10_000, compression=Compression("modulo"), tensor_starts=(0, 1000))
+    messages = WeightCopier(flat, 0, CopyBackend(), wire_format=spec.wire_format)
     slots = [torch.empty(100_000, device=meta).view(dtype) for dtype in (torch.float32, torch.float16, COMPRESSED)]
     slots.append(
         torch.empty(Int8Layout.of(range(100_000), 90_000, torch.float32).nbytes, dtype=torch.int8, device=meta)
