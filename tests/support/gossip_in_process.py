@@ -21,12 +21,15 @@ def make_model(dtype=torch.float32):
 
 @contextlib.contextmanager
 def gossip_workers():
-    """Yield a function that starts a worker for each set of options, with different weights if `apart`."""
+    """Yield a function that starts a worker for each set of options, with different weights if `apart`.
+
+    With `steps`, the workers resume, and each keeps the weights of its own model.
+    """
     directories = []
     made = []
     torch.manual_seed(0)
 
-    def start(*options, model=make_model, own_hosts=False, apart=True):
+    def start(*options, model=make_model, own_hosts=False, apart=True, steps=0):
         count, store = len(options), HashStore()
         directories.extend(ShmDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
         if own_hosts:
@@ -37,7 +40,7 @@ def gossip_workers():
             jobs = [Job(rank, count, rank, directories[0], supervised=True) for rank in range(count)]
         made.extend(gosgd.GoSGD(model(), job=job, **own) for job, own in zip(jobs, options, strict=True))
         with ThreadPoolExecutor(len(made)) as pool:
-            [*pool.map(lambda worker: worker.start(), made)]
+            [*pool.map(lambda worker: worker.start(steps), made)]
         for worker in made:
             worker.queue.discover()
             if apart:

@@ -31,6 +31,10 @@ _BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 30 * _FAILURE_SCORE
 """A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
 _WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
 """Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""
+_CLOSE_UPDATES = 4
+"""Workers are close if their distance is below this multiple of the updates between two messages."""
+_WARNING_DISTANCE = 0.7
+"""Warn if the distance from the peers exceeds this fraction of the weights. Unrelated models have 1.4."""
 _ROW_LENGTH, _SAMPLED_ROWS = 64, 64
 _FIRST_CHECK_STEP = 16
 _WARM_UP_GROWTH = 3
@@ -46,6 +50,9 @@ class CompressionMonitor:
 
     def weights_replaced(self, block: int) -> None:
         """Note that a block was initialized, loaded or copied from a peer."""
+
+    def distances_unknown(self) -> None:
+        """Note that the workers resume with different weights, but without the state of their compressors."""
 
     def before_write(self, block: int, receiver: WorkerId) -> None:
         """Note who gets the next message."""
@@ -66,6 +73,30 @@ class CompressionMonitor:
         on_host = torch.stack(values).to("cpu", non_blocking=True)
         record = event_recorder(values[0])
         self._reads.add(None if record is None else record(), lambda: use(*on_host.tolist()))
+
+
+class _Approach:
+    """Compares the distance in a block's exact messages with the worker's updates, on a sample of the weights."""
+
+    def __init__(self, parameters: Tensor) -> None:
+        self._sample = _sample_rows(parameters)
+        self._previous = self._sample.clone()
+        self._updates = parameters.new_zeros((), dtype=torch.float32)
+        self._messages = 0
+
+    def _change(self) -> Tensor:
+        change = torch.dist(self._sample.float(), self._previous.float())
+        self._previous.copy_(self._sample)
+        return change
+
+    def before_merge(self) -> None:
+        self._updates += self._change()
+        self._messages += 1
+
+    def is_close_after_merge(self, weight: float) -> Tensor:
+        rounding = self._sample.float().square().sum().sqrt() * torch.finfo(self._sample.dtype).eps
+        is_far = self._change() > weight * _CLOSE_UPDATES * (self._updates / self._messages + rounding)
+        return ~is_far
 
 
 class RangeMonitor(CompressionMonitor):
@@ -89,15 +120,27 @@ class RangeMonitor(CompressionMonitor):
         self._window_groups = _WARNING_MESSAGES * sum(modulo.groups for modulo in self._compressors.values())
         self._window_start = 0, 0
         self._window_fractions = deque([0.0, 0.0], maxlen=2)
-        self._has_warned = False
+        self._has_warned = self._has_warned_of_distance = False
+        self._approaches: dict[int, _Approach] = {}  # the blocks that stay exact until the workers are close
+        self._squared_sizes: dict[int, tuple[float, float]] = {}  # by block, of the distance and of the weights
 
     def weights_replaced(self, block: int) -> None:
         if block in self._compressors:
             self._compressors[block].reset(self._parameters[block])
 
+    def distances_unknown(self) -> None:
+        """Begin with exact blocks. Finding the range by trial would move mass without weights, and shift the mean."""
+        for block in self._compressors:
+            self._status.set_range_request(block, RangeRequest.EXACT)
+            self._approaches[block] = _Approach(self._parameters[block])
+
     def before_write(self, block: int, receiver: WorkerId) -> None:
         if block in self._compressors:
             self._compressors[block].widening = 2 ** self._status_of(receiver).range_request(block)
+
+    def before_merge(self, block: int) -> None:
+        if block in self._approaches:
+            self._approaches[block].before_merge()
 
     def after_merge(self, block: int, weight: float, is_exact: bool) -> None:
         if not is_exact:
@@ -105,14 +148,26 @@ class RangeMonitor(CompressionMonitor):
             scores = self._scores[block].add_(failed, alpha=_FAILURE_SCORE + 1).sub_(1).clamp_(0, _GROUP_LIMIT + 1)
             counts = [failed.count_nonzero(), (failed & (scores > _BLOCK_LIMIT)).count_nonzero(), scores.max()]
             self._read_later(counts, partial(self._count, block))
+            self._read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
+        elif block in self._approaches:
+            self._exact_blocks += 1
+            self.weights_replaced(block)  # the distance that has just been removed needs no range
+            self._read_later([self._approaches[block].is_close_after_merge(weight)], partial(self._end_approach, block))
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
             self._scores[block].clamp_(max=_BLOCK_LIMIT)
 
+    def _end_approach(self, block: int, is_close: bool) -> None:
+        if is_close and block in self._approaches:
+            del self._approaches[block]
+            self._status.set_range_request(block, RangeRequest.QUADRUPLE)
+
     def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
         groups = self._compressors[block].groups
         request = self._status.range_request(block)
+        if failed_again >= groups / 2:
+            self._warn_of_distance("it repeatedly failed to decode a block, and now asks for an exact copy")
         if failed_again >= groups / 2 or highest_score > _GROUP_LIMIT:
             request = RangeRequest.EXACT
         elif failed > _WIDENING_FRACTION * groups:
@@ -127,6 +182,31 @@ class RangeMonitor(CompressionMonitor):
             self._window_start = self._groups, self._failed_groups
             self._window_fractions.append((self._failed_groups - failed_before) / (self._groups - groups_before))
             self._warn_if_persistent()
+
+    def _measure_sizes(self, block: int) -> list[Tensor]:
+        """Estimate the mean squares of the distance from the peers and of the weights, each summed over the groups."""
+        distances = self._compressors[block].state_dict()["distances"]
+        sample = _sample_rows(self._parameters[block]).float()
+        return [distances.square().sum(), sample.square().sum() * (len(distances) / max(1, sample.numel()))]
+
+    def _compare_sizes(self, block: int, distance: float, weights: float) -> None:
+        """Judge the whole model, because a single layer may have started at zero."""
+        self._squared_sizes[block] = distance, weights
+        if len(self._squared_sizes) == len(self._compressors):
+            distance, weights = map(sum, zip(*self._squared_sizes.values(), strict=True))
+            self._squared_sizes.clear()
+            if distance > _WARNING_DISTANCE**2 * weights > 0:
+                self._warn_of_distance("their distance was about as large as the weights")
+
+    def _warn_of_distance(self, evidence: str) -> None:
+        if not self._has_warned_of_distance:
+            self._has_warned_of_distance = True
+            log.warning(
+                "worker %d: was too far from its peers for modulo: %s. The workers converge, but may miss their mean by"
+                " about half their distance; if that matters, use compress: int8",
+                self._rank,
+                evidence,
+            )
 
     def _warn_if_persistent(self) -> None:
         if min(self._window_fractions) > _WARNING_FRACTION and not self._has_warned:

@@ -90,6 +90,7 @@ class VectorGossip(PeerExchange):
         )
         self.queue.decoding_needs_weights = self._codec is not None and self._codec.needs_own_weights
         self._compression_monitor = create_monitor(self._codec, self.queue)
+        self._has_compressor_state = False
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
@@ -180,6 +181,10 @@ class VectorGossip(PeerExchange):
         super()._weights_ready()
         for block in range(self.transport.blocks):
             self._compression_monitor.weights_replaced(block)
+
+    def _begin_with_own_weights(self) -> None:
+        if self.steps and not self._has_compressor_state:
+            self._compression_monitor.distances_unknown()
 
     def _maintain(self) -> None:
         receiving.poll(self.queue, self.steps)
@@ -347,7 +352,10 @@ class VectorGossip(PeerExchange):
         self._loaded_job_step = state.get("job_step", 0)
         version, internal_state, gauss_next = state["generator"]
         self._generator.setstate((version, tuple(internal_state), gauss_next))
-        if self._codec is not None and "compressors" in state and not self._codec.load_state_dict(state["compressors"]):
+        if self._codec is None or "compressors" not in state:
+            return
+        self._has_compressor_state = self._codec.load_state_dict(state["compressors"])
+        if not self._has_compressor_state:
             log.warning(
                 "worker %d: the checkpoint has another compressor or other blocks, so the compressor starts afresh",
                 self.me.rank,

@@ -45,6 +45,7 @@ def test_a_replicated_job_resumes():
     loss = train("run", *options)["loss"]
     assert train("run", *options, "train.steps=40", "--resume", "auto")["loss"] < loss
     assert last_statistics("run")["out_of_range"] < 0.2
+    assert last_statistics("run")["exact_blocks"] == 0
 
 
 def test_a_class_in_python_equals_the_built_in_format():

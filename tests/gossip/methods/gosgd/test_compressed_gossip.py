@@ -8,6 +8,7 @@ from support.gossip_in_process import gossip_workers, make_model, push
 from torch import nn
 
 import gosgd
+from benchmarks.common import worker_threads
 from gosgd.gossip.communication.membership.member import RangeRequest
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.methods.gosgd import receiving
@@ -115,7 +116,7 @@ def test_a_jump_in_the_learning_rate(rates):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", ["exponential", "ring"])
-def test_a_suspended_worker_catches_up_without_undoing_the_training(peers):
+def test_a_suspended_worker_catches_up_without_undoing_the_training(peers, caplog):
     def scenario(team):
         direction = 1e-4 * torch.randn(2048)
 
@@ -128,6 +129,7 @@ def test_a_suspended_worker_catches_up_without_undoing_the_training(peers):
         if team[0].options.compress:
             assert team[0].stats()["out_of_range_groups"] > 0
             assert team[0].stats()["exact_blocks"] > 0
+            assert "worker 0: was too far from its peers" in caplog.text
             assert not any(worker.status.range_request(0) == RangeRequest.EXACT for worker in team)
 
     (moved, apart), (exact, exact_apart) = with_and_without(scenario, tensors(2048), peers=peers, patience=2)
@@ -146,6 +148,56 @@ def test_workers_that_resume_far_apart_without_state_converge_on_a_ring(workers,
     consensus(team)
     assert spread(team).max() < 1e-3
     assert team[0].stats()["out_of_range"] > 0
+
+
+@pytest.mark.parametrize("count", [2, 3, pytest.param(8, marks=pytest.mark.slow)])
+def test_workers_that_resume_without_their_distances_meet_at_their_mean(workers, count, caplog):
+    team = workers(*[MODULO] * count, model=tensors(8192), apart=False, steps=100)
+    mean = consensus(team)
+    train(team, 20 + 5 * count)
+    assert max((worker.flat.vector - mean).abs().max() for worker in team) < 1e-6
+    assert not any(worker.status.wants_exact(0) for worker in team)
+    assert not caplog.messages
+
+
+def test_a_resume_of_close_workers_needs_few_exact_messages(workers):
+    team = workers(*[MODULO] * 3, model=lambda: nn.ParameterList([1 + 1e-3 * torch.randn(8192)]), apart=False, steps=9)
+    train(team, 10, noise(1e-3))
+    assert all(1 <= worker.stats()["exact_blocks"] <= 2 and worker.stats()["out_of_range"] < 0.1 for worker in team)
+
+
+def test_weights_that_are_replaced_during_training_are_averaged_with_noise_and_a_warning(workers, caplog):
+    team = workers(*[MODULO] * 3, model=tensors(8192), apart=False)
+    train(team, 5, noise(1e-3))
+    consensus(team)
+    assert not caplog.messages
+    for worker in team:
+        worker.flat.vector.normal_()
+    mean, distance = consensus(team), team[0].flat.vector.dist(team[1].flat.vector)
+    train(team, 12)
+    assert consensus(team).dist(mean) < distance / 2
+    assert ["too far from its peers" in message for message in caplog.messages] == [True] * 3
+
+
+@pytest.mark.slow
+def test_attach_learns_the_data_of_all_workers_with_two_bits_per_weight():
+    targets = 1 + 0.1 * torch.randn(2, 2048, generator=torch.Generator().manual_seed(0))
+
+    def fit(job):
+        model = nn.ParameterList([torch.ones(2048)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+        with gosgd.attach(model, optimizer, job=job, rho=1, compress="modulo") as exchange:
+            worker_threads.start(exchange)
+            for _ in range(80):
+                optimizer.zero_grad()
+                (model[0] - targets[job.rank]).square().sum().backward()
+                worker_threads.pass_time(exchange)
+                optimizer.step()
+            return model[0].detach().clone(), exchange.stats()
+
+    for weights, stats in worker_threads.run_workers(2, fit):
+        assert weights.dist(targets.mean(0)) < 0.4 * targets[0].dist(targets.mean(0))
+        assert 8 * stats["sent_bytes"] / stats["sent"] / 2048 == pytest.approx(2.1, abs=0.1)
 
 
 def test_restored_distances_keep_the_first_messages_in_range():
