@@ -19,6 +19,7 @@ from gosgd.gossip.communication.parameter_server.server_process import MAX_RESTA
 from gosgd.gossip.communication.parameter_server.server_protocol import check_socket_path
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
+from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
@@ -174,7 +175,8 @@ class ServerBased(Exchange):
             return None
         # A simulated worker may evaluate while it waits for a reply that is already in the buffer.
         reply = self.client.buffer.clone() if self.job.clock.simulated else None
-        center = self.client.peek()
+        with show_progress("the central weights", self.flat.vector.nbytes, self._remote is not None):
+            center = self.client.peek()
         center = None if center is None else center.clone()
         if reply is not None:
             self.client.buffer.copy_(reply)
@@ -241,7 +243,8 @@ class ServerBased(Exchange):
         """Leave the job. The last worker to leave loads the central weights into its model."""
         if not self._joined:
             return False
-        self._finish()
+        with show_progress("the last updates", self.flat.vector.nbytes, self._remote is not None, sends=True):
+            self._finish()
         if self.job.hosts is not None and self.job.rank == 0:
             self._wait_for_others(timeout_s)
         if self.client.leave() and (version := self.client.fetch()) is not None:

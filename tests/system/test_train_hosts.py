@@ -524,7 +524,7 @@ def train_wide_model(job, cluster, exchange, differs=False, mbits=None, eval_eve
     )
     with network(2) as net:
         if mbits:
-            net.limit(0, mbits, queue_ms=50)
+            net.limit(0, mbits, queue_ms=50, also_received=True)
         hosts = cluster(2, net)
         hosts.start_all("small.yaml", *overrides, f"run.eval_every={eval_every}")
         assert hosts.ended() == [0, 0], hosts.errors(1)
@@ -567,3 +567,15 @@ def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
     output, _ = train_wide_model(job, cluster, "{method: gosgd, rho: 0, start_timeout_s: 15}", differs=True, mbits=1.2)
     assert re.search(r"transferring the initial weights: .+B of 3 MB, [\d:]+ left", output)
     assert "starting without" not in output and "may hang" not in output
+
+
+@needs_network
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("method", "subjects"),
+    [("gosgd, rho: 0, trace: events", ["last weights"]), ("downpour", ["central weights", "last updates"])],
+)
+def test_a_finish_without_the_chain_shows_progress(job, cluster, method, subjects):
+    output, _ = train_wide_model(job, cluster, f"{{method: {method}}}", mbits=2)
+    assert set(re.findall(r"transferring the (.+): .+B of 3 MB, [\d:]+ left", output)) == set(subjects)

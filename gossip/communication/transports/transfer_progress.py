@@ -56,6 +56,10 @@ class TrafficMeter:
         self._sample()
         return self._received
 
+    def sent_bytes(self) -> int:
+        self._sample()
+        return self._sent
+
     def total_bytes(self) -> int:
         self._sample()
         return self._sent + self._received
@@ -107,17 +111,22 @@ class TransferTimeout:
 
 @contextlib.contextmanager
 def show_progress(
-    subject: str, total_bytes: float, enabled: bool = True, done_bytes: Callable[[], float] | None = None
+    subject: str,
+    total_bytes: float,
+    enabled: bool = True,
+    done_bytes: Callable[[], float] | None = None,
+    sends: bool = False,
 ) -> Iterator[None]:
     """Print the bytes and the remaining time every few seconds, as long as the transfer in the context advances.
 
     Args:
         done_bytes: called from another thread. By default, it counts the bytes that this process receives.
+        sends: count the sent bytes instead.
     """
     if not enabled:
         yield
         return
-    count_bytes = done_bytes or TrafficMeter().received_bytes
+    count_bytes = done_bytes or (TrafficMeter().sent_bytes if sends else TrafficMeter().received_bytes)
     has_ended = threading.Event()
 
     def report() -> None:

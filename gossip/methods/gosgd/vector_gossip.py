@@ -392,14 +392,8 @@ class VectorGossip(PeerExchange):
     def _contribute_in_messages(self, timeout_s: float, must_be_last: bool | None) -> bool:
         if must_be_last:
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
-        with show_progress(
-            "the last weights", self.flat.vector.nbytes, self.job.hosts is not None, self._handed_over_bytes
-        ):
+        with show_progress("the last weights", self.flat.vector.nbytes, self.job.hosts is not None, sends=True):
             return self._hand_over_mass(timeout_s)
-
-    def _handed_over_bytes(self) -> float:
-        blocks = self.queue.masses.count(0) - sum(len(peer.pending) for peer in self.queue.peers)
-        return self.flat.vector.nbytes * max(0, blocks) / self.transport.blocks
 
     def _drain(self) -> bool:
         self._maintain()
