@@ -217,6 +217,7 @@ def test_hosts_agree_on_final_model_when_last_active_worker_fails():
         others = [*job.start("B", 1), *job.start("C", 2)]
         job.train(3)
         last.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
+        last.status.withdraw_from_chain()  # or the others would wait for it until their timeout
         job.workers = [last]
         leaving = [job.begin(worker.leave) for worker in others]
         until(lambda: job.answer() or all(worker.status.gone for worker in others))
