@@ -26,17 +26,17 @@ from benchmarks.simulation.fidelity import MBITS_PER_S, SIMULATE, job
 from benchmarks.simulation.jobs import FORK, train
 from gosgd.gossip.communication.membership.shm_directory import root
 
-_HIDDEN = [1220, 1220]
-"""Gives 1.6M parameters, which take eight steps on the link."""
+_WIDTH = 1220
+"""Gives 1.6M parameters, which take eight steps on the default link. The model grows with the bandwidth."""
 _TCP_PORT = 29400
 
 
 @contextlib.contextmanager
-def slow_links(hosts: int, round_trip_ms: float) -> Iterator[network_namespaces.Network]:
+def slow_links(hosts: int, mbits: float, round_trip_ms: float) -> Iterator[network_namespaces.Network]:
     with network_namespaces.network(hosts) as network:
         for host in range(hosts):
             network.use_cubic(host)
-            network.limit(host, MBITS_PER_S, queue_ms=100, also_received=True)
+            network.limit(host, mbits, queue_ms=100, also_received=True)
             if round_trip_ms:
                 network.emulate(host, round_trip_ms / 2e3, 0, 0)
         yield network
@@ -62,14 +62,14 @@ def _stream(namespace: str, next_address: str, seconds: float) -> float:
     return 8e-6 * nbytes / elapsed_s
 
 
-def plain_tcp(hosts: int, round_trip_ms: float, seconds: float) -> float:
+def plain_tcp(hosts: int, mbits: float, round_trip_ms: float, seconds: float) -> float:
     """Return the mean Mbit/s of one TCP stream from each host to the next."""
-    with slow_links(hosts, round_trip_ms) as network, FORK.Pool(hosts) as pool:
+    with slow_links(hosts, mbits, round_trip_ms) as network, FORK.Pool(hosts) as pool:
         streams = [(network.names[host - 1], network.addresses[host], seconds) for host in range(hosts)]
         return fmean(pool.starmap(_stream, streams, chunksize=1))
 
 
-def under_torchrun(settings: Settings, folder: Path, checkout: Path, round_trip_ms: float) -> None:
+def under_torchrun(settings: Settings, folder: Path, checkout: Path, mbits: float, round_trip_ms: float) -> None:
     """Train with the gosgd in `checkout`, with one torchrun per host."""
     hosts = settings["run"]["workers"]
     config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
@@ -78,7 +78,7 @@ def under_torchrun(settings: Settings, folder: Path, checkout: Path, round_trip_
     # An earlier checkout lacks the optimizer.
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), str(Path(__file__).parent)]))
     with contextlib.ExitStack() as stack:
-        network = stack.enter_context(slow_links(hosts, round_trip_ms))
+        network = stack.enter_context(slow_links(hosts, mbits, round_trip_ms))
         output = stack.enter_context(log.open("w"))
         processes = []
         for host in range(hosts):
@@ -119,23 +119,27 @@ def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("simulation.automatic_rate", __doc__)
     command.add_argument("--hosts", type=command_line.whole(2), default=4, help="each with one worker")
     command.add_argument("--steps", type=command_line.COUNT, default=200, help="local steps of each worker")
+    command.add_argument("--mbits", type=command_line.COUNT, default=MBITS_PER_S, help="bandwidth of each host")
     command.add_argument("--round-trip", type=command_line.whole(0), default=0, metavar="MS", help="between two hosts")
     command.add_argument("--before", type=Path, metavar="DIR", help="checkout of another version to run as well")
     args, machine = command_line.begin(command, arguments, hosts=2, steps=16)
     if reason := network_namespaces.why_none():
         command.error(reason)
     settings = job({"method": "gosgd", "rho": "auto"}, args.hosts, args.steps)
-    settings["model"]["hidden"] = _HIDDEN
+    settings["model"]["hidden"] = [round(_WIDTH * (args.mbits / MBITS_PER_S) ** 0.5)] * 2
+    link = {"bandwidth": f"{args.mbits}Mbit/s", "latency": f"{args.round_trip / 2}ms"}
     paced = settings["optimizer"] | {"name": "exact_steps:ExactStepSGD", "workers": args.hosts}
     checkouts = {"real": ROOT} | ({"before": args.before} if args.before else {})
     with tempfile.TemporaryDirectory() as folder:
-        train(settings | {"simulate": SIMULATE | {"latency": f"{args.round_trip / 2}ms"}}, Path(folder, "simulated"))
+        train(settings | {"simulate": SIMULATE | link}, Path(folder, "simulated"))
         for name, checkout in checkouts.items():
-            under_torchrun(settings | {"optimizer": paced}, Path(folder, name), checkout, args.round_trip)
+            under_torchrun(settings | {"optimizer": paced}, Path(folder, name), checkout, args.mbits, args.round_trip)
         results = {name: measurements(Path(folder, name)) for name in ("simulated", *checkouts)}
     rows = [[name, *(f"{value:.3f}" for value in values.values())] for name, values in results.items()]
     print(report.table(["run", *results["real"]], rows))
-    results["plain TCP"] = {"Mbit/s": plain_tcp(args.hosts, args.round_trip, seconds=1 if args.quick else 12)}
+    results["plain TCP"] = {
+        "Mbit/s": plain_tcp(args.hosts, args.mbits, args.round_trip, seconds=1 if args.quick else 12)
+    }
     print(f"plain TCP: {results['plain TCP']['Mbit/s']:.3f} Mbit/s")
     report.finish(args, machine, results)
 
