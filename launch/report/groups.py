@@ -128,12 +128,19 @@ def _make_labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> l
         label_parts = []
         similar_groups = list(settings)
         for key, value in group_settings.items():
+            if value is None and _has_other_form(key, group_settings):
+                continue
             matching_groups = [other for other in similar_groups if format_value(other[key]) == format_value(value)]
             if len(matching_groups) < len(similar_groups):
                 label_parts.append(_format_setting(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
             similar_groups = matching_groups
         labels.append(", ".join(label_parts))
     return labels
+
+
+def _has_other_form(key: str, settings: Config) -> bool:
+    """Return whether an unset option is given in its other form: `compress: int4` or `compress: {name: int4}`."""
+    return any(settings.get(other) is not None for other in (key.rpartition(".")[0], f"{key}.name"))
 
 
 def _format_setting(key: str, value: Any, is_ambiguous: bool) -> str:

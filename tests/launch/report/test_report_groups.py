@@ -70,6 +70,11 @@ def figures(name, folder):
             ["regularizers.0.name"],
             ["no regularizers", "shade"],
         ),
+        (
+            [{"exchange": GOSSIP | {"compress": {"name": "modulo"}}}, {"exchange": GOSSIP | {"compress": "int8"}}],
+            ["exchange.compress.name", "exchange.compress"],
+            ["modulo", "compress=int8"],
+        ),
         ([{"train": {"clip": None}}, {"train": {"clip": 1.0}}], ["train.clip"], ["no train.clip", "clip=1.0"]),
         (
             [{"exchange": GOSSIP | {"rho": 0.5}, "model": {"name": "cnn"}}, {"model": {"name": "mlp"}}],
