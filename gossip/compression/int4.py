@@ -27,16 +27,16 @@ def quantize(groups: Tensor, bits: int) -> Tensor:
     """Encode each float32 row as bytes: its scale, and its values rounded to the nearest multiple of that scale."""
     largest = 2 ** (bits - 1) - 1
     scales = (groups.abs().amax(1, keepdim=True) / largest).clamp_min(torch.finfo(torch.float32).tiny)
-    levels = (groups / scales).round_().add_(largest).to(torch.uint8)
+    levels = (groups / scales).round_().add_(largest)
     if bits == 4:
         low, high = levels.chunk(2, dim=1)
-        levels = low + 16 * high
-    return torch.cat([scales.view(torch.uint8), levels], dim=1)
+        levels = low.add(high, alpha=16)
+    return torch.cat([scales.view(torch.uint8), levels.to(torch.uint8)], dim=1)
 
 
 def dequantize(message: Tensor, bits: int) -> Tensor:
     scales, levels = message.tensor_split([torch.float32.itemsize], dim=1)
     if bits == 4:
-        levels = torch.cat([levels % 16, levels // 16], dim=1)
+        levels = torch.cat([levels & 15, levels >> 4], dim=1)
     largest: int = 2 ** (bits - 1) - 1
-    return (levels.float() - largest) * scales.view(torch.float32)
+    return levels.float().sub_(largest).mul_(scales.view(torch.float32))
