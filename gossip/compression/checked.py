@@ -13,6 +13,7 @@ from gosgd.gossip.compression.base import Compressor, InPlaceCompressor, Placeme
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.vector_copies import lerp_or_copy
 from gosgd.utils.errors import ConfigError
+from gosgd.utils.private_random import preserve_random_state
 
 
 def _describe(value: object) -> str:
@@ -46,7 +47,7 @@ class CheckedCompressor(InPlaceCompressor):
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
         key = placement.numel, placement.dtype
         if key not in self._known_specs:
-            with torch.random.fork_rng(devices=[]):
+            with preserve_random_state():
                 trial = CheckedCompressor(self._create)
                 generator = torch.Generator().manual_seed(0)
                 vector = torch.randn(placement.numel, dtype=placement.dtype, generator=generator, device="cpu")
