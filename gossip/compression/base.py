@@ -107,6 +107,9 @@ class InPlaceCompressor(Compressor):
         """Prepare for the vector that all later calls receive."""
         self._placement = placement
 
+    def reseed(self, seed: str) -> None:
+        """Make the stochastic rounding of the next messages depend only on `seed`."""
+
     @abstractmethod
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         """Fill the tensors of `message`."""

@@ -49,6 +49,9 @@ class Int8(RoundingCompressor):
         self._layout = _layout_of(placement)
         self._quantizer = workspace.shared(Int8Quantizer)
 
+    def reseed(self, seed: str) -> None:
+        self._quantizer.reseed(seed)
+
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         head, groups, tail = self._layout.split_block(vector)
         sections = Int8Message(*message)
@@ -208,6 +211,10 @@ class Int8Quantizer:
         permutation = torch.randperm(_NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
         num_repeats = 1 + -(-max(self._groups, _NOISE_GROUPS) * QUANT_GROUP_SIZE // _NOISE_PERIOD)
         return permutation.add_(0.5).div_(_NOISE_PERIOD).to(self._device, non_blocking=True).repeat(num_repeats)
+
+    def reseed(self, seed: str) -> None:
+        _ = self._noise_table  # build it from the initial seed, whichever message comes first
+        self._generator.seed(seed)
 
     def round(self, weights: Tensor, values: Tensor, scales: Tensor) -> None:
         """Quantize `weights` [groups, group size] into `values` of the same shape and `scales` [groups, 1].

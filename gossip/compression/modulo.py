@@ -44,6 +44,8 @@ _OUT_OF_RANGE_SPREAD = 0.35
 """The RMS phase difference that is assumed for such a group. At 2 bits, it triples the next period."""
 _IDLE_MOVEMENT, _IDLE_MARGIN = 0.25, 1.5
 """A group that moves less than this fraction of its distance gets this multiple of the movement of active groups."""
+_JUMP, _JUMP_MARGIN = 4, 1.5
+"""A group that moves more than this multiple of its distance may get this additional margin."""
 _MIN_SIGNAL_TO_NOISE = 0.8
 """Below this ratio of the squared distance to the quantization noise, a group moves only part of the way."""
 _PHASE_TOLERANCE = 1e-5
@@ -70,6 +72,8 @@ class Modulo(InPlaceCompressor):
 
     Attributes:
         groups: the number of groups.
+        sketch: random projections of each group at its last message.
+        shrinks: whether a merge moves less if noise dominates a message. If not, all receivers decode the same values.
         widening: multiplies the periods of the next messages.
         out_of_range: which groups the last merge had to skip, shape [groups, 1].
     """
@@ -81,6 +85,7 @@ class Modulo(InPlaceCompressor):
             raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
         self.bits = bits
         self.widening = 1.0
+        self.shrinks = True
 
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
         groups = sum(group_counts(placement.tensor_sizes, GROUP_SIZE))
@@ -99,14 +104,17 @@ class Modulo(InPlaceCompressor):
         counts = group_counts(placement.tensor_sizes, GROUP_SIZE)
         self.groups = sum(counts)
         self._tensor_ends = torch.tensor(counts, device=vector.device).cumsum(0)
-        self._sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
+        self.sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
         self._distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
         # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
-        self._resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self._sketch.dtype).eps)
+        self._resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.sketch.dtype).eps)
 
     def reset(self, vector: Tensor) -> None:
         """Measure movement from these weights, which were initialized, loaded or copied from a peer."""
-        self._sketch = self._sketch_of([self._read(chunk, vector) for chunk in self._chunks])
+        self.sketch = self._sketch_of([self._read(chunk, vector) for chunk in self._chunks])
+
+    def reseed(self, seed: str) -> None:
+        self._kernels.generator.seed(seed)
 
     def _read(self, chunk: Chunk, vector: Tensor) -> Tensor:
         return chunk.read(vector, self._kernels.zeros).view(-1, _ROWS, _COLUMNS)
@@ -116,14 +124,16 @@ class Modulo(InPlaceCompressor):
 
     def _expected_distances(self, sketch: Tensor) -> Tensor:
         """Predict each group's RMS distance from the receiver, shape [groups, 1]."""
-        moved = _norms(sketch - self._sketch).nan_to_num_(0.0, 0.0)
-        self._sketch = sketch
+        moved = _norms(sketch - self.sketch).nan_to_num_(0.0, 0.0)
+        self.sketch = sketch
         # The receiver may have trained the rows of an embedding that were idle here.
         tensor = torch.bucketize(torch.arange(self.groups, device=moved.device), self._tensor_ends, right=True)
         flat = moved.view(-1)
         zeros = flat.new_zeros(len(self._tensor_ends))
         typical = (zeros.index_add(0, tensor, flat * flat) / zeros.index_add(0, tensor, flat)).nan_to_num_(0.0)
         if_idle = typical.mul_(_IDLE_MARGIN).index_select(0, tensor).view(-1, 1)
+        if not self.shrinks:  # noise then leaves the mean alone, so be generous while no distance has been observed
+            moved = torch.where(moved > _JUMP * self._distances, _JUMP_MARGIN * moved.maximum(if_idle), moved)
         if_idle.mul_(moved <= _IDLE_MOVEMENT * self._distances)
         self._distances.clamp_(min=moved)
         return _norms(sketch).mul_(self._resolution).clamp_(min=self._distances).clamp_(min=if_idle)
@@ -143,7 +153,7 @@ class Modulo(InPlaceCompressor):
 
     def encode_and_measure(self, vector: Tensor, message: Tensors) -> Tensor:
         self.encode_into(vector, message)
-        sketch = self._sketch.view(-1)
+        sketch = self.sketch.view(-1)
         return torch.dot(sketch, sketch) * GROUP_SIZE
 
     def merge(
@@ -159,7 +169,11 @@ class Modulo(InPlaceCompressor):
         for chunk in self._chunks:
             groups, rows = self._read(chunk, vector), chunk.groups
             words = codes[:, rows].int().bitwise_left_shift_(self._constants.byte_shifts).sum(0, dtype=torch.int32)
-            spreads.append(kernels.merge(groups, words, periods[rows], expected[rows], noise, self._constants, weight))
+            spreads.append(
+                kernels.merge(
+                    groups, words, periods[rows], expected[rows], noise, self._constants, weight, self.shrinks
+                )
+            )
             chunk.write_back(vector, groups)
         spread = torch.cat(spreads)
         self.out_of_range = spread == _OUT_OF_RANGE_SPREAD
@@ -167,6 +181,13 @@ class Modulo(InPlaceCompressor):
         self._distances.lerp_(observed, 1 - _DISTANCE_DECAY).clamp_(min=observed)
         if distances is not None:
             distances.record(observed.square().sum() * GROUP_SIZE)
+
+    def decode_own(self, message: Tensors, vector: Tensor) -> Tensor:
+        """Return what the peers get from a message of `vector`, without taking it as a sign that they are close."""
+        distances = self._distances.clone()
+        decoded = self.decode(message, vector)
+        self._distances = distances
+        return decoded
 
     def state_dict(self) -> dict[str, Any]:
         return {"distances": self._distances}
@@ -270,6 +291,7 @@ def _merge(
     noise: Tensor,
     constants: _Constants,
     weight: float,
+    shrinks: bool,
 ) -> Tensor:
     """Merge a message into `groups`. Return the RMS difference of the phases, of which `expected` is the prediction."""
     levels = 2 ** len(constants.byte_shifts.unbind())
@@ -283,6 +305,8 @@ def _merge(
     spread = (excess + 2 * step).mul_(excess).sqrt_()
     # A period that is far too long would add more noise than it removes distance. Equal weights stay unchanged.
     gain = spread.clamp(min=expected).mul_(spread).div_(_MIN_SIGNAL_TO_NOISE * step**2 / 12).clamp_(max=1)
+    if not shrinks:
+        gain.fill_(1)
     differences = _rotate(offsets, constants).mul_(noise[0].view(_ROWS, _COLUMNS))
     factors = gain.mul_(in_range).mul_(periods) * (-weight / GROUP_SIZE)
     # Stacking makes the compiler store the factors, instead of computing them again for each row.
