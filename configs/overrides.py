@@ -88,9 +88,13 @@ def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], 
     except ValueError:  # validation reports the unknown name later
         return []
     if new_name != old_name and new_name in registry.names():
-        new_options -= set(getattr(registry.config(new_name), "not_inherited", ()))
-        for name in {str(old_name), new_name}.intersection(registry.names()):
-            new_options -= set(getattr(registry.config(name), "not_shared", ()))
+        configs = [registry.config(name) for name in (str(old_name), new_name) if name in registry.names()]
+        if not any(
+            name in getattr(config, "shares_all_with", ()) for config in configs for name in (old_name, new_name)
+        ):
+            new_options -= set(getattr(configs[-1], "not_inherited", ()))
+            for config in configs:
+                new_options -= set(getattr(config, "not_shared", ()))
     return [option for option in section if option in old_options - new_options]
 
 

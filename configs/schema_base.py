@@ -26,6 +26,8 @@ class Config(BaseModel):
     """Options whose YAML values are dropped when an override such as `exchange.method=...` switches to this class."""
     not_shared: ClassVar[tuple[str, ...]] = ()
     """Options that mean something else in other classes. Any switch to or from this class drops them."""
+    shares_all_with: ClassVar[tuple[str, ...]] = ()
+    """Components to and from which an override keeps all common options, despite the two lists above."""
 
     @model_validator(mode="after")
     def _check_alternatives(self) -> Self:
