@@ -26,6 +26,7 @@ from gosgd.gossip.methods import (
     NoExchange,
     PeerToPeer,
     PerSyn,
+    StreamingDiLoCo,
 )
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
 from gosgd.gossip.rules import (
@@ -70,6 +71,7 @@ __all__ = [
     "PerSyn",
     "ReplicatedExchange",
     "Scaffold",
+    "StreamingDiLoCo",
     "UpdateRule",
     "attach",
     "build",
@@ -229,7 +231,7 @@ def build(
 
     Args:
         method: a name (`none`, `fully_sync`, `balanced_sync`, `persyn`, `easgd`, `downpour`, `gosgd`, `async_diloco`,
-            `matrix`, `p2p`) or `package.module:Class` of a custom `Exchange`.
+            `diloco`, `matrix`, `p2p`) or `package.module:Class` of a custom `Exchange`.
         model: the model, on its device, or a list of the model and the modules that are exchanged with it, such as
             regularizers with parameters.
         job: the job and this worker's rank. By default they come from the environment that torchrun sets.

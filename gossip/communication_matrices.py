@@ -235,6 +235,17 @@ class Mix(MixingOp):
     def is_identity(self) -> bool:
         return np.array_equal(self.matrix, np.eye(len(self.rows)))
 
+    @classmethod
+    def uniform(cls, workers: int) -> Mix:
+        """Return the operation that gives every worker the mean of all."""
+        matrix = np.eye(workers + 1)
+        matrix[1:, 1:] = 1 / workers
+        return cls(range(workers + 1), matrix)
+
+    @functools.cached_property
+    def is_uniform(self) -> bool:
+        return np.allclose(self.matrix[1:, 1:], 1 / (len(self.rows) - 1), rtol=1e-9, atol=0)
+
     @functools.cached_property
     def preserves_mean(self) -> bool:
         """Whether mixing leaves the mean of the weights unchanged, which holds if every column sums to 1."""

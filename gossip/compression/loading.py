@@ -12,6 +12,7 @@ from gosgd.configs.user_components import check_call, import_object
 from gosgd.gossip.compression.base import Compressor, InPlaceCompressor
 from gosgd.gossip.compression.checked import CheckedCompressor
 from gosgd.gossip.compression.half import BFloat16, Float16
+from gosgd.gossip.compression.int2 import Int2
 from gosgd.gossip.compression.int4 import Int4
 from gosgd.gossip.compression.int8 import Int8
 from gosgd.gossip.compression.modulo import Modulo
@@ -24,12 +25,13 @@ COMPRESSORS: dict[str, type[Compressor]] = {
     "bfloat16": BFloat16,
     "int8": Int8,
     "int4": Int4,
+    "int2": Int2,
     "sign": Sign,
     "topk": TopK,
     "modulo": Modulo,
 }
 _NAMES = {compressor: name for name, compressor in COMPRESSORS.items()}
-_ONLY_FOR_UPDATES = Int4, Sign, TopK
+_ONLY_FOR_UPDATES = Int4, Int2, Sign, TopK
 NO_COMPRESSION = None, "none", {"name": "none"}
 
 
@@ -46,6 +48,8 @@ class Compression:
 
     def __init__(self, given: Any) -> None:
         self._options = dict(given) if isinstance(given, Mapping) else {"name": given}
+        if "name" not in self._options:
+            raise UserError(f"got only the options {sorted(self._options)}, expected also a name, such as name: topk")
         target = name = self._options.pop("name", None)
         if isinstance(name, str):
             target = import_object(name) if ":" in name else COMPRESSORS.get(name)
@@ -59,6 +63,7 @@ class Compression:
             )
         self.name = _NAMES.get(self._class, self._class.__name__)
         self.is_built_in = self._class in _NAMES
+        self.suits_weights = self._class not in _ONLY_FOR_UPDATES
         if not isinstance(target, Compressor):
             check_call("compressor", self.name, target, **self._options)
         elif self._options:
@@ -85,8 +90,8 @@ class Compression:
 
     def check_suits_weights(self, method: str) -> None:
         """Raise `UserError` if the compressor is too coarse for a method that sends weights rather than updates."""
-        if self._class in _ONLY_FOR_UPDATES:
+        if not self.suits_weights:
             raise UserError(
                 f"got {self.name}, which would destroy the weights that {method} sends, expected modulo, int8"
-                " or a 16-bit format; to compress differences, use the method matrix with a CHOCO rule"
+                " or a 16-bit format; to compress differences, use persyn, diloco, or matrix with a CHOCO rule"
             )

@@ -6,6 +6,7 @@ from pkgutil import iter_modules
 from gosgd.gossip.methods.async_diloco import AsyncDiLoCo
 from gosgd.gossip.methods.balanced_sync import BalancedSync
 from gosgd.gossip.methods.base import METHODS, Exchange
+from gosgd.gossip.methods.diloco import StreamingDiLoCo
 from gosgd.gossip.methods.downpour import Downpour
 from gosgd.gossip.methods.easgd import EASGD
 from gosgd.gossip.methods.fully_sync import FullySync
@@ -28,6 +29,7 @@ __all__ = [
     "NoExchange",
     "PeerToPeer",
     "PerSyn",
+    "StreamingDiLoCo",
 ]
 
 for _module in iter_modules(__path__):

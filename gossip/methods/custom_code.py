@@ -6,8 +6,8 @@ import inspect
 
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
-from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.methods.p2p.options import PeerToPeerConfig
 
 
@@ -35,10 +35,12 @@ def _is_method_or_property(name: str, attribute: object) -> bool:
 def describe_unmodelled_code(method: type[Exchange], options: MethodConfig) -> str:
     """Return a phrase like "the rule X" for user code that the mixing matrices do not describe, or "" if none."""
     if (
-        isinstance(options, MatrixConfig | GoSGDConfig | PeerToPeerConfig)
+        isinstance(options, OverlappingConfig | GoSGDConfig | PeerToPeerConfig)
         and (rule := options.update_rule()) is not None
     ):
         return f"the rule {type(rule).__name__}"
+    if isinstance(options, OverlappingConfig) and (compression := options.message_compression()):
+        return f"the compressor {compression.name}"
     user_class = custom_class(method)
     if user_class is None:
         return ""

@@ -1,23 +1,29 @@
-"""Base of the synchronous methods with `exchange.overlap_steps` and `exchange.blocks`."""
+"""Base of the synchronous methods with `blocks`, `overlap_steps` and `compress`, and their one exchange path."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
-from gosgd.gossip.communication_matrices import MixingRule
+from gosgd.gossip.communication_matrices import Mix, MixingRule
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.rules.execution.rule_mixing import RuleMixing
 from gosgd.gossip.runtime.devices.transfer_pipeline import needs_pipeline
-from gosgd.gossip.schedules.delayed_mixing import DelayedMixing, PendingTransfer
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
+from gosgd.gossip.schedules.delayed_mixing import DelayedMixing
 from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
 from gosgd.gossip.schedules.streaming import blocks_by_lead
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.utils.errors import UserError
 
 _STATE_KEYS = ("overlap_owner", "overlap_transfer", "overlap_result", "overlap_buffers")
@@ -50,11 +56,35 @@ def _check_traceable(options: MethodConfig) -> None:
 
 
 class Overlapping(Collective):
-    """Base class of synchronous methods that can average weights block by block, and in the background."""
+    """Base class of synchronous methods that can average weights block by block, compressed, and in the background.
 
-    _mixing: DelayedMixing | None = None
-    """Runs weight exchanges in the background. None before `start`, or if `overlap_steps` is 0."""
+    A method only plans each block's transfer, in `_plan_transfer`. A `BlockMixing` carries it out.
+    """
+
     _saved_transfer: dict[str, Any] | None = None
+    _saved_rule_state: dict[str, Any] | None = None
+
+    @cached_property
+    def _rules(self) -> RuleMixing | None:
+        """Runs the update rule and the compressor, if there are any."""
+        options = self.options
+        if not isinstance(options, OverlappingConfig) or (rule := options.block_rule()) is None:
+            return None
+        return RuleMixing(
+            rule,
+            options.message_compression(),
+            self.flat,
+            self._block_slices,
+            self.job,
+            self.seed,
+            self._start_all_reduce,
+            lambda line: self._show(line),
+        )
+
+    @cached_property
+    def _mixing(self) -> BlockMixing:
+        """`start` replaces the default with a `DelayedMixing` if plain averages overlap."""
+        return self._rules or BlockMixing()
 
     @cached_property
     def _overlap_steps(self) -> int:
@@ -85,50 +115,73 @@ class Overlapping(Collective):
         # NCCL runs asynchronous operations on the group's own stream, where they would wait for the model's kernels.
         return {"overlap": shard.group_with_replicas(workers, timeout=options.collective_timeout(), high_priority=True)}
 
+    def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
+        if shard is not None and self.kind.shards and isinstance(self.options, OverlappingConfig):
+            self.options.check_sharding()
+        return super()._find_job(given, shard)
+
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         _check_traceable(self.options)
+        if self._rules is not None:
+            raise UserError("got a trace with compress, expected only one of them: gosgd replay cannot compress")
         super().record(folder, updates, job_step)
 
     def _weights_ready(self) -> None:
         super()._weights_ready()
-        if (group := self.side_groups.get("overlap")) is not None and self._mixing is None:
+        if (group := self.side_groups.get("overlap")) is not None and not isinstance(self._mixing, DelayedMixing):
             # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.
             dist.all_reduce(self.flat.vector.new_zeros(1), group=group)
-            in_thread = communicates_via_cpu(group, self.flat.vector.device)
-            pipelined = not in_thread or self.job.clock.simulated or needs_pipeline(self.flat.vector, group)
-            self._mixing = DelayedMixing(self.flat, in_thread, self._block_slices, pipelined)
+            if self._rules is None:
+                in_thread = communicates_via_cpu(group, self.flat.vector.device)
+                pipelined = not in_thread or self.job.clock.simulated or needs_pipeline(self.flat.vector, group)
+                self._mixing = DelayedMixing(self.flat, in_thread, self._block_slices, pipelined)
         self._restore_transfer()
+
+    def _start_rules(self) -> None:
+        """Initialize or restore the rule and the compressor. A method calls this at the end of `_weights_ready`."""
+        if (rules := self._rules) is not None:
+            if len(names := set(self.gather(rules.compression.name if rules.compression else "none"))) > 1:
+                raise UserError(f"got compress={' and '.join(sorted(names))} on the workers, expected the same on all")
+            group = self.side_groups.get("overlap", self.group)
+            rules.connect(self.steps, group, self.side_groups.get("agreement"), overlaps=self._overlap_steps > 0)
+        self._restore_rules()
 
     # ---- Training steps
 
-    def _start_transfer(self, report: Callable[[], None], **fields: Any) -> None:
-        """Finish a block's background exchange and start its next. The `report` callback counts the bytes sent."""
-        transfer = PendingTransfer(self.steps + self._overlap_steps, **fields)
-        self._advance_transfer(transfer, transfer.lead)
-        transfer.simulated_ends = self.job.clock.in_background(report)
+    def _exchange_due_block(self) -> None:
+        """Start the exchange of the block that is due after this step, and apply those whose overlap ends."""
+        if self._rules is not None:
+            self._rules.end_step(self.steps - 1)
+        lead = self._lead_at(self.steps - 1)
+        if lead in self._block_slices and (transfer := self._plan_transfer(lead)) is not None:
+            self._advance_transfer(transfer, lead)
+            transfer.simulated_ends = self.job.clock.in_background(partial(self._mixing.start, transfer))
+            self._transfer_started(transfer)
         self._apply_transfer(only_if_due=True)  # wait for other blocks only now, so that the link does not idle
 
-    @property
-    def _in_flight(self) -> dict[int, PendingTransfer]:
-        return {} if self._mixing is None else self._mixing.in_flight
+    def _plan_transfer(self, lead: int) -> PendingTransfer | None:
+        """Override this to describe a block's exchange, if a round ends `lead` steps from now."""
+        return None
 
     def _apply_transfer(self, only_if_due: bool = False) -> None:
-        for lead, transfer in list(self._in_flight.items()):
+        for lead, transfer in list(self._mixing.in_flight.items()):
             if self.steps >= transfer.due or not only_if_due:
                 self._advance_transfer(None, lead)
 
     def _advance_transfer(self, next_transfer: PendingTransfer | None, lead: int) -> None:
-        assert self._mixing is not None
-        finished_transfer = self._in_flight.get(lead)
+        finished_transfer = self._mixing.in_flight.get(lead)
         self._mixing.advance(next_transfer, lead)
         if finished_transfer is not None:
             block = self._block_slices[lead]
-            self.job.clock.wait_for_background(finished_transfer.simulated_ends, self.flat.vector[block].nbytes)
-            self.flat.write_back(block)
+            nbytes = (block.stop - block.start) * self.flat.vector.element_size()
+            self.job.clock.wait_for_background(finished_transfer.simulated_ends, nbytes)
             self._transfer_applied(finished_transfer)
 
+    def _transfer_started(self, transfer: PendingTransfer) -> None:
+        """Hook for the method's counters."""
+
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
-        """Hook called after the result of a background exchange has been applied to the weights."""
+        """Hook called after the result of an exchange has been applied to the weights."""
 
     def average(self) -> None:
         """Average all models. A background exchange is applied first, or it would later make them differ again."""
@@ -138,26 +191,70 @@ class Overlapping(Collective):
     # ---- Checkpointing
 
     def state_dict(self) -> dict[str, Any]:
-        """Wait for the running background exchange, and return its result for a checkpoint without applying it."""
-        if self._mixing is None:
+        """Return the rule's state. Wait for the background exchanges, and add their results without applying them."""
+        if not isinstance(self._mixing, DelayedMixing):
             state = dict(self._saved_transfer or {})
         elif state := self._mixing.state_dict():
             state["overlap_owner"] = self._state_owner_key
+        if self._rules is not None:
+            state["rule"] = self._rules.state_dict() if self.status.started else self._saved_rule_state
         if network_state := self.job.clock.network_state():
             state[_NETWORK_KEY] = network_state
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this worker's `state_dict`. After `start` this is a collective, so all workers must call it."""
-        super().load_state_dict({key: state[key] for key in state if key not in (*_STATE_KEYS, _NETWORK_KEY)})
+        super().load_state_dict({key: state[key] for key in state if key not in (*_STATE_KEYS, _NETWORK_KEY, "rule")})
         self._load_transfer(state)
 
     def _load_transfer(self, state: dict[str, Any]) -> None:
         if _NETWORK_KEY in state:
             self.job.clock.load_network_state(state[_NETWORK_KEY])
         self._saved_transfer = {key: state[key] for key in _STATE_KEYS if key in state}
+        self._saved_rule_state = state.get("rule")
         if self.status.started:
             self._restore_transfer()
+            self._restore_rules()
+
+    def _constant_op(self) -> Mix | None:
+        """Override this to return the matrix with which a rule's state must have been saved, if it is known."""
+        return None
+
+    def _restore_rules(self) -> None:
+        """Restore the `UpdateRule` state only if all workers can, since rules may rely on its sum over the workers."""
+        saved_state, self._saved_rule_state = self._saved_rule_state, None
+        if (rules := self._rules) is None:
+            if saved_state is not None and self.job.rank == 0:
+                self._show(
+                    "warning: the job resumes without its rule or compressor, and so without their state, error"
+                    " feedback and exchanges in flight"
+                )
+            return
+        if self.steps == 0:
+            if saved_state is not None:
+                self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
+            return
+        (num_missing,) = self.sum([not rules.can_restore(saved_state, self._constant_op())])
+        if self.job.workers > 1 and rules.lacks_ranges(None if num_missing else saved_state):
+            self._apply_transfer()
+            for runner in rules.runners.values():
+                runner.start_compression(self._mean_of)
+        if saved_state is not None and not num_missing:
+            rules.restore(saved_state)
+            return
+        if rules.rule.needs_equal_start and self.job.workers > 1:
+            self._apply_transfer()
+            for runner in rules.runners.values():
+                runner.start_from_mean(self._mean_of)
+        if self.job.rank == 0:
+            self._show(
+                f"warning: the rule's state is initialized again at step {self.steps}, with no error feedback or"
+                f" exchange in flight, because {num_missing} workers have no saved state for this rule, topology and"
+                " number of workers and blocks"
+            )
+
+    def _mean_of(self, vector: Tensor) -> Tensor:
+        return self._all_reduce(vector.to(summation_dtype(vector.dtype))).div_(self.job.workers).to(vector.dtype)
 
     @property
     def _state_owner_key(self) -> list[int]:
@@ -167,7 +264,7 @@ class Overlapping(Collective):
     def _restore_transfer(self) -> None:
         """Restore a checkpointed background exchange only if all workers can, or the mean weights would shift."""
         saved_state, self._saved_transfer = self._saved_transfer, None
-        if self._mixing is None:
+        if not isinstance(self._mixing, DelayedMixing):
             transfer_is_lost = bool(saved_state)
         else:
             may_have_transfer = self.steps > 0 if saved_state is None else bool(saved_state)
@@ -192,11 +289,11 @@ class Overlapping(Collective):
         mixing, group = self._mixing, self.side_groups.get("overlap")  # keep the buffers alive until the device is idle
         self._close_mixing()
         self._drop_group()  # aborts all process groups, unless the user's script created them
-        if mixing is not None and dist.is_initialized() and not communicates_via_cpu(group, self.flat.vector.device):
+        if group is not None and dist.is_initialized() and not communicates_via_cpu(group, self.flat.vector.device):
             dist.distributed_c10d._abort_process_group(group)  # an NCCL kernel would wait for a failed peer
         super().abandon()
+        del mixing
 
     def _close_mixing(self) -> None:
-        if self._mixing is not None:
-            self._mixing.close()
-            self._mixing = None
+        self._mixing.close()
+        self._mixing = BlockMixing()

@@ -7,17 +7,19 @@ Row 0, for the unused central weights, is an identity row, because the zero row 
 from __future__ import annotations
 
 from fractions import Fraction
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from typing import Any, Literal
 
 from pydantic import Field, field_validator
 from torch import Tensor
 
-from gosgd.gossip.communication_matrices import Average, Schedule, SyncMixing, worker_rows
+from gosgd.gossip.communication_matrices import Average, Mix, Schedule, SyncMixing, worker_rows
 from gosgd.gossip.methods.base import METHODS
-from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.rules.diloco import MeanUpdate
 from gosgd.gossip.runtime.devices.transfer_pipeline import Finish, Scratch
+from gosgd.gossip.schedules.block_mixing import PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import StoreChunk
 from gosgd.gossip.schedules.streaming import MAX_BLOCKS
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
@@ -30,7 +32,7 @@ def _periodic_average(tau: int | None, rho: float | None, workers: int, delay: i
     return SyncMixing("a synchronisation", Average(worker_rows(workers)), rate, delay=delay, blocks=blocks)
 
 
-class PerSynConfig(CollectiveConfig):
+class PerSynConfig(OverlappingConfig):
     """Options of `persyn` (local SGD). Set either the period `tau` or the rate `rho`.
 
     Attributes:
@@ -39,6 +41,7 @@ class PerSynConfig(CollectiveConfig):
             gossip can be run with `exchange.method=persyn`.
         overlap_steps: local steps during which the all-reduce runs in the background, from 0 (blocking) to the period.
         blocks: number of equal parts of the weights, which are averaged at evenly spaced steps of the period.
+        compress: the compressor of the update since the last average, such as `int4`. It uses error feedback.
     """
 
     alternatives = ("tau", "rho")
@@ -62,7 +65,11 @@ class PerSynConfig(CollectiveConfig):
     def streamed_blocks(self) -> int:
         return 1 if self.blocks == 1 or self._is_custom_option("blocks") else self.blocks
 
+    def block_rule(self) -> MeanUpdate | None:
+        return MeanUpdate() if self.message_compression() else None
+
     def check(self, workers: int) -> None:
+        self.check_compression()
         if self.exchange_delay() or self.streamed_blocks() > 1:
             check_overlap(self, self.exchanges(workers)[0].rate)
 
@@ -84,30 +91,45 @@ class PerSyn(Overlapping):
     synchronisations = 0
     _streamed_bytes = 0  # sent bytes beyond one model per synchronisation; negative if resumed within a round
 
+    def _weights_ready(self) -> None:
+        super()._weights_ready()
+        self._start_rules()
+
     def step(self) -> None:
         self.count_step()
-        lead = self._lead_at(self.steps - 1)
-        block = self._block_slices.get(lead)
-        if block is None or not self.options.synchronises(self.steps - 1 + lead):
-            self._apply_transfer(only_if_due=True)
-            return
-        weights = self.flat.vector[block]
-        if self._mixing is not None:
-            self._start_transfer(
-                report=partial(self.job.clock.all_reduce, weights.nbytes),
-                mix=lambda bucket, store: [partial(self._start_average, bucket, store)],
-                lead=lead,
-            )
-        elif self._streamed_rule is None:
-            self.average()
-        elif self.job.workers > 1:
-            self._all_reduce(weights).div_(self.job.workers)
-            self.job.clock.all_reduce(weights.nbytes)
-            self.flat.write_back(block)
+        self._exchange_due_block()
+
+    @cached_property
+    def _uniform_op(self) -> Mix:
+        return Mix.uniform(self.job.workers)
+
+    def _plan_transfer(self, lead: int) -> PendingTransfer | None:
+        if not self.options.synchronises(self.steps - 1 + lead):
+            return None
+        block = self._block_slices[lead]
+        return PendingTransfer(
+            self.steps + self._overlap_steps,
+            lead=lead,
+            op=self._uniform_op,
+            mix=lambda bucket, store: [partial(self._start_average, bucket, store)],
+            report=partial(self.job.clock.all_reduce, self.flat.vector[block].nbytes),
+            mix_in_place=partial(self._average_block, block),
+        )
+
+    def _transfer_started(self, transfer: PendingTransfer) -> None:
+        weights = self.flat.vector[self._block_slices[transfer.lead]]
         self._streamed_bytes += all_reduce_bytes(weights.nbytes, self.job.workers)
-        if lead == 0:
+        if transfer.lead == 0:
             self.synchronisations += 1
             self._streamed_bytes -= all_reduce_bytes(self.flat.vector.nbytes, self.job.workers)
+
+    def _average_block(self, block: slice) -> None:
+        if self._streamed_rule is None:
+            self.average()  # a subclass may override it
+        elif self.job.workers > 1:
+            weights = self._all_reduce(self.flat.vector[block]).div_(self.job.workers)
+            self.job.clock.all_reduce(weights.nbytes)
+            self.flat.write_back(block)
 
     def _start_average(self, bucket: Tensor, store: StoreChunk, scratch: Scratch) -> Finish:
         total = scratch.view(len(bucket), bucket.dtype, bucket.device).copy_(bucket)
@@ -123,5 +145,5 @@ class PerSyn(Overlapping):
     def stats(self) -> dict[str, float | None]:
         # Round each all-reduce, so that the counts before and after a restart add up to the same total.
         sent_bytes = self.synchronisations * all_reduce_bytes(self.flat.vector.nbytes, self.job.workers)
-        sent_bytes += self._streamed_bytes
-        return {"synchronisations": self.synchronisations, "sent_bytes": sent_bytes}
+        total = self._rules.stats()["sent_bytes"] if self._rules else sent_bytes + self._streamed_bytes
+        return {"synchronisations": self.synchronisations, "sent_bytes": total}

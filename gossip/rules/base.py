@@ -8,6 +8,8 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.base import Compressor
+
 State = dict[str, Any]
 
 
@@ -18,7 +20,15 @@ class MixFunction(Protocol):
         """Return a new tensor: the sum of all workers' tensors, weighted by this worker's row of the mixing matrix.
 
         With `decode`, the tensors are sent in encoded form, and each worker's `decode(*tensors)` is summed instead.
+        Without it, `exchange.compress` applies to the calls in `exchange`.
         """
+
+    def in_place(self, tensor: Tensor) -> Tensor:
+        """Like `mix(tensor)`, but overwrite and return the contiguous tensor, which saves one copy."""
+
+    @property
+    def compressor(self) -> Compressor | None:
+        """This block's instance of `exchange.compress`, for an `exchange` that encodes its messages itself."""
 
     @property
     def peers(self) -> list[int]:
@@ -51,7 +61,8 @@ class Message(NamedTuple):
 class UpdateRule:
     """An algorithm that adds state or compression to a mixing matrix, or changes how GoSGD merges messages.
 
-    The method `matrix` calls `init`, `gradient` and `exchange`, and `gosgd` calls `init`, `gradient` and `merge`.
+    The method `matrix` calls `init`, `gradient`, `exchange` and `apply`, and `gosgd` calls `init`, `gradient` and
+    `merge`.
 
     `weights` and `gradient` are flat copies [D] of the trainable parameters and their gradients, so a rule may keep,
     change or return them. The arguments of the constructor are the rule's options. The attributes are set before
@@ -63,9 +74,13 @@ class UpdateRule:
         step: zero-based index of the current optimizer step. In `exchange`, this is the step that just finished.
         lr: learning rate of that step, in the optimizer's first parameter group.
         tau: optimizer steps between weight exchanges (the option `exchange.tau` of the `matrix` method).
-        shapes: parameter shapes by name, in the order of the flat vectors.
+        shapes: parameter shapes by name, in the order of the flat vectors. The part of a parameter in a block is flat.
     """
 
+    blockwise: ClassVar[bool] = False
+    """Whether the rule can treat any slice of the weights as a model of its own. It can then stream and overlap."""
+    needs_equal_start: ClassVar[bool] = False
+    """Whether `init` must get the same weights on all workers. After step 0, it then gets their mean."""
     needs_constant_matrix: ClassVar[bool] = False
     """Whether the rule requires the same mixing matrix in every round. Time-varying topologies are then rejected."""
     gradient_needs_mix: ClassVar[bool] = False
@@ -88,6 +103,10 @@ class UpdateRule:
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
         """Combine the weights with the neighbours' and return the result. Called every `self.tau` optimizer steps."""
         return mix(weights)
+
+    def apply(self, weights: Tensor, snapshot: Tensor, result: Tensor, state: State) -> Tensor:
+        """Return a blockwise rule's new weights, `overlap_steps` after `exchange` turned `snapshot` into `result`."""
+        return weights + (result - snapshot)
 
     def merge(self, weights: Tensor, message: Message, state: State) -> Tensor:
         """Merge a GoSGD message into the weights and return them. Not used for joining workers or the final average."""

@@ -8,6 +8,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from gosgd.gossip.compression.base import Compressor
 from gosgd.gossip.compression.sign import Sign
 from gosgd.gossip.compression.topk import TopK
 from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
@@ -22,7 +23,8 @@ class Choco(UpdateRule, ABC):
         public <- public + q
         x <- x + gamma (K public - public)
 
-    Only q is sent. K public is kept as the running sum of K q, which is why K must not change.
+    Only q is sent. K public is kept as the running sum of K q, which is why K must not change. `exchange.compress`
+    replaces a subclass's Q.
 
     Koloskova, Stich and Jaggi 2019, Decentralized stochastic optimization and gossip algorithms with compressed
     communication.
@@ -33,6 +35,7 @@ class Choco(UpdateRule, ABC):
             where the error of compressing the weights themselves is far larger than the updates.
     """
 
+    blockwise = True
     needs_constant_matrix = True
     start: InitialEstimate = "zero"
 
@@ -53,11 +56,18 @@ class Choco(UpdateRule, ABC):
         return {"public": weights.clone(), "mixed": weights.clone() if weights_are_equal else None}
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
-        if state["mixed"] is None:
-            state["mixed"] = mix(state["public"])
-        message = self.encode(weights - state["public"])
-        state["public"] += self.decode(*message)
-        state["mixed"] += mix(*message, decode=self.decode)
+        compressor: Compressor | None = getattr(mix, "compressor", None)  # a subclass may wrap `mix` in a function
+        if state["mixed"] is None:  # an error here would never be corrected, and `decode` avoids the compressor
+            state["mixed"] = mix(state["public"], decode=torch.clone) if compressor else mix(state["public"])
+
+        def decode(*message: Tensor) -> Tensor:
+            if compressor is None:
+                return self.decode(*message)
+            return compressor.decode(message, weights.new_zeros(1).expand_as(weights))
+
+        message = (compressor or self).encode(weights - state["public"])
+        state["public"] += decode(*message)
+        state["mixed"] += mix(*message, decode=decode)
         return weights.add_(state["mixed"] - state["public"], alpha=self.gamma)
 
     @abstractmethod

@@ -19,18 +19,30 @@ class DiLoCo(UpdateRule):
                         x, y <- x + outer_lr (d + outer_momentum m)
 
     Douillard et al. 2023, DiLoCo: Distributed low-communication training of language models. It needs
-    `schedule: complete`. With `bits` of 8 or 4, the all-reduce sends integers of that width and sums them in float32.
+    `schedule: complete`.
+
+    Args:
+        bits: 8 or 4 quantizes the all-reduce, like `exchange.compress` but without error feedback.
+        alpha: if set, y <- alpha y + (1 - alpha) x when the result arrives (Streaming DiLoCo, Douillard et al. 2025).
     """
 
+    blockwise = True
+    needs_equal_start = True
     needs_constant_matrix = True
+    merge_alpha: float | None = None  # not `alpha`, which a subclass may use for something else
 
-    def __init__(self, outer_lr: float = 0.7, outer_momentum: float = 0.9, bits: int | None = None) -> None:
+    def __init__(
+        self, outer_lr: float = 0.7, outer_momentum: float = 0.9, bits: int | None = None, alpha: float | None = None
+    ) -> None:
         if not outer_lr > 0:
             raise ValueError(f"got outer_lr={outer_lr}, expected above 0")
         if not 0 <= outer_momentum < 1:
             raise ValueError(f"got outer_momentum={outer_momentum}, expected at least 0 and below 1")
         if bits not in (None, 4, 8):
             raise ValueError(f"got bits={bits!r}, expected 4, 8, or null for no quantization")
+        if alpha is not None and not 0 <= alpha <= 1:
+            raise ValueError(f"got alpha={alpha}, expected from 0 to 1, or null")
+        self.merge_alpha = alpha
         self.outer_lr = outer_lr
         self.outer_momentum = outer_momentum
         self.bits = bits
@@ -41,10 +53,16 @@ class DiLoCo(UpdateRule):
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
         check_neighbours(len(mix.peers), self.workers)
         update = weights.sub_(state["x"])
-        mean = mix(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
+        average = getattr(mix, "in_place", mix)  # a subclass may wrap `mix` in a function
+        mean = average(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
         state["momentum"].mul_(self.outer_momentum).add_(mean)
         global_weights: Tensor = state["x"]
         return global_weights.add_(mean.add_(state["momentum"], alpha=self.outer_momentum), alpha=self.outer_lr)
+
+    def apply(self, weights: Tensor, snapshot: Tensor, result: Tensor, state: State) -> Tensor:
+        if self.merge_alpha is None:
+            return super().apply(weights, snapshot, result, state)
+        return weights.lerp_(result, 1 - self.merge_alpha)
 
     def _quantized_mean(self, update: Tensor, bits: int, mix: MixFunction) -> Tensor:
         """Reduce-scatter and all-gather, so that a worker sends less than two quantized vectors in any job size."""
@@ -54,6 +72,20 @@ class DiLoCo(UpdateRule):
         total = parts[self.rank] + sum(dequantize(message, bits) for message in received.values())
         means = mix.gather(quantize(total / self.workers, bits))
         return dequantize(torch.cat(list(means.values())), bits).flatten()[: len(update)].to(update.dtype)
+
+
+class MeanUpdate(UpdateRule):
+    """DiLoCo without an outer optimizer. Compressed PerSyn uses it, because updates need fewer bits than weights."""
+
+    blockwise = True
+    needs_equal_start = True
+
+    def init(self, weights: Tensor) -> State:
+        return {"x": weights}
+
+    def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
+        last_average: Tensor = state["x"]
+        return last_average.add_(mix.in_place(weights.sub_(last_average)))
 
 
 def check_neighbours(neighbours: int, workers: int) -> None:

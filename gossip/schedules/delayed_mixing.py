@@ -10,8 +10,8 @@ steps, so the full correction would overshoot, and could make a variance negativ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue
-from gosgd.gossip.runtime.devices.transfer_pipeline import ChunkTransfer, bucket_size, scratch_copies
-from gosgd.gossip.schedules.neighbour_exchange import StoreChunk
+from gosgd.gossip.runtime.devices.transfer_pipeline import bucket_size, scratch_copies
+from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
@@ -29,20 +29,9 @@ def extra_model_copies(dimension: int, blocks: int = 1) -> float:
     return 1 + scratch_copies(dimension, blocks)
 
 
-@dataclass
-class PendingTransfer:
-    """A background weight exchange whose result has not been applied to the model yet."""
-
-    due: int  # the step at which the result is applied
-    mix: Callable[[Tensor, StoreChunk], Sequence[ChunkTransfer]] | None = None  # plans a bucket; None after a resume
-    check: Callable[[], None] | None = None  # raises if the workers' mixing matrices differ
-    mass_ratio: float = 1.0  # this worker's push-sum weight before the exchange, divided by its weight afterwards
-    masses: list[float] = field(default_factory=list)  # push-sum weights of all workers after the exchange
-    simulated_ends: list[float] = field(default_factory=list)  # simulated completion time of each worker's transfer
-    lead: int = 0  # identifies the block; see streaming.py
-
-
-_CHECKPOINTED_FIELDS = ("due", "mass_ratio", "masses", "simulated_ends", "lead")
+def apply_to_buffers(buffers: Tensor, snapshot: Tensor, mixed: Tensor) -> None:
+    corrected = buffers + (mixed - snapshot)
+    torch.clamp(corrected, torch.minimum(buffers, mixed), torch.maximum(buffers, mixed), out=buffers)
 
 
 @dataclass
@@ -74,34 +63,29 @@ class _Bucket:
         correction, mixed_buffers = self.result.tensor_split([self.parameter_size])
         torch.add(correction, parameters, alpha=transfer.mass_ratio, out=parameters)
         if len(buffers):
-            new_buffers = buffers + (mixed_buffers - self.buffer_snapshot)
-            torch.clamp(
-                new_buffers, torch.minimum(buffers, mixed_buffers), torch.maximum(buffers, mixed_buffers), out=buffers
-            )
+            apply_to_buffers(buffers, self.buffer_snapshot, mixed_buffers)
 
 
-class DelayedMixing:
+class DelayedMixing(BlockMixing):
     """Overlaps weight mixing with training, with at most one transfer in flight per block.
 
     Args:
         blocks: the result of `blocks_by_lead`. By default, the weights are one block.
         pipelined: whether several buckets may be in flight.
-
-    Attributes:
-        in_flight: the transfers by the lead of their block, oldest first.
     """
 
     def __init__(
         self, flat: FlatParameters, in_thread: bool, blocks: Mapping[int, slice] | None = None, pipelined: bool = True
     ) -> None:
-        self.in_flight: dict[int, PendingTransfer] = {}
+        super().__init__()
+        self._flat = flat
         self._uses_thread = in_thread
         self._queue = BackgroundQueue(flat.vector.device, in_thread, pipelined)
         # Allocate once: two streams use these tensors, and the caching allocator could reuse freed memory too early.
         self._mix_result = torch.zeros_like(flat.vector)
         self._buffer_snapshot = torch.zeros_like(flat.vector[flat.parameter_size :])
-        blocks = blocks or {0: slice(0, flat.dimension)}
-        self._buckets = {lead: self._split_block(flat, block) for lead, block in blocks.items()}
+        self._blocks = blocks or {0: slice(0, flat.dimension)}
+        self._buckets = {lead: self._split_block(flat, block) for lead, block in self._blocks.items()}
 
     def _split_block(self, flat: FlatParameters, block: slice) -> list[_Bucket]:
         bucket_numel = bucket_size(flat.dimension)
@@ -137,6 +121,11 @@ class DelayedMixing:
                 for chunk in next_transfer.mix(bucket.result, partial(bucket.store, next_transfer.mass_ratio)):
                     bucket.wait = self._queue.transfer(chunk)
         self._queue.flush()
+        if current_transfer is not None:
+            self._flat.write_back(self._blocks[lead])
+
+    def start(self, transfer: PendingTransfer) -> None:
+        transfer.report()  # `advance` has already sent the buckets
 
     def wait(self) -> None:
         """Wait for the transfers in flight without applying them."""
@@ -151,9 +140,7 @@ class DelayedMixing:
             return {}
         self.wait()
         return {
-            "overlap_transfer": [
-                {name: getattr(transfer, name) for name in _CHECKPOINTED_FIELDS} for transfer in self.in_flight.values()
-            ],
+            "overlap_transfer": [transfer.state_dict() for transfer in self.in_flight.values()],
             "overlap_result": self._mix_result.to("cpu", copy=True),
             "overlap_buffers": self._buffer_snapshot.to("cpu", copy=True),
         }

@@ -11,11 +11,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gosgd.gossip.communication.clock import Clock
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.runtime.devices.transfer_pipeline import ChunkTransfer, Finish, Scratch, TransferPipeline, bucket_size
 from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
+_MESSAGE_ALIGNMENT = 16
 _MAX_SPARSE_DEGREE = 4
 """Maximum in-degree for which the receive buffer is split among all senders. Beyond it, chunks would be too small."""
 StoreChunk = Callable[[int, Tensor], None]
@@ -34,6 +36,7 @@ class MixingTraffic(NamedTuple):
     move: Mix
     nbytes: int
     is_all_reduce: bool
+    own_bytes: int | None = None  # what this worker sends, if the messages differ in size and `nbytes` is their mean
 
     @classmethod
     def of(cls, move: Mix, vector: Tensor) -> MixingTraffic:
@@ -51,6 +54,15 @@ class MixingTraffic(NamedTuple):
             return self.move.vectors / (len(self.move.rows) - 1)
         _, sources = self.move.messages
         return int((np.maximum(sources - 1, 0) == rank).sum())
+
+    def bytes_sent_by(self, rank: int) -> int:
+        return round(self.messages_sent_by(rank) * self.nbytes) if self.own_bytes is None else self.own_bytes
+
+    def simulate(self, clock: Clock, group: dist.ProcessGroup | None) -> None:
+        if self.is_all_reduce:
+            clock.all_reduce(self.nbytes)
+        elif clock.simulated:
+            clock.exchange(*self.senders_and_receivers(), self.nbytes, group)
 
 
 class _P2PBatch(NamedTuple):
@@ -125,6 +137,7 @@ class NeighbourExchange:
 
     Attributes:
         group: process group with one rank per worker, or None for the default group.
+        report: the callback `on_transfer`.
     """
 
     def __init__(
@@ -137,7 +150,7 @@ class NeighbourExchange:
         self.group: dist.ProcessGroup | None = None
         self._rank = rank
         self.device = device
-        self._on_transfer = on_transfer
+        self.report = on_transfer
         self._all_reduce_fn = all_reduce
         self._pipeline = TransferPipeline()
         self._gather_scratch = Scratch()
@@ -149,7 +162,7 @@ class NeighbourExchange:
         """
         vector = rows[self._rank + 1]
         if len(vector):
-            self._on_transfer(MixingTraffic.of(move, vector))
+            self.report(MixingTraffic.of(move, vector))
             self._pipeline.run(self._chunks(move, rows, bucket_size(len(vector)), None))
 
     def mix_bucket(self, move: Mix, bucket: Tensor) -> None:
@@ -190,10 +203,34 @@ class NeighbourExchange:
 
         `by_receiver` replaces `message` with a tensor of the same size for each receiving rank.
         """
-        self._on_transfer(MixingTraffic(move, message.nbytes, is_all_reduce=False))
+        self.report(MixingTraffic(move, message.nbytes, is_all_reduce=False))
         for batch in self._batches(move, max(1, BUFFER_BYTES // message.nbytes)):
             receive = self._send({self._rank + 1: message}, batch, self._gather_scratch, by_receiver)
             yield from receive().items()
+
+    def start_messages(
+        self, outgoing: Mapping[int, Tensor], incoming: Mapping[int, int], scratch: Scratch
+    ) -> Callable[[], dict[int, Tensor]]:
+        """Start to send bytes to some ranks, and to receive a known number from others. The caller reports them.
+
+        The returned function waits for both, and returns the received bytes by rank.
+        """
+        stride = -(-max(incoming.values(), default=0) // _MESSAGE_ALIGNMENT) * _MESSAGE_ALIGNMENT
+        memory = scratch.view(len(incoming) * stride, torch.uint8, self._backend_device()).view(len(incoming), stride)
+        buffers = {peer: row[:nbytes] for row, (peer, nbytes) in zip(memory, incoming.items(), strict=True)}
+        operations = [
+            dist.P2POp(function, tensor.to(memory.device), group=self.group, group_peer=peer)
+            for function, tensors in ((dist.irecv, buffers), (dist.isend, outgoing))
+            for peer, tensor in tensors.items()
+        ]
+        works = dist.batch_isend_irecv(operations) if operations else []
+
+        def receive() -> dict[int, Tensor]:
+            for work in works:
+                work.wait()
+            return {peer: buffer.to(self.device) for peer, buffer in buffers.items()}
+
+        return receive
 
     def _start_all_reduce(
         self, op: Mix, chunk: Tensor, store: Callable[[Tensor], None] | None, scratch: Scratch
@@ -201,12 +238,16 @@ class NeighbourExchange:
         assert op.all_reduce_coefficients is not None
         coefficient = float(op.all_reduce_coefficients[self._rank])
         self_weight = float(op.matrix[self._rank + 1, self._rank + 1]) - coefficient
-        weighted_sum = scratch.view(len(chunk), summation_dtype(chunk.dtype), self._backend_device())
-        work = self._all_reduce_fn(weighted_sum.copy_(chunk).mul_(coefficient), group=self.group)
+        dtype, device = summation_dtype(chunk.dtype), self._backend_device()
+        in_place = store is None and not self_weight and (chunk.dtype, chunk.device) == (dtype, device)
+        weighted_sum = chunk if in_place else scratch.view(len(chunk), dtype, device).copy_(chunk)
+        work = self._all_reduce_fn(weighted_sum.mul_(coefficient), group=self.group)
 
         def finish() -> None:
             if isinstance(work, dist.Work):
                 work.wait()
+            if in_place:
+                return
             total = weighted_sum.to(chunk.device)
             if store is None:
                 torch.add(total, chunk, alpha=self_weight, out=chunk)

@@ -32,7 +32,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         default=[],
         metavar="KEY=VALUE",
         help="keyword argument to pass to the topology functions in --methods; use rule=module:Class to select an"
-        " update rule, overlap_steps=N to overlap and blocks=N to stream an exchange; repeat them to compare values;"
+        " update rule, or overlap_steps=N, blocks=N or compress=NAME for the exchange; repeat them to compare values;"
         " schedule=NAME sets the graph of p2p",
     )
     add_option_with_default(

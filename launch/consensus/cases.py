@@ -13,7 +13,9 @@ from gosgd.configs.yaml_document import parse
 from gosgd.gossip.communication_matrices import Average, PeerMixing, Schedule, messages
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
+from gosgd.gossip.methods.diloco import DiLoCoConfig
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -78,7 +80,7 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
     methods = _apply_options({name: _resolve_variant(name) for name in names}, args.option, args.workers)
     all_cases = []
     for name, variant in methods.items():
-        alpha_option = {"alpha": args.alpha} if "alpha" in variant.config.model_fields else {}
+        alpha_option = {"alpha": args.alpha} if _has_elastic_alpha(variant.config) else {}
         # Turn off GoSGD's `compensate` option, which the simulator lacks, so that real and simulated runs match.
         no_compensation = {"compensate": False} if "compensate" in variant.config.model_fields else {}
         for rate_text, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
@@ -92,9 +94,11 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
                 ) from None
             config.check(args.workers)
             custom_code = describe_unmodelled_code(METHODS.get(variant.method), config) if variant.method else ""
+            if not custom_code and isinstance(config, GoSGDConfig) and (compression := config.message_compression()):
+                custom_code = f"the compressor {compression.name}"
             message_rate = None if custom_code else messages(config.exchanges(args.workers), args.workers)
             all_cases.append(Case(name, variant.method, rho, config, message_rate, custom_code))
-    if args.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
+    if args.alpha is not None and not any(_has_elastic_alpha(type(case.config)) for case in all_cases):
         raise UserError(
             f"--alpha {args.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
             " --alpha"
@@ -102,9 +106,14 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
     return all_cases
 
 
+def _has_elastic_alpha(config: type[MethodConfig]) -> bool:
+    return "alpha" in config.model_fields and config is not DiLoCoConfig
+
+
 def _resolve_variant(name: str) -> Variant:
     built_ins = {
         **variants(),
+        "diloco": Variant("diloco", DiLoCoConfig, {}),
         "p2p": Variant("p2p", PeerToPeerConfig, {}),
         "pairwise": Variant(None, PairwiseConfig, {}),
     }
@@ -132,7 +141,7 @@ def _apply_options(methods: dict[str, Variant], options: list[str], workers: int
         for name, variant in methods.items()
         if variant.config is MatrixConfig
     }
-    swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": [], "blocks": []}
+    swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": [], "blocks": [], "compress": []}
     for option in options:
         key, separator, text = option.partition("=")
         if separator and key == "schedule" and "p2p" in methods:
@@ -160,7 +169,7 @@ def _apply_options(methods: dict[str, Variant], options: list[str], workers: int
             raise UserError(
                 f"--option: no function in --methods has the parameter {key}; options are passed to custom topology"
                 " functions, and a built-in topology such as ring accepts only overlap_steps=N, blocks=N,"
-                " rule=module:Class or 'rule={name: module:Class, option: value}'"
+                " compress=NAME, rule=module:Class or 'rule={name: module:Class, option: value}'"
             )
         for name in accepting_variants:
             methods[name] = methods[name]._replace(options={**methods[name].options, key: value})

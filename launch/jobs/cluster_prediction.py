@@ -11,6 +11,7 @@ from gosgd.gossip.methods import METHODS, MatrixExchange
 from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.custom_code import custom_class
+from gosgd.gossip.methods.diloco import DiLoCoConfig
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
@@ -41,6 +42,7 @@ def _easgd(dry_run: DryRun, options: EASGDConfig) -> StepCost:
 _COST_MODELS: dict[type[MethodConfig], Callable[[DryRun, Any], StepCost]] = {
     AsyncDiLoCoConfig: asynchronous.async_diloco,
     BalancedSyncConfig: synchronous.gradient_all_reduce,
+    DiLoCoConfig: synchronous.mixing,
     DownpourConfig: asynchronous.parameter_server,
     EASGDConfig: _easgd,
     FullySyncConfig: synchronous.gradient_all_reduce,

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 from gosgd.trainers.config import RunConfig, get_method_traits
@@ -58,6 +59,8 @@ def memory_per_worker(
     publishes_snapshot = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
     # If communication overlaps with compute, a checkpoint copies the in-flight weights twice (state_dict and writer).
     in_flight_bytes = 2 * weight_bytes if exchange.exchange_delay() else 0
+    if isinstance(exchange, OverlappingConfig) and exchange.block_rule():  # and likewise the state of a rule
+        in_flight_bytes = round(2 * exchange.checkpointed_copies() * weight_bytes)
     keeps_earlier_weights = run.simulate and run.run.eval_every and not get_method_traits(run).steps_together
     return {
         "weights": weight_bytes,

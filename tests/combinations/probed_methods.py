@@ -16,6 +16,7 @@ class Variant(NamedTuple):
         tolerance: relative error of both.
         spread: the workers' remaining distance from their mean, which is about 1 at the start.
         noise: without a `limit`, how far outside the range of their initial weights the workers may meet.
+        scatter: the standard deviation of the gain over the coordinates, which quantization noise adds.
         adopts: whether to unfreeze a tensor during training.
     """
 
@@ -25,6 +26,7 @@ class Variant(NamedTuple):
     tolerance: float = 0.01
     spread: float = 0.02
     noise: float = 1e-5
+    scatter: float = 0.0
     adopts: bool = False
 
     def scaled(self, factor):
@@ -83,9 +85,9 @@ VARIANTS = {
     "gosgd_auto": gossip(rho="auto", max_bandwidth=1000),
     **{f"wire_{name}": gossip(wire_dtype=name) for name in ("float16", "bfloat16", "int8")},
     **{f"compress_{name}": gossip(compress=name) for name in ("float16", "bfloat16", "int8")},
-    # After a jump, groups are out of range until the period has grown, and receive mass without weights. This shifts
-    # the mean at the start, and costs a few steps when the gradient sets in. The noise is relative to the distance.
-    "compress_modulo": gossip(compress="modulo")._replace(limit=None, noise=0.7, tolerance=0.15),
+    # The probe's workers jump apart within a step, and a 2-bit message has an error of 0.7 times their distance.
+    # test_compressed_gossip.py shows that workers that already start apart meet at their mean.
+    "compress_modulo": gossip(compress="modulo")._replace(limit=None, noise=0.7, scatter=0.06),
     "ad_psgd": method("p2p", rule="gosgd:AdPsgd", tau=2),
     "ad_psgd_ring": method("p2p", schedule="ring"),
     "ad_psgd_directed": method("p2p", schedule="probe:directed_ring"),
@@ -100,6 +102,16 @@ VARIANTS = {
     "diloco": diloco(),
     "diloco_8_bits": diloco(bits=8)._replace(tolerance=0.02),
     "diloco_4_bits": diloco(bits=4)._replace(tolerance=0.2),  # without error feedback
+    "streaming_diloco": method("diloco", tau=2, blocks=2, overlap_steps=1, outer_momentum=0.5, compress="int4").scaled(
+        lambda workers: 0.7 / (1 - 0.5)
+    ),
+    **{f"persyn_{name}": method("persyn", tau=1, compress=name) for name in ("bfloat16", "int8", "int2")},
+    **{f"ring_{name}": method("matrix", schedule="ring", compress=name) for name in ("float16", "int8")},
+    # Single values wrap around after the probe's jump, and each moves the mean of its group.
+    "ring_modulo": method("matrix", schedule="ring", compress="modulo")._replace(limit=None, noise=0.7, scatter=0.03),
+    "sparse_loco": method(
+        "matrix", schedule="complete", tau=2, blocks=2, compress="int4", rule="sparse_loco:SparseLoCo"
+    ),
     "pairs": method("p2p", rule="my_pairs:Pairs", tau=2),
     "a2cid2": method("p2p", rule="peer_rules:A2CiD2", schedule="ring"),
     "gossip_learning": without_invariant_mean(method("p2p", rule="peer_rules:GossipLearning")),

@@ -87,7 +87,9 @@ def check_movement(job):
         if variant.gain is None:  # stale weights hold these rules back, but all coordinates equally
             assert 0.4 < gain.mean() < 1.2 and gain.std() < variant.tolerance
         else:
-            assert rms(gain / variant.gain(job.workers) - 1) < variant.tolerance
+            error = gain / variant.gain(job.workers) - 1
+            assert abs(error.mean()) < variant.tolerance
+            assert rms(error) < np.hypot(variant.tolerance, variant.scatter)
 
 
 def check_personal_layers(job):

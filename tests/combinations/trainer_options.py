@@ -26,6 +26,7 @@ DIMENSIONS = {
         "matrix": method("matrix", tau=2, schedule="tiny_components:lazy_ring"),
         "push_sum": method("matrix", tau=2, schedule="tiny_components:column_stochastic"),
         "persyn": method("persyn", tau=2),
+        "diloco": method("diloco", tau=2, outer_momentum=0.5, compress="int4"),  # unless `compress` replaces it
         "fully_sync": method("fully_sync"),
         "balanced_sync": method("balanced_sync", split="equal"),
         "easgd": method("easgd", tau=2),
@@ -38,6 +39,7 @@ DIMENSIONS = {
     },
     "overlap": {None: {}, "overlap1": {"exchange.overlap_steps": 1}, "overlap2": {"exchange.overlap_steps": 2}},
     "streaming": {None: {}, "blocks": {"exchange.blocks": 3}},
+    "compress": {None: {}, **{name: {"exchange.compress": name} for name in ("int8", "modulo")}},
     "rule": {
         None: {},
         "tracking": {"exchange.rule": "gosgd:GradientTracking"},
@@ -99,11 +101,18 @@ DIMENSIONS = {
 PINNED = [
     {"method": "persyn", "replication": "replicate", "regularizer": "shade", "model": "dropout", "task": "regression"},
     {"method": "balanced_sync", "regularizer": "critic", "model": "batch_norm", "monitor": "patience"},
+    {
+        "method": "diloco",
+        "streaming": "blocks",
+        "overlap": "overlap2",
+        "replication": "replicate",
+        "model": "batch_norm",
+    },
 ]
 """Additional rows that CI always runs, because no other test resumes the state that differs between their processes."""
 
 INTERRUPTED_STEP = {"at_evaluation": 3, "at_exchange": 4, "at_both": 6}
-SYNCHRONOUS = {"matrix", "push_sum", "persyn", "fully_sync", "balanced_sync", "easgd"}
+SYNCHRONOUS = {"matrix", "push_sum", "persyn", "diloco", "fully_sync", "balanced_sync", "easgd"}
 
 
 def levels(dimension, *values, but=()):
@@ -112,10 +121,13 @@ def levels(dimension, *values, but=()):
 
 
 CONFLICTS = [
-    (levels("overlap"), levels("method", but=["matrix", "push_sum", "persyn"])),
-    (levels("overlap"), levels("rule")),
-    (levels("streaming"), levels("method", but=["matrix", "persyn", "gosgd"])),
-    (levels("streaming"), levels("rule")),
+    (levels("overlap"), levels("method", but=["matrix", "push_sum", "persyn", "diloco"])),
+    (levels("overlap"), levels("rule", but=["choco"])),
+    (levels("streaming"), levels("method", but=["matrix", "persyn", "diloco", "gosgd"])),
+    (levels("streaming"), levels("rule", but=["choco"])),
+    (levels("compress"), levels("method", but=["matrix", "persyn", "diloco", "gosgd"])),
+    (levels("compress", "modulo"), levels("method", "persyn", "diloco")),
+    (levels("compress", "modulo"), levels("rule", "choco", "scaffold")),
     (levels("rule", but=["merge"]), levels("method", but=["matrix"])),
     (levels("rule", "merge"), levels("method", but=["gosgd"])),
     (levels("personal"), levels("method", "fully_sync", "balanced_sync")),

@@ -102,8 +102,8 @@ class GoSGDConfig(MethodConfig):
     compensate: bool = True
     adopt: bool = True
     rule: Any = None
-    # These are dropped on a switch from `matrix`, where they mean something else.
-    not_inherited: ClassVar[tuple[str, ...]] = ("rule", "compress")
+    # It is dropped on a switch from `matrix`, where it means something else.
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -112,13 +112,13 @@ class GoSGDConfig(MethodConfig):
     @model_validator(mode="after")
     def _check_compress(self) -> Self:
         try:
-            if (compression := self.compression()) is not None:
+            if (compression := self.message_compression()) is not None:
                 compression.check_suits_weights("gosgd")
         except UserError as error:
             raise InvalidKeyError(("compress",), str(error)) from error
         return self
 
-    def compression(self) -> Compression | None:
+    def message_compression(self) -> Compression | None:
         if self.compress in NO_COMPRESSION or self._is_custom_option("compress"):
             return None
         return Compression(self.compress)
@@ -131,7 +131,7 @@ class GoSGDConfig(MethodConfig):
         return create_rule(self.rule, "gosgd") if self.has_rule else None
 
     def check_sharding(self) -> None:
-        if (compression := self.compression()) is not None and not compression.is_built_in:
+        if (compression := self.message_compression()) is not None and not compression.is_built_in:
             raise UserError(
                 f"got the compressor {compression.name} with a sharded model, expected a built-in one, because a"
                 " checkpoint holds the compressor's state for only one shard; or use train.replicate"
@@ -160,7 +160,7 @@ class GoSGDConfig(MethodConfig):
                 raise UserError(
                     f"got blocks={self.blocks} with an update rule, which needs all weights; expected 0 or 1"
                 )
-        if (compression := self.compression()) is not None:
+        if (compression := self.message_compression()) is not None:
             if self.wire_dtype != "float32":
                 raise UserError(
                     f"got compress={compression.name} with wire_dtype={self.wire_dtype}, expected only one of them;"
@@ -191,7 +191,7 @@ class GoSGDConfig(MethodConfig):
 
     def _block_divisor(self) -> int:
         """Return how much larger blocks may be: those of `modulo` travel faster than int8's, but cost more each."""
-        compression = self.compression()
+        compression = self.message_compression()
         return 8 // compression.sizer.bits if compression and isinstance(compression.sizer, Modulo) else 1
 
     @property
@@ -268,7 +268,7 @@ class GoSGDConfig(MethodConfig):
             wire_dtype=WIRE_DTYPES[self.wire_dtype],
             blocks=self.blocks_of(dimension),
             buffers=buffers,
-            compression=self.compression(),
+            compression=self.message_compression(),
             tensor_starts=tuple(tensor_starts),
         )
 
@@ -316,6 +316,6 @@ class GoSGDConfig(MethodConfig):
             notes.append(
                 f"rho auto: the rate is tuned during training; these results assume the initial rate, {INITIAL_RHO:g}"
             )
-        if (compression := self.compression()) is not None:
+        if (compression := self.message_compression()) is not None:
             notes.append(f"the consensus error omits the noise of {compression.name}")
         return "; ".join(notes)

@@ -6,6 +6,7 @@ the central variable, kept by worker 0. A column-stochastic matrix runs as push-
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -25,17 +26,19 @@ from gosgd.gossip.methods.matrix.options import (
     NUM_CHECKED_OPS,
     SEED_ADVICE,
     MatrixConfig,
+    check_compressed_matrix,
     check_overlapped_matrix,
     check_streamed_matrix,
 )
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping
+from gosgd.gossip.rules import UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.schedules import mixing
 from gosgd.gossip.schedules.agreement import MatrixConsistencyCheck
-from gosgd.gossip.schedules.delayed_mixing import PendingTransfer
+from gosgd.gossip.schedules.block_mixing import PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange, communicates_via_cpu
 from gosgd.gossip.schedules.push_sum import PushSumWeights
 from gosgd.gossip.schedules.stochastic_matrices import validate_matrix as validate_matrix
@@ -62,8 +65,7 @@ class MatrixExchange(Overlapping):
         # Only a user's topology function has no known period. It may be stateful, so never call it for future steps.
         self._has_schedule_function = self._schedule.period is None
         fixed_ops = [] if self._has_schedule_function else self._schedule.exchanges.moves
-        update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
-        allows_any_matrix = self._has_schedule_function and update_rule is None and self._streamed_rule is None
+        allows_any_matrix = self._has_schedule_function and self._rules is None and self._streamed_rule is None
         self._may_use_center = not self._overlap_steps and (
             allows_any_matrix or any(mixing_op.uses_center for mixing_op in fixed_ops)
         )
@@ -84,12 +86,8 @@ class MatrixExchange(Overlapping):
         self._sent_messages: float = 0
 
         self._cached_round: tuple[int, Mix | None] | None = None  # the step and matrix of the upcoming exchange
-        self.rule_runner: RuleRunner | None = None
-        self._saved_rule_state: dict[str, Any] | None = None
-        if update_rule is not None:
-            self.rule_runner = RuleRunner(
-                update_rule, self.flat, self.job, self._neighbour_exchange, lambda line: self._show(line)
-            )
+        has_rule = self._rules is not None and type(self._rules.rule) is not UpdateRule
+        self.rule_runner: RuleRunner | None = self._rules.main_runner if self._rules and has_rule else None
 
         self._masses = PushSumWeights(workers)
         self._has_loaded_masses = self._lr_factor_was_read = False
@@ -125,8 +123,8 @@ class MatrixExchange(Overlapping):
         if self._may_use_push_sum:
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
-        if self.rule_runner is not None:
-            self.rule_runner.attach(optimizer, self._before_update)
+        if self._rules is not None and self.rule_runner is not None:
+            self._rules.attach(optimizer, self._before_update)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         if self.rule_runner is not None:
@@ -156,36 +154,27 @@ class MatrixExchange(Overlapping):
         if self.job.rank == 0 and isinstance(self.options, MatrixConfig):
             for warning in self.options.option_warnings():
                 self._show(f"warning: {warning}")
-        if self.rule_runner is not None:
-            self.rule_runner.start(self.steps, self._agreement.group if self._agreement else None)
-            self._restore_rule(self.rule_runner)
+        self._start_rules()
 
-    def _restore_rule(self, runner: RuleRunner) -> None:
-        """Restore the `UpdateRule` state only if all workers can, since rules may rely on its sum over the workers."""
-        saved_state, self._saved_rule_state = self._saved_rule_state, None
-        if self.steps == 0:
-            if saved_state is not None:
-                self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
-            return
-        fixed_ops = [] if self._has_schedule_function else self._schedule.exchanges.moves
-        (num_missing,) = self.sum([not runner.can_restore(saved_state, fixed_ops[0] if fixed_ops else None)])
-        if saved_state is not None and not num_missing:
-            runner.restore(saved_state)
-        elif self.job.rank == 0:
-            self._show(
-                f"warning: the rule's state is initialized again at step {self.steps}, because {num_missing} workers"
-                " have no saved state for this rule, topology and number of workers"
-            )
+    def _constant_op(self) -> Mix | None:
+        return None if self._has_schedule_function else next(iter(self._schedule.exchanges.moves), None)
 
     def _compare_schedules(self) -> None:
         self._agreement = MatrixConsistencyCheck(self.job.workers, self.side_groups["agreement"])
         self._agreement.announce(
             [] if self._has_schedule_function else self._schedule.exchanges.moves,
-            "got different matrices on the workers, expected the same schedule, tau, blocks and file on all of them",
-            settings=(self._schedule.rate, self._schedule.period, self._overlap_steps, self._block_slices),
+            "got different matrices on the workers, expected the same schedule, tau, blocks and file on all of them,"
+            " and a rule or compress on all or none",
+            settings=(
+                self._schedule.rate,
+                self._schedule.period,
+                self._overlap_steps,
+                self._block_slices,
+                not self._rules,
+            ),
         )
         self._agreement.wait()
-        if self.job.clock.simulated and not self._has_schedule_function and self.rule_runner is None:
+        if self.job.clock.simulated and not self._has_schedule_function and self._rules is None:
             # Fixed matrices need no further comparison, and the process group's polling thread slows large simulations.
             dist.destroy_process_group(self._agreement.group)
             self.side_groups = {name: group for name, group in self.side_groups.items() if name != "agreement"}
@@ -211,13 +200,13 @@ class MatrixExchange(Overlapping):
 
     def _before_update(self) -> None:
         """Run the update rule's gradient hook, passing the mixing matrix of the next exchange."""
-        assert self.rule_runner is not None
+        assert self._rules is not None
         if self.steps == 0 and not self.status.started:
             self.start()
-        self.rule_runner.begin_step(self.steps)
-        if self.rule_runner.overrides("gradient"):
+        self._rules.begin_step(self.steps)
+        if self._rules.main_runner.overrides("gradient"):
             last_step = self._schedule.next_due(self.steps)
-            self.rule_runner.change_gradient(self._round_mixing_op(last_step))
+            self._rules.change_gradient(self._round_mixing_op(last_step))
 
     def _round_mixing_op(self, last_step: int) -> Mix | None:
         """Return the mixing matrix to apply after `last_step`, cached since a user's function may be stateful."""
@@ -226,6 +215,8 @@ class MatrixExchange(Overlapping):
                 mixing_op = self._mixing_op_after(last_step)
                 if mixing_op is not None and self.rule_runner is not None:
                     self.rule_runner.check_matrix(mixing_op)
+                if mixing_op is not None and self._rules is not None:
+                    check_compressed_matrix(mixing_op)
                 if mixing_op is not None and self._streamed_rule is not None:
                     check_streamed_matrix(mixing_op)
                 if mixing_op is not None and self._overlap_steps:
@@ -239,29 +230,34 @@ class MatrixExchange(Overlapping):
         self._lr_scaling.end_step()
         self.count_step()
         self._check_lr_factor()
-        if self.rule_runner is not None:
-            self.rule_runner.end_step(self.steps - 1)
-        lead = self._lead_at(self.steps - 1)
+        self._exchange_due_block()
+
+    def _plan_transfer(self, lead: int) -> PendingTransfer | None:
         last_step = self.steps - 1 + lead
-        is_due = lead in self._block_slices and self._schedule.due(last_step)
-        mixing_op = self._round_mixing_op(last_step) if is_due else None
+        mixing_op = self._round_mixing_op(last_step) if self._schedule.due(last_step) else None
         if mixing_op is None:
-            self._apply_transfer(only_if_due=True)
-            return
-        if self._mixing is not None:
-            self._exchange_in_background(mixing_op, lead)
-        elif self._streamed_rule is None:
-            self._exchange(self._masses.advance(mixing_op))
-        else:
-            block = self._block_slices[lead]
-            self._neighbour_exchange.mix(mixing_op, {self.job.rank + 1: self.flat.vector[block]})
-            self.flat.write_back(block)
+            return None
         if lead == 0:
             self._end_round(mixing_op)
+        masses = copy.copy(self._masses)
+        if self._may_use_push_sum and lead in self._mixing.in_flight:
+            masses.values = np.array(self._mixing.in_flight[lead].masses)
+        local_mass = masses.values[self.job.rank]
+        op, block = masses.advance(mixing_op), self._block_slices[lead]
+        return PendingTransfer(
+            self.steps + self._overlap_steps,
+            lead=lead,
+            op=op,
+            mix=partial(self._neighbour_exchange.bucket_chunks, op),
+            report=lambda: self._count_transfer(MixingTraffic.of(op, self.flat.vector[block])),
+            mix_in_place=partial(self._mix_block, op, block),
+            check=self._check_same_matrix,
+            mass_ratio=float(local_mass / masses.values[self.job.rank]),
+            masses=masses.values.tolist(),
+        )
 
     def _end_round(self, mixing_op: Mix) -> None:
         self._exchange_count += 1
-        self._set_published_mass()
         if self._initial_ops is not None:
             self._initial_ops[self.steps - 1] = mixing_op
             if len(self._initial_ops) == NUM_CHECKED_OPS:
@@ -277,7 +273,7 @@ class MatrixExchange(Overlapping):
             if (
                 mixing_op is not None
                 and mixing_op.vectors
-                and (self._mixing is None or self._needs_nccl_connection(mixing_op))
+                and (not self._overlap_steps or self._needs_nccl_connection(mixing_op))
             ):
                 self._agreement.wait()
         return mixing_op
@@ -290,29 +286,12 @@ class MatrixExchange(Overlapping):
         self._connected_edges |= new_edges
         return bool(new_edges)
 
-    def _exchange(self, mixing_op: Mix) -> None:
-        if self.rule_runner is None:
-            self._neighbour_exchange.mix(mixing_op, self._vectors_by_row)
-        else:
-            self.rule_runner.exchange(mixing_op)
+    def _mix_block(self, mixing_op: Mix, block: slice) -> None:
+        self._neighbour_exchange.mix(mixing_op, {row: vector[block] for row, vector in self._vectors_by_row.items()})
+        self.flat.write_back(block)
         self._center_was_updated |= bool(mixing_op.matrix[0, 1:].any())
-        self._record_collective_move("mix", matrix=mixing_op.matrix.tolist() if self.tracer.on else None)
-
-    def _exchange_in_background(self, mixing_op: Mix, lead: int) -> None:
-        masses = PushSumWeights(self.job.workers)
-        masses.values = np.array(self._in_flight[lead].masses) if lead in self._in_flight else self._masses.values
-        local_mass = masses.values[self.job.rank]
-        mixing_op = masses.advance(mixing_op)
-        self._start_transfer(
-            report=partial(
-                self._count_transfer, MixingTraffic.of(mixing_op, self.flat.vector[self._block_slices[lead]])
-            ),
-            mix=partial(self._neighbour_exchange.bucket_chunks, mixing_op),
-            check=self._check_same_matrix,
-            mass_ratio=float(local_mass / masses.values[self.job.rank]),
-            masses=masses.values.tolist(),
-            lead=lead,
-        )
+        if self.tracer.on:
+            self._record_collective_move("mix", matrix=mixing_op.matrix.tolist())
 
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
         if self._may_use_push_sum:
@@ -327,12 +306,8 @@ class MatrixExchange(Overlapping):
         else:  # count copies of the model, so that jobs with different blocks can be compared
             model_bytes = MixingTraffic.of(transfer.move, self.flat.vector).nbytes
             self._sent_messages += num_messages * transfer.nbytes / model_bytes
-        self._sent_bytes += round(num_messages * transfer.nbytes)
-        clock = self.job.clock
-        if transfer.is_all_reduce:
-            clock.all_reduce(transfer.nbytes)
-        elif clock.simulated:
-            clock.exchange(*transfer.senders_and_receivers(), transfer.nbytes, self.group)
+        self._sent_bytes += transfer.bytes_sent_by(self.job.rank)
+        transfer.simulate(self.job.clock, self.group)
 
     # ---- push-sum
 
@@ -382,20 +357,23 @@ class MatrixExchange(Overlapping):
     # ---- Shutdown
 
     def _leave(self, timeout_s: float) -> bool:
-        if self.rule_runner is not None:
-            self.rule_runner.announce_end()
+        runners = [] if self._rules is None else self._rules.runners.values()
+        for runner in runners:  # the background thread must not announce calls meanwhile
+            runner.wait()
+        for runner in runners:
+            runner.announce_end()
         if self._agreement is not None:
             self._agreement.leave(
                 f"got another worker that is still training after this one finished its {self.steps} steps, expected"
                 " the same number of steps on all workers"
             )
-        if self.rule_runner is not None:
-            self.rule_runner.wait_for_end()
+        for runner in runners:
+            runner.wait_for_end()
         self._check_initial_ops()
         if self._center_was_updated:
             final_matrix = np.eye(self.job.workers + 1)
             final_matrix[1] = final_matrix[0]  # copy the central weights into worker 0's model
-            self._exchange(Mix(range(len(final_matrix)), final_matrix))
+            self._mix_block(Mix(range(len(final_matrix)), final_matrix), slice(0, self.flat.dimension))
         else:
             self.average()
         # gloo's threads exit only when the last reference to their process group is dropped.
@@ -421,6 +399,7 @@ class MatrixExchange(Overlapping):
             "exchanges": self._exchange_count,
             "sent": self._sent_messages,
             "sent_bytes": self._sent_bytes,
+            **(self._rules.stats() if self._rules else {}),
             **mass_stats,
         }
 
@@ -429,8 +408,6 @@ class MatrixExchange(Overlapping):
         optional_state: dict[str, Any] = (
             {"center": self._vectors_by_row[0].clone()} if 0 in self._vectors_by_row else {}
         )
-        if self.rule_runner is not None:
-            optional_state["rule"] = self.rule_runner.state_dict() if self.status.started else self._saved_rule_state
         return {
             "central": self._center_was_updated,
             "masses": self._masses.values.tolist(),
@@ -442,10 +419,6 @@ class MatrixExchange(Overlapping):
         """Restore a `state_dict`. If worker 0 did not save it, the central weights restart from worker 0's model."""
         self._check_state(state, "central")
         self._load_transfer(state)
-        if self.rule_runner is not None:
-            self._saved_rule_state = state.get("rule")
-            if self.status.started:
-                self._restore_rule(self.rule_runner)
         self._center_was_updated = state["central"] and self._may_use_center
         self._has_loaded_masses = True
         # Keep uniform push-sum weights if the world size has changed or the checkpoint has none.

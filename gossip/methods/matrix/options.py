@@ -24,11 +24,20 @@ from pydantic import (
 from typing_extensions import Self
 
 from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix, Schedule, SyncMixing, matrix_at
+from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.method_config import CollectiveConfig, MethodConfig
 from gosgd.gossip.methods.overlapping import check_overlap
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.periods import MAX_MIXING_OPS, ScheduleEndedError
 from gosgd.gossip.rules import UpdateRule
-from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, check_matrix, create_rule, is_rule_spec
+from gosgd.gossip.rules.execution.loading import (
+    NO_TRACE_MESSAGE,
+    check_matrix,
+    check_streaming,
+    create_rule,
+    is_rule_spec,
+    overrides,
+)
 from gosgd.gossip.runtime.devices.transfer_pipeline import scratch_copies
 from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S
 from gosgd.gossip.schedules import mixing, sources
@@ -42,7 +51,14 @@ NUM_CHECKED_OPS = 200
 _NUM_PRECHECKED_EXCHANGES = 8
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
 _RESERVED_KEYS = ("seed", "job", "model", "process_group")
-_FORWARDABLE_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0, "blocks": 1, "timeout_s": COLLECTIVE_TIMEOUT_S}
+_FORWARDABLE_OPTIONS = {
+    "rule": None,
+    "local": None,
+    "overlap_steps": 0,
+    "blocks": 1,
+    "compress": None,
+    "timeout_s": COLLECTIVE_TIMEOUT_S,
+}
 """Options (with defaults) that gosgd passes on instead of applying, if the user's topology function accepts them."""
 
 
@@ -71,7 +87,18 @@ def check_streamed_matrix(move: Mix) -> None:
         )
 
 
-class MatrixConfig(CollectiveConfig):
+def check_compressed_matrix(move: Mix) -> None:
+    """Reject a mixing matrix under which the rounding errors that the workers keep would move the mean."""
+    if move.uses_center or isinstance(move, PushSumMix):
+        workers = len(move.rows) - 1
+        raise UserError(
+            f"got compress with {'central weights' if move.uses_center else 'a push-sum matrix'}, expected a {workers}"
+            f" x {workers} matrix whose rows sum to 1, because only differences between workers are mixed; remove"
+            " compress"
+        )
+
+
+class MatrixConfig(OverlappingConfig):
     """Options of `matrix`, synchronous gossip on any topology. Additional keys go to a custom topology function.
 
     Attributes:
@@ -82,6 +109,7 @@ class MatrixConfig(CollectiveConfig):
             class or an instance.
         overlap_steps: local steps during which an exchange runs in the background, from 0 (blocking) to `tau`.
         blocks: number of equal parts of the weights, which are exchanged at evenly spaced steps of the period.
+        compress: the compressor of the weights, such as `int8` or `modulo`, or of what a rule passes to `mix`.
     """
 
     model_config = ConfigDict(extra="allow")
@@ -139,9 +167,8 @@ class MatrixConfig(CollectiveConfig):
             return False
         return key != "rule" or not is_rule_spec(self.rule)
 
-    @classmethod
-    def long_form(cls, key: str, value: Any) -> Any:
-        return {"name": value} if key == "rule" and isinstance(value, str) else value
+    def message_compression(self) -> Compression | None:
+        return None if self._is_schedule_argument("compress") else super().message_compression()
 
     def local_patterns(self) -> list[str]:
         if self._is_schedule_argument("local") or self._is_custom_option("local"):
@@ -168,7 +195,7 @@ class MatrixConfig(CollectiveConfig):
         return CollectiveConfig.of(timeout_s=self.timeout_s).collective_timeout()
 
     def copies(self, dimension: int) -> float:
-        if self.exchange_delay():
+        if self.exchange_delay() or self.block_rule():
             return super().copies(dimension)
         return scratch_copies(dimension, self._blocks_per_round())
 
@@ -214,33 +241,29 @@ class MatrixConfig(CollectiveConfig):
         self.local_patterns()
         self.collective_timeout()
         if self.exchange_delay() or self.streamed_blocks() > 1:
-            self._check_overlap_and_blocks(source, rule)
+            check_overlap(self, self._build_sync_mixing(source).rate)
+            if rule is not None:
+                check_streaming(rule, overlaps=self.exchange_delay() > 0)
+        self.check_compression()
         if rule is not None and self.trace != "off":
             raise UserError(NO_TRACE_MESSAGE)
         if isinstance(source, FixedMatrices):
             self._check_matrices(source.moves, rule)
 
-    def _check_overlap_and_blocks(self, source: FixedMatrices | MatrixFunction, rule: UpdateRule | None) -> None:
-        check_overlap(self, self._build_sync_mixing(source).rate)
-        if rule is not None and self.streamed_blocks() > 1:
-            raise UserError(
-                f"got blocks with the update rule {type(rule).__name__}, expected only one of them, because a rule"
-                " mixes whole vectors; set blocks to 1"
-            )
-        if rule is not None:
-            raise UserError(
-                f"got overlap_steps with the update rule {type(rule).__name__}, expected only one of them, because a"
-                " rule needs the result of mix() immediately; set overlap_steps to 0"
-            )
-
     def option_warnings(self) -> list[str]:
-        """Return a warning for each option that gosgd ignores because the user's topology function takes that name."""
-        return [
+        """Return a warning for each option that does not have its usual effect."""
+        warnings = [
             f"`{key}` is passed to the function {sources.schedule_name(self.schedule)}, and gosgd does not apply it;"
             f" for exchange.{key}, the function must have neither a parameter `{key}` nor **kwargs"
             for key in _FORWARDABLE_OPTIONS
             if self._is_schedule_argument(key)
         ]
+        if self.exchange_delay() > 1 and (rule := self.update_rule()) is not None and overrides(rule, "gradient"):
+            warnings.append(
+                f"`gradient` of the rule {type(rule).__name__} shares the state with `exchange` and waits for it, so"
+                f" only one of the {self.exchange_delay()} overlap_steps hides the transfer"
+            )
+        return warnings
 
     def matrix(self, step: int, workers: int) -> Matrix | None:
         """Return the mixing matrix applied after a step, shape [M + 1, M + 1], or None if there is no exchange.
@@ -292,7 +315,7 @@ class MatrixConfig(CollectiveConfig):
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
         """Validate the first few mixing matrices, so that errors appear before the workers are launched."""
         mixing_ops, rule = [source(0)], self.update_rule()
-        if rule is not None or self.exchange_delay() or self.streamed_blocks() > 1:
+        if self.block_rule() or self.exchange_delay() or self.streamed_blocks() > 1:
             with contextlib.suppress(UserError):  # the job may end before an invalid matrix
                 mixing_ops.extend(map(source, range(1, _NUM_PRECHECKED_EXCHANGES)))
         self._check_matrices([mixing_op for mixing_op in mixing_ops if mixing_op is not None], rule)
@@ -301,6 +324,8 @@ class MatrixConfig(CollectiveConfig):
         for mixing_op in mixing_ops:
             if rule is not None:
                 check_matrix(rule, mixing_op, mixing_ops[0])
+            elif self.message_compression():
+                check_compressed_matrix(mixing_op)
             elif self.streamed_blocks() > 1:
                 check_streamed_matrix(mixing_op)
             elif self.exchange_delay():

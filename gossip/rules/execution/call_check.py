@@ -59,7 +59,14 @@ class CallCheck:
     def broadcast(self, description: str, source: int) -> str:
         """Return the description that rank `source` passes. All workers must call this."""
         encoded = _encode(description)
-        dist.broadcast(encoded, group=self._group, group_src=source)
+        group = self._group
+        # Not a collective, which in a background thread would race with those of the training thread.
+        if group.rank() == source:
+            works = [group.send([encoded], rank, 1) for rank in range(group.size()) if rank != source]
+        else:
+            works = [group.recv([encoded], source, 1)]
+        for work in works:
+            work.wait()
         return _decode(encoded)
 
     def _check_oldest(self) -> None:

@@ -23,6 +23,7 @@ _HOOK_PARAMETERS = {
     "init": ("weights",),
     "gradient": ("gradient", "weights", "state", "mix"),
     "exchange": ("weights", "state", "mix"),
+    "apply": ("weights", "snapshot", "result", "state"),
     "merge": ("weights", "message", "state"),
     "after_step": ("weights", "state", "link"),
     "on_message": ("weights", "message", "state", "link"),
@@ -34,6 +35,10 @@ NO_TRACE_MESSAGE = (
 )
 NO_MIX_MESSAGE = (
     "got a call of mix in `gradient`, expected none, because asynchronous workers never wait; use the method matrix"
+)
+NO_OVERLAPPED_MIX_MESSAGE = (
+    "got overlap_steps with a call of mix in `gradient`, expected only one of them, because every step needs its"
+    " result; set overlap_steps to 0"
 )
 Method = Literal["matrix", "gosgd", "p2p"]
 
@@ -75,6 +80,36 @@ def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
 
 def overrides(rule: UpdateRule, hook: str) -> bool:
     return getattr(getattr(rule, hook), "__func__", None) is not getattr(PeerRule, hook)
+
+
+def is_built_in(rule: UpdateRule) -> bool:
+    return type(rule).__module__.startswith("gosgd.")
+
+
+def is_blockwise(rule: UpdateRule) -> bool:
+    """A subclass of a built-in rule must declare `blockwise` again, because it may use, say, a global norm."""
+    owner = next(cls for cls in type(rule).__mro__ if "blockwise" in vars(cls))
+    return type(rule).blockwise is True and (is_built_in(rule) or not owner.__module__.startswith("gosgd."))
+
+
+def has_apply_hook(rule: UpdateRule) -> bool:
+    """Return whether `apply` differs from the default. In a rule that is not blockwise, it is an unrelated helper."""
+    if isinstance(rule, diloco.DiLoCo) and type(rule).apply is diloco.DiLoCo.apply:
+        return rule.merge_alpha is not None
+    return is_blockwise(rule) and overrides(rule, "apply")
+
+
+def check_streaming(rule: UpdateRule, overlaps: bool) -> None:
+    """Raise `UserError` if the rule cannot run with `overlap_steps`, or else with `blocks`."""
+    name = type(rule).__name__
+    if overlaps and rule.gradient_needs_mix:
+        raise UserError(f"rule {name}: {NO_OVERLAPPED_MIX_MESSAGE}")
+    if not is_blockwise(rule):
+        option = "overlap_steps" if overlaps else "blocks"
+        raise UserError(
+            f"got {option} with the update rule {name}, expected a rule whose class sets blockwise = True, to declare"
+            f" that it can treat any slice of the weights as a model; or remove {option}"
+        )
 
 
 def accepts(rule: UpdateRule, hook: str, arguments: int) -> bool:
@@ -161,7 +196,7 @@ def _check_method(rule: UpdateRule, method: Method) -> None:
 def _check_interface(rule: UpdateRule, method: Method) -> None:
     name = type(rule).__name__
     methods = [key for key, member in vars(type(rule)).items() if callable(member) and not key.startswith("_")]
-    for hook in ("init", "gradient", *_METHOD_HOOKS[method]):
+    for hook in ("init", "gradient", *_METHOD_HOOKS[method], *(["apply"] if is_blockwise(rule) else [])):
         parameters = _HOOK_PARAMETERS[hook]
         misspelled = difflib.get_close_matches(hook, set(methods) - {hook}, cutoff=0.85)
         if misspelled and getattr(type(rule), hook) is getattr(PeerRule, hook):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NoReturn
 
 import torch
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.compression.base import Compressor
+from gosgd.gossip.rules.execution.block_compression import BlockCompression
 from gosgd.gossip.rules.execution.call_check import CallCheck
 from gosgd.gossip.rules.execution.loading import NO_MIX_MESSAGE
 from gosgd.gossip.schedules.neighbour_exchange import NeighbourExchange
@@ -25,6 +27,7 @@ class Mixer:
     Attributes:
         where: the calling method and training step, for error messages.
         calls: checks that all workers make the same `mix` calls; None with a single worker.
+        sent_as_given: the calls so far to which `compression` cannot apply.
     """
 
     where: str
@@ -32,8 +35,29 @@ class Mixer:
     rank: int
     neighbours: NeighbourExchange
     calls: CallCheck | None
+    compression: BlockCompression | None = None
+    sent_as_given: list[str] = field(default_factory=list)
 
     def __call__(self, *tensors: Tensor, decode: Callable[..., Tensor] | None = None) -> Tensor:
+        self._check_call(tensors, decode)
+        if decode is not None:
+            self.sent_as_given.append("mix with decode")
+            return self._mix_decoded(tensors, decode)
+        return self._mix(tensors[0].detach().clone(memory_format=torch.contiguous_format))
+
+    def in_place(self, tensor: Tensor) -> Tensor:
+        self._check_call([tensor], None)
+        return self._mix(tensor)
+
+    def _mix(self, tensor: Tensor) -> Tensor:
+        vector = tensor.view(-1)
+        if self.compression is not None and self.compression.applies_to(vector):
+            self.compression.mix(self.move, vector)
+        else:
+            self.neighbours.mix(self.move, {self.rank + 1: vector})
+        return tensor
+
+    def _check_call(self, tensors: Sequence[Tensor], decode: Callable[..., Tensor] | None) -> None:
         call = f"mix({', '.join(map(describe_tensor, tensors))}{', decode' if decode else ''}) in {self.where}"
         _check_tensors(call, tensors)
         if decode is None and (len(tensors) > 1 or not tensors[0].is_floating_point()):
@@ -42,11 +66,10 @@ class Mixer:
                 " of mix"
             )
         self._compare(call)
-        if decode is not None:
-            return self._mix_decoded(tensors, decode)
-        mixed = tensors[0].detach().clone(memory_format=torch.contiguous_format)
-        self.neighbours.mix(self.move, {self.rank + 1: mixed.view(-1)})
-        return mixed
+
+    @property
+    def compressor(self) -> Compressor | None:
+        return None if self.compression is None else self.compression.compressor()
 
     @property
     def peers(self) -> list[int]:
@@ -54,6 +77,7 @@ class Mixer:
         return sorted(int(row) - 1 for row in readers[sources == self.rank + 1])
 
     def gather(self, tensor: Tensor | Mapping[int, Tensor]) -> dict[int, Tensor]:
+        self.sent_as_given.append("mix.gather")
         if isinstance(tensor, Mapping):
             return self._gather_individual(tensor)
         call = f"mix.gather({describe_tensor(tensor)}) in {self.where}"
@@ -120,14 +144,17 @@ class Mixer:
         return total.to(dtype)
 
 
+@dataclass(frozen=True)
 class NoMixer:
-    """Placeholder for `mix` that raises an error, because asynchronous methods have no synchronous mixing."""
+    """Placeholder for `mix` that raises an error where a worker must not wait for its peers."""
+
+    reason: str = NO_MIX_MESSAGE
 
     def __call__(self, *tensors: Tensor, **options: object) -> NoReturn:
-        raise ConfigError(f"rule: {NO_MIX_MESSAGE}")
+        raise ConfigError(f"rule: {self.reason}")
 
-    gather = __call__
-    peers = property(__call__)
+    gather = in_place = __call__
+    peers = compressor = property(__call__)
 
 
 def _check_tensors(call: str, tensors: Sequence[Tensor]) -> None:

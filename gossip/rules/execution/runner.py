@@ -34,6 +34,7 @@ class RuleRunner:
     Args:
         neighbours: communicates with the neighbours in the topology; None for asynchronous methods.
         show: prints a message for the user.
+        block: the elements of the flat vector that the rule sees; by default all.
 
     Attributes:
         hooks_updates: whether `attach` registers a hook that runs before each optimizer update.
@@ -47,12 +48,15 @@ class RuleRunner:
         job: Job,
         neighbours: NeighbourExchange | None,
         show: Callable[[str], None],
+        block: slice | None = None,
     ) -> None:
         self._rule = rule
-        rule.rank, rule.workers, rule.shapes = job.rank, job.workers, dict(flat.parameter_shapes)
+        self._block = block or slice(0, flat.dimension)
+        self._vectors = ParameterVectors(flat, block)
+        self.has_parameters = self._vectors.size > 0
+        rule.rank, rule.workers, rule.shapes = job.rank, job.workers, dict(self._vectors.shapes)
         self._name = type(rule).__name__
         self._flat = flat
-        self._vectors = ParameterVectors(flat)
         self._neighbours = neighbours
         self._show = show
         self._identity = Mix(range(job.workers + 1), np.eye(job.workers + 1))
@@ -66,6 +70,8 @@ class RuleRunner:
         self._attributes: dict[str, object] = {}
         self._first_op: Mix | None = None
         self._gradient_step: int | None = None
+        self._step = 0
+        self._lr: float | None = None
 
     def overrides(self, hook: str) -> bool:
         """Return whether the rule overrides a hook. Default hooks are skipped to avoid copying the weights."""
@@ -86,9 +92,13 @@ class RuleRunner:
                 f"rule {self._name}: got {got}, expected one optimizer of the model's parameters, because `gradient`"
                 " takes all their gradients at once; use parameter groups"
             )
-        self._optimizers.append(optimizer)
+        self.follow_learning_rate(optimizer)
         if self.hooks_updates:
             self._hooks.append(UpdateHook(optimizer, before_update))
+
+    def follow_learning_rate(self, optimizer: Optimizer) -> None:
+        if optimizer not in self._optimizers:
+            self._optimizers.append(optimizer)
 
     @torch.no_grad()
     def start(self, step: int, group: dist.ProcessGroup | None) -> None:
@@ -97,8 +107,11 @@ class RuleRunner:
         for hook in self._hooks:
             hook.take_over_scaling()
         self.begin_step(step)
+        self._initialize(self._vectors.weights() if self.overrides("init") else None)
+
+    def _initialize(self, weights: Tensor | None) -> None:
         with self._without_autocast():
-            self._state = self._rule.init(self._vectors.weights()) if self.overrides("init") else {}
+            self._state = {} if weights is None else self._rule.init(weights)
         if not isinstance(self._state, dict):
             raise ConfigError(f"rule {self._name}: got {describe_tensor(self._state)} from init, expected a dict")
         self._split_state()  # reject unserializable state now instead of at the first checkpoint
@@ -112,9 +125,15 @@ class RuleRunner:
 
     def begin_step(self, step: int) -> None:
         """Set the rule's `step` and `lr`."""
-        self._rule.step = step
+        self._step = step
         if self._optimizers and (lr := self._optimizers[0].param_groups[0].get("lr")) is not None:
-            self._rule.lr = float(lr)
+            self._lr = float(lr)
+        self._update_attributes()
+
+    def _update_attributes(self) -> None:
+        self._rule.step = self._step
+        if self._lr is not None:
+            self._rule.lr = self._lr
 
     def check_matrix(self, move: Mix) -> None:
         """Raise `UserError` if the rule does not support this round's mixing matrix."""
@@ -138,7 +157,8 @@ class RuleRunner:
 
     def end_step(self, step: int) -> None:
         """Check that the rule's `gradient` hook ran during this optimizer step."""
-        self._rule.step = step
+        self._step = step
+        self._update_attributes()
         if self.overrides("gradient") and self._gradient_step != step:
             raise ConfigError(
                 f"rule {self._name}: step {step} ended without a call of `gradient`, which runs as part of"
@@ -148,15 +168,23 @@ class RuleRunner:
     @torch.no_grad()
     def exchange(self, move: Mix) -> None:
         """Mix weights with the neighbours: parameters through the rule's `exchange`, module buffers by averaging."""
+        start = self._block.start
+        if self._calls_exchange():
+            self._vectors.set_weights(self._call_exchange(self._vectors.weights(), move))
+            start = self._flat.parameter_size
+        self._mix_exactly(move, self._flat.vector[start : self._block.stop])
+
+    def _calls_exchange(self) -> bool:
+        return self.overrides("exchange")
+
+    def _call_exchange(self, weights: Tensor, op: Mix) -> Tensor:
+        return self._call("exchange", weights, self._state, self._mixer("exchange", op))
+
+    def _mix_exactly(self, op: Mix, vector: Tensor) -> None:
         assert self._neighbours is not None
-        default_mixed = self._flat.vector
-        if self.overrides("exchange"):
-            mix = self._mixer("exchange", move)
-            self._vectors.set_weights(self._call("exchange", self._vectors.weights(), self._state, mix))
-            default_mixed = default_mixed[self._flat.parameter_size :]
-        if self._call_check is not None and len(default_mixed):
+        if self._call_check is not None and len(vector):
             self._call_check.wait()
-        self._neighbours.mix(move, {self._rule.rank + 1: default_mixed})
+        self._neighbours.mix(op, {self._rule.rank + 1: vector})
 
     @torch.no_grad()
     def merge(self, load: Callable[[], Event | None], sender: int, staleness: int, share: float) -> Event | None:
@@ -196,6 +224,12 @@ class RuleRunner:
         return Mixer(self._describe_hook(hook), op, self._rule.rank, self._neighbours, self._call_check)
 
     def _call(self, hook: str, *arguments: object) -> Tensor:
+        result = self._call_locally(hook, *arguments)
+        if self._call_check is not None:
+            self._call_check.announce(f"the end of {self._describe_hook(hook)}")
+        return result
+
+    def _call_locally(self, hook: str, *arguments: object) -> Tensor:
         where = self._describe_hook(hook)
         with self._without_autocast():
             result = getattr(self._rule, hook)(*arguments)
@@ -204,8 +238,6 @@ class RuleRunner:
                 f"rule {self._name}: got {describe_tensor(result)} from {where}, expected it to return a tensor of"
                 f" shape [{self._vectors.size}]"
             )
-        if self._call_check is not None:
-            self._call_check.announce(f"the end of {where}")
         return result
 
     # ---- shutdown
@@ -258,7 +290,8 @@ class RuleRunner:
 
     @property
     def _owner(self) -> list[object]:
-        return [self._name, self._rule.rank, self._rule.workers]
+        block = [] if self._block == slice(0, self._flat.dimension) else [self._block.start, self._block.stop]
+        return [self._name, self._rule.rank, self._rule.workers, *block]
 
     def _split_state(self) -> tuple[Any, dict[str, Any]]:
         try:
@@ -273,7 +306,7 @@ class RuleRunner:
         changed = [
             name for name, version in self._attribute_versions().items() if self._attributes.get(name) != version
         ]
-        if changed and self._attributes and self._rule.rank == 0:
+        if changed and self._attributes and self._rule.rank == self._block.start == 0:
             self._attributes = {}
             self._show(
                 f"warning: rule {self._name} changes self.{changed[0]}, which is not checkpointed, so a restart or"

@@ -10,11 +10,19 @@ from concurrent.futures import Future
 from functools import partial
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from gosgd.gossip.runtime.devices.transfer_pipeline import ChunkTransfer, Finish, Scratch, TransferPipeline
 
 _JOIN_TIMEOUT_S = 2.0
 _Done = Future[torch.Event | None]
+
+
+def use_on_current_stream(tensors: object) -> None:
+    """Keep the caching allocator from reusing these nested tensors before the current stream is done with them."""
+    for tensor in tree_leaves(tensors):
+        if isinstance(tensor, torch.Tensor) and not tensor.is_cpu and tensor.numel():
+            tensor.record_stream(torch.accelerator.current_stream(tensor.device))
 
 
 class _SerialThread:

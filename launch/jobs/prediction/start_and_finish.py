@@ -8,10 +8,9 @@ from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
-from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.methods.p2p.options import PeerToPeerConfig
-from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.launch.jobs.prediction.asynchronous import packet_bytes
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 
@@ -51,6 +50,6 @@ def _finish_copies(dry_run: DryRun, options: MethodConfig) -> float | None:
             return remote_workers
         case FullySyncConfig() | BalancedSyncConfig() | EASGDConfig():  # every worker has the final model
             return 0
-        case PerSynConfig() | MatrixConfig():  # an all-reduce, unless the last step leaves equal weights
+        case OverlappingConfig():  # an all-reduce, unless the last step leaves equal weights
             return 2 * (cluster.workers - 1) / cluster.workers
     return None

@@ -9,7 +9,6 @@ from functools import partial
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from gosgd.gossip.communication_matrices import (
     Mix,
@@ -18,19 +17,24 @@ from gosgd.gossip.communication_matrices import (
     combine_rules,
 )
 from gosgd.gossip.compression.int4 import GROUP_SIZE, quantize
+from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.balanced_sync.split import divide
-from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.rules import DiLoCo
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.rules import DiLoCo, UpdateRule
+from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
+from gosgd.gossip.schedules.compressed_mixing import choose_mixing
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
 from gosgd.gossip.schedules.streaming import blocks_by_lead
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
+from gosgd.utils.errors import UserError
 
 _MAX_STEPS = 2000
 """The replay ends after about this many steps. The step times of a longer period are sampled."""
 _MAX_MESSAGES = 20_000
 """A period is not repeated beyond this many messages."""
+_MAX_ROUND_MESSAGES = 100_000
 
 
 def gradient_all_reduce(dry_run: DryRun, options: MethodConfig) -> StepCost:
@@ -60,27 +64,36 @@ def _batch_shares(dry_run: DryRun, options: BalancedSyncConfig) -> np.ndarray:
 
 def mixing(dry_run: DryRun, options: MethodConfig) -> StepCost:
     """Replay the first rounds of the method's schedule, with its blocks and its overlap."""
-    update_rule = options.update_rule() if isinstance(options, MatrixConfig) else None
-    check_rule(update_rule, DiLoCo)
+    block_rule = compression = None
+    if isinstance(options, OverlappingConfig):
+        check_rule(options.update_rule(), DiLoCo)
+        block_rule, compression = options.block_rule(), options.message_compression()
     schedule = options.with_seed(dry_run.run.seed).exchanges(dry_run.workers)
     rule = combine_rules(schedule, dry_run.workers) if len(schedule) > 1 else next(iter(schedule), None)
     if not isinstance(rule, SyncMixing) or dry_run.workers == 1 or not (rounds := _initial_rounds(rule)):
         return StepCost(0.0, float(dry_run.mean_step_s.max()))
-    replay = _MixingReplay(dry_run, rule, update_rule if isinstance(update_rule, DiLoCo) else None)
-    return replay.run(rounds)
+    if block_rule is not None:
+        uniform = Mix.uniform(dry_run.workers)
+        rounds = [(op if isinstance(op, Mix) else uniform, interval) for op, interval in rounds]
+    if compression is not None:
+        messages = rule.blocks * max(len(op.messages[0]) for op, _ in rounds if isinstance(op, Mix))
+        if messages > _MAX_ROUND_MESSAGES:
+            raise UserError(f"a round has {messages:,} compressed messages, which are too many to replay")
+        if not callable(rule.move):
+            rounds = rounds[: max(1, _MAX_MESSAGES // messages)]
+    return _MixingReplay(dry_run, rule, block_rule, compression).run(rounds)
 
 
 class _MixingReplay:
     """Jumps from one start or end of an exchange to the next, so that its cost does not grow with the period."""
 
-    def __init__(self, dry_run: DryRun, rule: SyncMixing, diloco: DiLoCo | None) -> None:
+    def __init__(
+        self, dry_run: DryRun, rule: SyncMixing, block_rule: UpdateRule | None, compression: Compression | None
+    ) -> None:
         self._dry_run = dry_run
         self._delay = rule.delay
-        self._diloco = diloco
-        vector = dry_run.flat.vector
-        self._blocks = {
-            lead: vector[block] for lead, block in blocks_by_lead(len(vector), rule.blocks, rule.rate).items()
-        }
+        self._block_rule, self._compression = block_rule, compression
+        self._blocks = blocks_by_lead(dry_run.flat.dimension, rule.blocks, rule.rate)
         self._in_flight: deque[tuple[int, list[float], int]] = deque()  # step at which it is applied, end times, bytes
         self._sent_bytes = np.zeros(dry_run.cluster.nodes)
         self._step = 0
@@ -92,11 +105,11 @@ class _MixingReplay:
         first_lead = max(self._blocks)
         round_start, longest_s = 0, 0.0
         for op, interval in rounds:
-            for lead, weights in self._blocks.items():
+            for lead, block in self._blocks.items():
                 self._train_until(round_start + first_lead - lead, stride)
-                end_times = dry_run.in_background(partial(self._exchange, op, weights))
+                end_times = dry_run.in_background(partial(self._exchange, op, block))
                 longest_s = max(longest_s, np.subtract(end_times, dry_run.times()).max())
-                self._in_flight.append((self._step + self._delay, end_times, weights.nbytes))
+                self._in_flight.append((self._step + self._delay, end_times, dry_run.flat.vector[block].nbytes))
             round_start += interval
         self._train_until(steps, stride)
         return StepCost(
@@ -112,11 +125,13 @@ class _MixingReplay:
         self._dry_run.compute(range(self._step, step, stride))
         self._step = step
 
-    def _exchange(self, op: MixingOp, weights: Tensor) -> None:
+    def _exchange(self, op: MixingOp, block: slice) -> None:
         if not isinstance(op, Mix):
-            self._all_reduce(weights.nbytes)
+            self._all_reduce(self._dry_run.flat.vector[block].nbytes)
             return
-        for traffic in self._transfers(op, weights):
+        if self._block_rule is not None and self._in_flight:  # a rule exchanges one block after the other
+            self._dry_run.wait_for_background(self._in_flight[-1][1], 0)
+        for traffic in self._transfers(op, block):
             if traffic.is_all_reduce:
                 self._all_reduce(traffic.nbytes)
             elif traffic.nbytes:
@@ -124,16 +139,19 @@ class _MixingReplay:
                 self._dry_run.exchange(senders, receivers, traffic.nbytes)
                 self._sent_bytes += self._dry_run.bytes_by_card(senders, receivers, traffic.nbytes).sum(1)
 
-    def _transfers(self, op: Mix, weights: Tensor) -> list[MixingTraffic]:
-        if self._diloco is None:
-            return [MixingTraffic.of(op, weights)]
-        size = self._dry_run.flat.parameter_size
-        buffers = MixingTraffic.of(op, weights[size:])
-        if self._diloco.bits is None:
-            return [MixingTraffic.of(op, weights[:size]), buffers]
-        numel = sum(parameter.numel() for parameter in self._dry_run.flat.parameters)
-        groups = -(-numel // (self._dry_run.workers * GROUP_SIZE))
-        group_bytes = quantize(torch.zeros(1, GROUP_SIZE), self._diloco.bits).nbytes
+    def _transfers(self, op: Mix, block: slice) -> list[MixingTraffic]:
+        flat, rule = self._dry_run.flat, self._block_rule
+        if rule is None:
+            return [MixingTraffic.of(op, flat.vector[block])]
+        sizes = ParameterVectors(flat, block).sizes
+        buffers = MixingTraffic.of(op, flat.vector[max(block.start, flat.parameter_size) : block.stop])
+        if self._compression is not None:
+            algorithm = choose_mixing(op, self._compression, of_weights=type(rule) is UpdateRule)
+            return [*algorithm.traffic(op, self._compression, sizes, flat.vector.dtype), buffers]
+        if not isinstance(rule, DiLoCo) or rule.bits is None:
+            return [MixingTraffic.of(op, flat.vector[: sum(sizes)]), buffers]
+        groups = -(-sum(sizes) // (self._dry_run.workers * GROUP_SIZE))
+        group_bytes = quantize(torch.zeros(1, GROUP_SIZE), rule.bits).nbytes
         parts = MixingTraffic(op, groups * group_bytes, is_all_reduce=False)
         return [parts, parts, buffers]  # the reduce-scatter and the all-gather
 

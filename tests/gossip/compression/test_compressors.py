@@ -40,6 +40,7 @@ ROWS = {
     "bfloat16": Row("bfloat16", 16, 2e-3),
     "int8": Row("int8", 8.5, 0.01),
     "int4": Row("int4", 4.25, 0.13),
+    "int2": Row("int2", 2.125, 0.36),
     "sign": Row("sign", 1, 0.62),
     "topk": Row({"name": "topk", "fraction": 0.25}, 16, 0.55),
     "modulo": Row("modulo", 2.0625, 0.01),

@@ -24,6 +24,10 @@ DILOCO = "schedule: complete, tau: 4, rule: {name: 'gosgd:DiLoCo', bits: %s}"
 CASES = {  # by method: its options, the Mbit/s, and the steps that it needs to settle and to average out its randomness
     "async_diloco": {"auto": ("", 30, 96), "fast": ("", 2000, 48), "fixed": ("period: 4, bits: 1", 200, 48)},
     "balanced_sync": {"plain": ("", 200, 36)},
+    "diloco": {
+        "streaming": ("tau: 4, blocks: 4, overlap_steps: 2, compress: int4, outer_momentum: 0", 50, 48),
+        "plain": ("tau: 4, blocks: 2, outer_momentum: 0", 200, 36),
+    },
     "downpour": {"plain": ("n_push: 4, n_fetch: 4", 2000, 48)},
     "easgd": {"sync": ("tau: 4", 200, 36), "async": ("tau: 4, mode: async", 2000, 48)},
     "fully_sync": {"plain": ("", 200, 36)},
@@ -37,11 +41,12 @@ CASES = {  # by method: its options, the Mbit/s, and the steps that it needs to 
     "matrix": {
         "4_bits": (DILOCO % 4, 200, 36),
         "diloco": (DILOCO % "null", 200, 36),
+        "compressed": ("schedule: ring, tau: 2, compress: modulo", 100, 36),
         "streamed": ("schedule: one_peer_exponential, tau: 4, blocks: 4, overlap_steps: 1", 500, 36),
     },
     "none": {"plain": ("", 200, 36)},
     "p2p": {"slow": ("", 5000, 192), "fast": ("", 100_000, 48), "rare": ("tau: 6", 5000, 96)},
-    "persyn": {"plain": ("tau: 4", 200, 36)},
+    "persyn": {"plain": ("tau: 4", 200, 36), "compressed": ("tau: 4, compress: int2", 50, 36)},
 }
 EVERY_CASE = [  # the first case of each method runs in CI
     pytest.param(method, name, marks=[pytest.mark.nightly] if index else [])

@@ -1,0 +1,77 @@
+"""Streaming DiLoCo: the method `matrix` on the complete graph, with the update rule `DiLoCo`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, ClassVar, Literal
+
+from pydantic import Field
+
+from gosgd.gossip.communication_matrices import Schedule
+from gosgd.gossip.methods.base import METHODS
+from gosgd.gossip.methods.matrix.exchange import MatrixExchange
+from gosgd.gossip.methods.matrix.options import MatrixConfig
+from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.rules.diloco import DiLoCo
+from gosgd.gossip.schedules.streaming import MAX_BLOCKS
+
+
+class DiLoCoConfig(OverlappingConfig):
+    """Options of `diloco`: local steps, and an outer Nesterov optimizer on the workers' mean update.
+
+    Attributes:
+        tau: communication period: local steps between two outer steps.
+        blocks: number of equal parts (fragments) of the weights, which are exchanged at evenly spaced steps.
+        overlap_steps: local steps during which an exchange runs in the background, from 0 (blocking) to `tau`.
+        compress: the compressor of the updates, such as `int4` or `int2`. It uses error feedback.
+        outer_lr: learning rate of the outer optimizer.
+        outer_momentum: Nesterov momentum of the outer optimizer.
+        alpha: the share of its local weights that a worker keeps when the global weights arrive. By default, it keeps
+            its progress since the snapshot instead.
+    """
+
+    variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {}  # the matrices do not describe the outer optimizer
+    records_traces: ClassVar[bool] = False
+    shares_all_with: ClassVar[tuple[str, ...]] = ("persyn", "matrix")
+    method: Literal["diloco"] = "diloco"
+    tau: int | float = Field(default=30, ge=1)
+    blocks: int = Field(default=1, ge=1, le=MAX_BLOCKS)
+    overlap_steps: int = Field(default=0, ge=0)
+    compress: Any = None
+    outer_lr: float = Field(default=0.7, gt=0)
+    outer_momentum: float = Field(default=0.9, ge=0, lt=1)
+    alpha: float | None = Field(default=None, ge=0, le=1)
+
+    def update_rule(self) -> DiLoCo:
+        return DiLoCo(self.outer_lr, self.outer_momentum, alpha=self.alpha)
+
+    def _as_matrix(self) -> MatrixConfig:
+        shared = {key: getattr(self, key) for key in ("tau", "blocks", "overlap_steps", "trace")}
+        return MatrixConfig.of(schedule="complete", rule=self.update_rule(), **shared)
+
+    def exchanges(self, workers: int) -> Schedule:
+        return self._as_matrix().exchanges(workers)
+
+    def check(self, workers: int) -> None:
+        self._as_matrix().check(workers)
+        self.check_compression()
+
+    def exchange_delay(self) -> int:
+        return self.overlap_steps
+
+    def streamed_blocks(self) -> int:
+        return self.blocks
+
+    def exchange_rate(self, workers: int) -> float:
+        return 1 / self.tau
+
+    @classmethod
+    def at_rate(cls, rate: float) -> dict[str, Any]:
+        return {"tau": 1 / rate}
+
+
+@METHODS.register(DiLoCoConfig, replaceable=True)
+class StreamingDiLoCo(MatrixExchange):
+    """DiLoCo, which with `blocks`, `overlap_steps` and `compress` is Streaming DiLoCo (Douillard et al. 2025)."""
+
+    Options = DiLoCoConfig

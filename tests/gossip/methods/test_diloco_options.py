@@ -1,0 +1,43 @@
+"""How the method `diloco` fits in with overrides, the registry, sharding and `explain`."""
+
+from typing import Literal
+
+import pytest
+
+import gosgd
+from gosgd.configs import load
+from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.launch.cli.main import main
+from gosgd.trainers.config import RunConfig
+
+STREAMED = "tau: 8, blocks: 4, overlap_steps: 2, compress: int4"
+
+
+@pytest.mark.parametrize(("old", "new"), [("persyn", "diloco"), ("diloco", "persyn")])
+def test_a_switch_of_the_method_keeps_streaming_and_compression(tmp_path, old, new):
+    path = tmp_path / "job.yaml"
+    path.write_text(f"extends: digits\nexchange: {{method: {old}, {STREAMED}}}\n")
+    options = load(path, [f"exchange.method={new}"], RunConfig).config.exchange
+    assert (options.tau, options.blocks, options.overlap_steps, options.compress) == (8, 4, 2, "int4")
+
+
+def test_a_program_may_still_register_its_own_diloco(monkeypatch):
+    class Options(MethodConfig):
+        method: Literal["diloco"] = "diloco"
+
+    monkeypatch.setattr(gosgd.METHODS, "_entries", dict(gosgd.METHODS._entries))
+    gosgd.METHODS.register(Options)(gosgd.PerSyn)
+    assert gosgd.METHODS.config("diloco") is Options
+
+
+@pytest.mark.parametrize(("method", "reason"), [("persyn", "error feedback of only one"), ("diloco", "sharded models")])
+def test_sharding_is_rejected(method, reason, capsys):
+    assert main(["validate", "digits", f"exchange={{method: {method}, {STREAMED}}}", "train.shard=2"]) == 2
+    assert reason in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_explain_says_that_it_cannot_replay_a_huge_compressed_job(capsys):
+    cluster = ["--hosts=160", "--bandwidth=1Gbit/s", "--step-time=1s"]
+    assert main(["explain", "digits", f"exchange={{method: diloco, {STREAMED}}}", *cluster]) == 0
+    assert "too many to replay" in " ".join(capsys.readouterr().out.split())
