@@ -1,7 +1,7 @@
-"""Seconds per step with `overlap_steps`, beside blocking exchanges, DDP and Decent-DP. Needs root, `ip` and `tc`.
+"""Seconds per step with `overlap_steps`, beside DDP, Decent-DP and torchft. Needs root, `ip` and `tc`.
 
 Each worker has a network namespace with a limited uplink. All arms of a case run in turn, once per repeat. The arms of
-Decent-DP need `pip install decent-dp==0.2.3`.
+Decent-DP need `pip install decent-dp==0.2.3`. The case `streaming` compares the arms of Streaming DiLoCo instead.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ import resource
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,6 +26,7 @@ from torch.multiprocessing.spawn import start_processes
 
 import gosgd
 from benchmarks.common import command_line, network_namespaces, report
+from benchmarks.common.torchft_job import TorchftJob, TorchftWorker, require_torchft
 
 
 class Case(NamedTuple):
@@ -47,9 +50,14 @@ CASES = {
     "1MB": Case(hosts=4, mbits_per_s=50, width=250, batch_size=2, sleep_s=0.2, bucket_mb=0.2, steps=40),
     "1MB_tight": Case(hosts=4, mbits_per_s=45, width=250, batch_size=2, sleep_s=0.2, bucket_mb=0.2, steps=40),
     "25M": Case(hosts=4, mbits_per_s=1000, width=2500, batch_size=2, sleep_s=1.0, bucket_mb=20, steps=8),
+    "streaming": Case(hosts=4, mbits_per_s=120, width=2500, batch_size=2, sleep_s=0.4, bucket_mb=25, steps=32),
     "compute": Case(hosts=2, mbits_per_s=1000, width=1000, batch_size=1024, sleep_s=0.0, bucket_mb=3, steps=16),
 }
 _ONE_PEER = {"method": "matrix", "schedule": "one_peer_exponential"}
+_DILOCO: dict[str, Any] = {"method": "diloco", "tau": 16, "blocks": 4, "overlap_steps": 3, "alpha": 0.5}
+"""One block per layer, with the longest delay that torchft allows."""
+_UNTIMED_MBITS_PER_S = 10_000
+_LINK_FRACTIONS = {"diloco": 1, "diloco_int4": 1 / 6}
 ARMS: dict[str, dict[str, Any]] = {
     "alone": {},
     "ddp": {},
@@ -61,6 +69,9 @@ ARMS: dict[str, dict[str, Any]] = {
     "decent_complete": {"topology": "complete"},
     "persyn2": {"method": "persyn", "tau": 2},
     "persyn2_overlap": {"method": "persyn", "tau": 2, "overlap_steps": 2},
+    "diloco": _DILOCO,
+    "diloco_torchft": {},
+    "diloco_int4": _DILOCO | {"compress": "int4"},
 }
 _LAYERS, _WARMUP_STEPS, _LEARNING_RATE = 4, 4, 0.01
 
@@ -94,6 +105,26 @@ def _with_decent_dp(model: nn.Module, case: Case, topology: str) -> nn.Module:
     return wrapped
 
 
+def _with_torchft(
+    model: nn.Sequential, optimizer: torch.optim.Optimizer, rank: int, addresses: Sequence[str]
+) -> TorchftWorker:
+    from torchft.local_sgd import DiLoCo
+
+    job = TorchftJob(len(addresses), 29510, heartbeat_s=30, longest_step_s=30, address=addresses[0])
+    if rank == 0:
+        threading.Thread(target=job.serve_lighthouse, daemon=True).start()
+    worker = TorchftWorker(job, rank, model, optimizer, addresses[rank], is_async=False)
+    dist.barrier()  # otherwise three of four would begin without the last
+    outer = [torch.optim.SGD(layer.parameters(), 0.7, 0.9, nesterov=True) for layer in model]
+    options = {"fragment_sync_delay": _DILOCO["overlap_steps"], "fragment_update_alpha": _DILOCO["alpha"]}
+    DiLoCo(worker.manager, list(model), optimizer, outer, _DILOCO["tau"], **options).__enter__()
+    return worker
+
+
+def _limit(network: network_namespaces.Network, host: int, mbits_per_s: float) -> None:
+    network.limit(host, mbits_per_s, queue_ms=20, burst_kb=max(32, round(0.64 * mbits_per_s)))
+
+
 def _train(rank: int, case: Case, arm: str, network: network_namespaces.Network, result: Path) -> None:
     network_namespaces.move_to(network.names[rank])
     os.environ.update(MASTER_ADDR=network.addresses[0], MASTER_PORT="29500", GLOO_SOCKET_IFNAME="eth0")
@@ -105,11 +136,15 @@ def _train(rank: int, case: Case, arm: str, network: network_namespaces.Network,
     optimizer = torch.optim.SGD(model.parameters(), lr=_LEARNING_RATE)
     options = ARMS[arm]
     exchange = gosgd.attach(model, optimizer, **options) if "method" in options else None
+    torchft = _with_torchft(model, optimizer, rank, network.addresses) if arm == "diloco_torchft" else None
     wrapped: nn.Module = model
     if arm == "ddp":
         wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=case.bucket_mb)
     elif "topology" in options:
         wrapped = _with_decent_dp(model, case, **options)
+    if exchange is not None and arm in _LINK_FRACTIONS:
+        exchange.start()  # the broadcast would take minutes on this link
+        _limit(network, rank, case.mbits_per_s * _LINK_FRACTIONS[arm])
     for step in range(-_WARMUP_STEPS, case.steps):
         if step == 0:
             start_time, start_cpu_s = time.perf_counter(), time.process_time()
@@ -122,6 +157,10 @@ def _train(rank: int, case: Case, arm: str, network: network_namespaces.Network,
     peak_mb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6
     if rank == 0:
         torch.save([seconds, cpu_s, peak_mb, nn.utils.parameters_to_vector(model.parameters()).detach()], result)
+    dist.barrier()
+    _limit(network, rank, _UNTIMED_MBITS_PER_S)  # the final average is not timed
+    if torchft is not None:
+        assert torchft.manager.num_participants() == case.hosts
     if exchange is not None:
         exchange.close()
     for work in getattr(wrapped, "_comm_ops", ()):  # Decent-DP has no call that ends its last exchange
@@ -133,7 +172,7 @@ def run_arm(case: Case, arm: str, result: Path) -> None:
     """Write the seconds and CPU seconds per step, the peak memory in MB and the last weights of worker 0 to a file."""
     with network_namespaces.network(case.hosts) as network:
         for host in range(case.hosts):
-            network.limit(host, case.mbits_per_s, queue_ms=20, burst_kb=max(32, round(0.64 * case.mbits_per_s)))
+            _limit(network, host, _UNTIMED_MBITS_PER_S if arm in _LINK_FRACTIONS else case.mbits_per_s)
         start_processes(_train, (case, arm, network, result), case.hosts, start_method="fork")  # type: ignore[no-untyped-call]
 
 
@@ -175,8 +214,10 @@ def main(arguments: list[str] | None = None) -> None:
     given, machine = command_line.begin(command, arguments, cases="1MB", arms="one_peer_overlap", repeats=1)
     if reason := network_namespaces.why_none():
         command.error(reason)
-    if "decent" in given.arms and importlib.util.find_spec("decent_dp") is None:
+    if "decent" in given.arms and given.cases != "streaming" and importlib.util.find_spec("decent_dp") is None:
         command.error("Decent-DP is not installed; run pip install decent-dp==0.2.3, or choose other --arms")
+    if "torchft" in given.arms and "streaming" in given.cases:
+        require_torchft("other --arms")
     if given.before and not (given.before / "gosgd").is_dir():
         command.error(f"--before: got {given.before}, expected a checkout of gosgd")
     torch.set_num_threads(1)
@@ -184,9 +225,10 @@ def main(arguments: list[str] | None = None) -> None:
     results = {}
     for name in given.cases.split(","):
         case = CASES[name]._replace(steps=2) if given.quick else CASES[name]
-        results[name] = measure(case, given.arms.split(","), given.repeats)
+        arms = [arm for arm in given.arms.split(",") if arm == "alone" or ("diloco" in arm) == (name == "streaming")]
+        results[name] = measure(case, arms, given.repeats)
         if given.before:
-            results[name] |= measure_checkout(given.before, name, given.arms.split(","), given.repeats)
+            results[name] |= measure_checkout(given.before, name, arms, given.repeats)
         rows = []
         for arm, result in results[name].items():
             difference = f"{result['difference']:.1e}" if "difference" in result else ""
