@@ -7,6 +7,7 @@ On every page, the text between one of these comments and the next `<!-- end -->
 
 <!-- options: exchange gosgd -->          section and name
 <!-- advice: rules -->                    the advice of `gosgd explain`
+<!-- methods: options -->                 which method takes which option
 <!-- summary: api -->                     the docstring summary of each name in the table's first column
 """
 
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from docs.key_reference import Key, about, keys
+from docs.method_options import option_table
 from docs.site.api_tables import listed_names
 from gosgd.configs.component_registry import Registry
 from gosgd.gossip.methods import METHODS
@@ -61,7 +63,7 @@ gosgd handles these keys itself, and passes all others to the constructor of a
 """Introductions to the keys that the trainer reads in the section of a user-defined component."""
 _SMALLEST_TABLE = 3
 """Components with fewer keys of their own share a table."""
-_BLOCK = re.compile(r"(<!-- (options|advice|summary): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
+_BLOCK = re.compile(r"(<!-- (options|advice|methods|summary): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
 _INTRODUCTION = """\
 # YAML configuration reference
 
@@ -114,6 +116,8 @@ def _generated(block: re.Match[str]) -> str:
     kind, words = block[2], block[3]
     if kind == "summary":
         return _api_summary(listed_names(block[0]))
+    if kind == "methods":
+        return f"\n{option_table()}\n\n"
     if kind == "advice":
         rows = "".join(f"| {rule.situation} | {rule.choice}{rule.n_formula} | {rule.evidence} |\n" for rule in RULES)
         return f"\n| Your cluster | Start with | Evidence |\n| --- | --- | --- |\n{rows}\n"

@@ -50,6 +50,7 @@ METHOD_OPTIONS: dict[str, Sequence[dict[str, Any]]] = {
     "downpour": [{"n_fetch": 10, "n_push": 10}, {"n_fetch": 1, "n_push": 1}],
     "gosgd": [{"rho": 0.02}, {"rho": 0.1}, {"rho": 0.1, "peers": "uniform"}, {"rho": 0.4}],
     "async_diloco": [{"period": 10}, {"period": 40}],
+    "diloco": [{"tau": 32}, {"tau": 32, "blocks": 8}],
     "p2p": [{"tau": 10}, {"tau": 40}],
     "matrix": [{"schedule": graph, "tau": 10} for graph in ("ring", "star", "exponential")],
 }
