@@ -76,7 +76,14 @@ def test_all_numbers_of_a_streamed_ring(explain):
             "this": {"inter_node_bytes": 2e6 / TAU, "relative_bytes": 2 / TAU / 1.5, "step_s": ring_s},
             "ddp": {"inter_node_bytes": 1.5e6, "relative_bytes": 1, "step_s": 0.1 + 0.3 * GRADIENTS / WEIGHTS + 0.02},
         },
-        "link": {"bytes_per_s": 5e6, "step_s": 0.1, "hosts": 2, "gpus": 2, "copies_per_step": 0.5},
+        "link": {
+            "bytes_per_s": 5e6,
+            "step_s": 0.1,
+            "hosts": 2,
+            "gpus": 2,
+            "gpus_per_worker": 1,
+            "copies_per_step": 0.5,
+        },
     }
     expected["cluster"]["this"] |= {"start_s": 0, "finish_s": 0.3}
     expected["cluster"]["ddp"] |= {"start_s": 0.2, "finish_s": 0}
