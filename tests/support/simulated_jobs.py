@@ -53,6 +53,20 @@ class DisturbedSGD(torch.optim.SGD):
             os.kill(os.getpid(), signal.Signals[fault])
 
 
+class PatientSGD(DisturbedSGD):
+    """After a kill, the others take ever longer steps until worker 1 is back. It needs a few of them to rejoin."""
+
+    pause_s = 0.1
+
+    def step(self):
+        if Path("victim").exists() and os.environ["RANK"] == "1":
+            Path("rejoined").touch()
+        elif Path("victim").exists() and not Path("rejoined").exists():
+            time.sleep(self.pause_s)
+            self.pause_s *= 1.4
+        super().step()
+
+
 class Talkative(gosgd.PerSyn):
     def step(self):
         super().step()

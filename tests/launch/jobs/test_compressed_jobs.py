@@ -31,7 +31,7 @@ def test_simulated_modulo_is_reproducible_and_sends_more_messages():
 @pytest.mark.parametrize("fault", ["SIGKILL", "nan"])
 @pytest.mark.in_ci("SIGKILL")
 def test_workers_converge_again_after_a_restart_or_divergence(monkeypatch, fault):
-    options = MODULO, "train.steps=40", "run.checkpoint_every=5"
+    options = MODULO, "train.steps=60", "run.checkpoint_every=5", "optimizer.name=support.simulated_jobs:PatientSGD"
     expected = train("undisturbed", *options)
     monkeypatch.setenv("FAULT", fault)
     found = train("run", *options)
