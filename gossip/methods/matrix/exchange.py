@@ -86,7 +86,8 @@ class MatrixExchange(Overlapping):
         self._sent_messages: float = 0
 
         self._cached_round: tuple[int, Mix | None] | None = None  # the step and matrix of the upcoming exchange
-        has_rule = self._rules is not None and type(self._rules.rule) is not UpdateRule
+        # Compression alone runs through the base rule, which needs no optimizer hook.
+        has_rule = self._rules and not (self._rules.compression and type(self._rules.rule) is UpdateRule)
         self.rule_runner: RuleRunner | None = self._rules.main_runner if self._rules and has_rule else None
 
         self._masses = PushSumWeights(workers)
