@@ -227,8 +227,8 @@ def test_the_last_updates_of_async_diloco_show_their_progress(build, monkeypatch
     monkeypatch.setattr(transfer_progress, "_PROGRESS_INTERVAL_S", 0.0)
     with contextlib.redirect_stderr(io.StringIO()) as output, ThreadPoolExecutor(2) as pool:
         outcomes = pool.map(close, early)
-        # Two bits for each of 102,400 weights, which one of two peers has read.
-        until(lambda: re.search(r"the last updates: 2\S+ kB of 5\S+ kB, [\d:]+ left", output.getvalue()))
+        # One of two peers reads 26 kB of updates. The number of control records depends on the timing.
+        until(lambda: re.search(r"the last updates: \d\d\S* kB of \d\d\S* kB, [\d:]+ left", output.getvalue()))
         assert [close(late), *outcomes] == [False, True, False]
 
 
