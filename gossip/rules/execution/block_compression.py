@@ -27,7 +27,9 @@ _SAMPLE_SIZE = 1024
 
 
 class BlockCompression:
-    """The n-th `mix` call of an exchange continues the state of the n-th call of the previous one.
+    """Holds the compressors and the error feedback of one block.
+
+    The n-th `mix` call of an exchange continues the state of the n-th call of the previous one.
 
     Args:
         weights: the block's initial parameters, whose tensors have the `tensor_sizes`.
@@ -104,6 +106,7 @@ class BlockCompression:
             )
 
     def live_state(self) -> dict[str, Any]:
+        """Return the state without copying its tensors."""
         calls = {key: (vector_type, mixing.state_dict()) for key, (vector_type, mixing) in self._mixings.items()}
         own = {} if self._of_weights else self._compressor.state_dict()
         return {"name": self.compression.name, "calls": calls | self._saved, "compressor": own}

@@ -27,7 +27,9 @@ from gosgd.utils.private_random import private_random
 
 
 class BlockRunner(RuleRunner):
-    """From `start_exchange` until `wait`, the rule and its state belong to the background thread.
+    """Calls the hooks of one block's rule, and holds the result of its exchange until that is applied.
+
+    From `start_exchange` until `wait`, the rule and its state belong to the background thread.
 
     Args:
         block: the elements of the flat vector. If they are all buffers, the rule is never called.
@@ -145,7 +147,8 @@ class BlockRunner(RuleRunner):
                 pending["change"] = torch.sub(result, snapshot, out=snapshot)
         pending["mixed_buffers"] = pending["buffers"].clone()
         self._mix_exactly(op, pending["mixed_buffers"])
-        if is_built_in(self._rule):  # its calls never change, and with NCCL a comparison makes the host wait
+        # Stop comparing the workers' calls: a built-in rule repeats them, and with NCCL the host would have to wait.
+        if is_built_in(self._rule):
             self.wait_for_end()
 
     def wait(self) -> None:

@@ -159,6 +159,7 @@ class RuleMixing(BlockMixing):
 
     def start(self, transfer: PendingTransfer) -> None:
         assert transfer.op is not None
+        # In simulated time, too, this exchange begins only when the previous one has ended.
         if previous := next(reversed(self.in_flight.values()), None):
             self._job.clock.wait_for_background(previous.simulated_ends, 0)
         tally = self._tallies[transfer.lead] = _Tally()
@@ -206,7 +207,7 @@ class RuleMixing(BlockMixing):
     # ---- checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the first block's state, which is all that an unstreamed, blocking rule has, and any others."""
+        """Return the state of all blocks. The first is at the top level, as in checkpoints of unstreamed rules."""
         state, *others = (runner.state_dict() for runner in self.runners.values())
         if others:
             state["other_blocks"] = others
