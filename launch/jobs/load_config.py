@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from pydantic import BaseModel
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
 from gosgd.configs.loader import RECIPES, recipes
@@ -233,10 +234,20 @@ def load_method_traits(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
     return method.supervision(loaded.config.exchange.method, exchange)
 
 
+class _SkipMetaInitialization(TorchFunctionMode):
+    """`normal_` has no effect on a meta tensor, but imports torch._dynamo, which takes two seconds."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is nn.init.normal_ and kwargs["tensor"].is_meta:
+            return kwargs["tensor"]
+        return func(*args, **(kwargs or {}))
+
+
 def build_model_for_planning(run: RunConfig, data: Data) -> nn.Module:
     """Build the run's model for pre-launch checks, on the meta device if only the weight shapes are needed."""
-    use_meta_device = not (needs_forward_check(run) or run.regularizers or any(custom_components(run)))
-    with torch.device("meta") if use_meta_device else contextlib.nullcontext():
+    if needs_forward_check(run) or run.regularizers or any(custom_components(run)):
+        return build_model(run, data)
+    with torch.device("meta"), _SkipMetaInitialization():
         return build_model(run, data)
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from torch import nn
-from torch.overrides import TorchFunctionMode
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.load_config import build_flat_parameters
@@ -26,20 +25,10 @@ class PlannedModel(NamedTuple):
     error: str = ""
 
 
-class _SkipMetaInitialization(TorchFunctionMode):
-    """`normal_` has no effect on a meta tensor, but imports torch._dynamo, which takes two seconds."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is nn.init.normal_ and kwargs["tensor"].is_meta:
-            return kwargs["tensor"]
-        return func(*args, **(kwargs or {}))
-
-
 def plan_model(run: RunConfig) -> PlannedModel:
     try:
         data = _placeholder_data(run) or load_run_data(run)
-        with _SkipMetaInitialization():
-            return PlannedModel(*build_flat_parameters(run, data))
+        return PlannedModel(*build_flat_parameters(run, data))
     except UserError as error:
         return PlannedModel(error=str(error))
 
