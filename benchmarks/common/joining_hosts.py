@@ -1,4 +1,4 @@
-"""Runs `gosgd train --listen` and `--join` on emulated hosts, each with its own network, home and shared memory."""
+"""Runs torchrun, or `gosgd train --listen` and `--join`, on hosts with their own network, home and shared memory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -118,13 +118,15 @@ class HostCommand:
                 raise RuntimeError(self._failure())
             time.sleep(0.05)
 
-    def wait(self) -> dict[str, Any]:
-        """Wait for the end of the job, and return the summary on this host.
+    def wait_for_exit(self, timeout_s: float | None = _PATIENCE_S) -> None:
+        """Wait until the command has ended, and raise a `RuntimeError` if it has failed."""
+        if self._process.wait(timeout_s):
+            raise RuntimeError(self._failure())
 
-        Raises:
-            RuntimeError: the command has failed.
-        """
-        if self._process.wait(_PATIENCE_S) or not self.directory.summary.exists():
+    def wait(self) -> dict[str, Any]:
+        """Wait for the end of the job, and return the summary on this host."""
+        self.wait_for_exit()
+        if not self.directory.summary.exists():
             raise RuntimeError(self._failure())
         summary: dict[str, Any] = json.loads(self.directory.summary.read_text())
         return summary
@@ -154,6 +156,25 @@ def with_descendants(process: int) -> list[int]:
         with contextlib.suppress(OSError):  # the thread has ended
             found += [one for child in path.read_text().split() for one in with_descendants(int(child))]
     return found
+
+
+@contextlib.contextmanager
+def torchrun(net: Network, job: Settings, program: Sequence[str] = ("gosgd", "train")) -> Iterator[list[HostCommand]]:
+    """Start one worker on each host, and remove the processes and files at the end."""
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        (folder / "job.yaml").write_text(json.dumps(job))
+        variables = {"GOSGD_SECRET": secrets.token_hex(32), "OMP_NUM_THREADS": "1"}
+        variables |= {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0", "GLOO_SOCKET_IFNAME": "eth0"}
+        commands = []
+        for host in range(len(net.names)):
+            variables["GOSGD_SHM_DIR"] = stack.enter_context(tempfile.TemporaryDirectory(dir=root()))
+            command = [*net.inside(host), sys.executable, "-m", "torch.distributed.run", f"--nnodes={len(net.names)}"]
+            command += [f"--node-rank={host}", f"--master-addr={net.addresses[0]}"]
+            command += ["-m", *program, str(folder / "job.yaml")]
+            commands.append(HostCommand(command, folder / str(host), variables))
+            stack.callback(commands[-1].kill)
+        yield commands
 
 
 class JoinableJob:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import importlib
+import os
 import socket
 import threading
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import TCPStore
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 
 from gosgd.utils.errors import UserError
 
@@ -120,3 +122,28 @@ class TorchftWorker:
         self.manager.allreduce(mean).wait()
         vector_to_parameters(mean, gradients)
         return bool(self.manager.should_commit())
+
+
+def streaming_diloco(
+    model: nn.Module,
+    fragments: list[nn.Module],
+    optimizer: Optimizer,
+    options: dict[str, Any],
+    address: str,
+    bucketize: bool = False,
+) -> tuple[TorchftWorker, Any]:
+    """Attach torchft's DiLoCo, with the options of our `diloco`. Keep the worker, which serves a store."""
+    from torchft.local_sgd import DiLoCo
+
+    job = TorchftJob(dist.get_world_size(), 29510, heartbeat_s=30, longest_step_s=30, address=os.environ["MASTER_ADDR"])
+    if dist.get_rank() == 0:
+        threading.Thread(target=job.serve_lighthouse, daemon=True).start()
+    worker = TorchftWorker(job, dist.get_rank(), model, optimizer, address, is_async=False)
+    dist.barrier()  # otherwise three of four would begin without the last
+    momentum = options["outer_momentum"]
+    outer = [SGD(part.parameters(), options["outer_lr"], momentum, nesterov=momentum > 0) for part in fragments]
+    streaming = {"fragment_sync_delay": options["overlap_steps"], "fragment_update_alpha": options["alpha"]}
+    diloco = DiLoCo(
+        worker.manager, fragments, optimizer, outer, options["tau"], use_bucketization=bucketize, **streaming
+    )
+    return worker, diloco.__enter__()

@@ -13,9 +13,7 @@ import resource
 import subprocess
 import sys
 import tempfile
-import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +24,7 @@ from torch.multiprocessing.spawn import start_processes
 
 import gosgd
 from benchmarks.common import command_line, network_namespaces, report
-from benchmarks.common.torchft_job import TorchftJob, TorchftWorker, require_torchft
+from benchmarks.common.torchft_job import require_torchft, streaming_diloco
 
 
 class Case(NamedTuple):
@@ -105,22 +103,6 @@ def _with_decent_dp(model: nn.Module, case: Case, topology: str) -> nn.Module:
     return wrapped
 
 
-def _with_torchft(
-    model: nn.Sequential, optimizer: torch.optim.Optimizer, rank: int, addresses: Sequence[str]
-) -> TorchftWorker:
-    from torchft.local_sgd import DiLoCo
-
-    job = TorchftJob(len(addresses), 29510, heartbeat_s=30, longest_step_s=30, address=addresses[0])
-    if rank == 0:
-        threading.Thread(target=job.serve_lighthouse, daemon=True).start()
-    worker = TorchftWorker(job, rank, model, optimizer, addresses[rank], is_async=False)
-    dist.barrier()  # otherwise three of four would begin without the last
-    outer = [torch.optim.SGD(layer.parameters(), 0.7, 0.9, nesterov=True) for layer in model]
-    options = {"fragment_sync_delay": _DILOCO["overlap_steps"], "fragment_update_alpha": _DILOCO["alpha"]}
-    DiLoCo(worker.manager, list(model), optimizer, outer, _DILOCO["tau"], **options).__enter__()
-    return worker
-
-
 def _limit(network: network_namespaces.Network, host: int, mbits_per_s: float) -> None:
     network.limit(host, mbits_per_s, queue_ms=20, burst_kb=max(32, round(0.64 * mbits_per_s)))
 
@@ -136,7 +118,10 @@ def _train(rank: int, case: Case, arm: str, network: network_namespaces.Network,
     optimizer = torch.optim.SGD(model.parameters(), lr=_LEARNING_RATE)
     options = ARMS[arm]
     exchange = gosgd.attach(model, optimizer, **options) if "method" in options else None
-    torchft = _with_torchft(model, optimizer, rank, network.addresses) if arm == "diloco_torchft" else None
+    torchft = None
+    if arm == "diloco_torchft":
+        outer = {"outer_lr": 0.7, "outer_momentum": 0.9}
+        torchft, _ = streaming_diloco(model, list(model), optimizer, _DILOCO | outer, network.addresses[rank])
     wrapped: nn.Module = model
     if arm == "ddp":
         wrapped = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=case.bucket_mb)

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import math
-import secrets
-import sys
-import tempfile
 import time
-from pathlib import Path
 from typing import Any
 
 from benchmarks.common import network_namespaces
-from benchmarks.common.joining_hosts import HostCommand, settings
-from gosgd.gossip.communication.membership.shm_directory import root
+from benchmarks.common.joining_hosts import settings, torchrun
 from gosgd.trainers.run_files.run_directory import read_lines
 
 _HOSTS = 4
@@ -25,19 +19,10 @@ _METHODS: dict[str, dict[str, Any]] = {"gosgd": {"rho": "auto", "wire_dtype": "i
 def _train(job: dict[str, Any], mbits: float | None) -> dict[str, float]:
     with contextlib.ExitStack() as stack:
         net = stack.enter_context(network_namespaces.network(_HOSTS))
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (folder / "job.yaml").write_text(json.dumps(job))
-        variables = {"GOSGD_SECRET": secrets.token_hex(32), "UCX_TLS": "tcp", "UCX_NET_DEVICES": "eth0"}
-        commands = []
         for host in range(_HOSTS):
             if mbits:
                 net.limit(host, mbits, queue_ms=50, also_received=True, burst_kb=32)
-            variables["GOSGD_SHM_DIR"] = stack.enter_context(tempfile.TemporaryDirectory(dir=root()))
-            command = [*net.inside(host), sys.executable, "-m", "torch.distributed.run", f"--nnodes={_HOSTS}"]
-            command += [f"--node-rank={host}", f"--master-addr={net.addresses[0]}"]
-            command += ["-m", "gosgd", "train", str(folder / "job.yaml")]
-            commands.append(HostCommand(command, folder / str(host), variables))
-            stack.callback(commands[-1].kill)
+        commands = stack.enter_context(torchrun(net, job))
         summary = commands[0].wait()
         # Imports take a varying time, and do not use the link.
         built_at = max(command.built_at(process) for command in commands for process in command.step_times())
