@@ -117,7 +117,10 @@ def finish(arguments: argparse.Namespace, found: dict[str, Any], results: Any) -
         "settings": {name: _told(value) for name, value in settings.items()},
         "results": results,
     }
-    arguments.json.write_text(json.dumps(document, indent=1) + "\n")
+    # Put each innermost list or object on one line. JSON strings contain no line breaks, so they stay unchanged.
+    innermost = r"[\[{](?:[^][{}]|\[])*[]}]"
+    text = re.sub(innermost, lambda match: re.sub(r"\n *", " ", match[0]), json.dumps(document, indent=1))
+    arguments.json.write_text(text + "\n")
 
 
 def _told(setting: Any) -> Any:
