@@ -1,4 +1,4 @@
-# The CIFAR-10 job of docs/results/compression.md: gosgd train modulo_cifar10.yaml data.root=DIR
+# GoSGD with `modulo` in docs/results/time_to_accuracy.md: gosgd train modulo_cifar10.yaml data.root=DIR
 name: cifar
 data: {name: cifar10, batch_size: 16, balanced: true, augment: {crop: 28, flip: true}, eval_batch_size: 100}
 model: {name: cnn, filters: [16, 16, 32], hidden: [64], normalization: batch}

@@ -20,7 +20,7 @@ import yaml
 
 from benchmarks.common import command_line, report
 from benchmarks.common.command_line import COUNT, above_zero, output, some_of
-from benchmarks.time_to_loss import released_version, results, sweep_file
+from benchmarks.time_to_loss import pages, released_version, results, sweep_file
 from benchmarks.time_to_loss.sweep_file import ENGINES, KEYS, SCENARIOS
 from gosgd.launch.argument_parser import Parser
 from gosgd.launch.output import load_pyplot
@@ -49,7 +49,7 @@ def _parser() -> Parser:
     folder.add_argument("--results", type=output, metavar="FILE.jsonl", help="short for --out FILE-sweep")
     add = parser.add_argument
     add("--plot", type=output, metavar="FILE.png", help="plot the test loss over time")
-    add("--page", action="store_true", help="update the table of docs/results/language_model.md; needs --json")
+    add("--page", action="store_true", help="update the manual from the files in benchmarks/results; needs --json")
     add("--phase", choices=["tune", "measure", "report"], help="report: only read a finished sweep")
     add("--scenarios", type=some_of([*SCENARIOS, *released_version.SCENARIOS]), help=f"some of {', '.join(SCENARIOS)}")
     add("--engines", type=some_of([*ENGINES, *released_version.ENGINES]), help=f"some of {', '.join(ENGINES)}")
@@ -99,14 +99,16 @@ def _report(args: argparse.Namespace, machine: dict[str, Any]) -> None:
     if problems or not runs:
         raise UserError("; ".join([f"got an incomplete sweep in {args.out}, expected a finished one", *problems]))
     groups = group_runs(runs)
-    trials = read_runs([args.out / "tuning"]) if any(run.tuning.values for run in runs) else []
+    # Include the trials of earlier commands, which is how the baselines' exchange settings were searched.
+    folders = [run.directory.path for run in SweepFolder(args.out).trials_folder().runs() if run.state().is_final]
+    trials = read_runs(folders, runs[0].target) if folders else []
     records = [results.record(group, trials) for group in groups]
     print(tables.terminal_table(groups))
     report.finish(args, machine, records)
     if args.plot:
         results.save_plot(groups, args.plot)
     if args.page:
-        results.PAGE.write_text(results.filled_page(records))
+        pages.update()
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Turns a finished sweep into the stored result, and into the table and the plot of the manual."""
+"""Turns a finished sweep into a stored result and a plot."""
 
 from __future__ import annotations
 
@@ -7,51 +7,42 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import report
-from benchmarks.papers.result_pages import spread
-from benchmarks.simulation.time_to_accuracy import mean_and_deviation, tuned_values
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
+from gosgd.launch.report.curves import average_curves, evaluation_curve
 from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.run_reader import RunData
 
-PAGE = Path(__file__).parents[2] / "docs/results/language_model.md"
-_TIME = "simulated_seconds_to_target"
-_METRICS = (_TIME, "loss", "simulated_seconds", "sent_bytes_per_worker", "deviations")
+_METRICS = ("simulated_seconds_to_target", "loss", "simulated_seconds", "sent_bytes_per_worker", "deviations")
+
+
+def _unsearched(run: RunData) -> dict[str, Any]:
+    """Return the settings that a test run shares with its tuning trials."""
+    searched = ("exchange.", "optimizer.lr", "seed", "data.held_out", "run.dir", "run.checkpoint_every")
+    return {key: value for key, value in run.config.items() if key == "exchange.method" or not key.startswith(searched)}
 
 
 def record(group: SeedGroup, trials: Sequence[RunData]) -> dict[str, Any]:
-    """Return a variant's tuned values, and the results of its test runs and tuning trials."""
+    """Return a variant's tuned values, its test runs, their mean learning curve, and all trials of its method."""
     first = group.runs[0]
-    tuned = first.tuning.values
+    own_trials = [run for run in trials if _unsearched(run) == _unsearched(first)]
+    exchange_keys = [key for key in first.config if key.startswith("exchange.")]
+    varied = [key for key in exchange_keys if any(run.config.get(key) != first.config[key] for run in own_trials)]
 
-    def results(run: RunData) -> dict[str, Any]:
-        metrics = tables.run_results(run)
-        return {key: run.config[key] for key in ("seed", *tuned)} | {key: metrics.get(key) for key in _METRICS}
+    def results(run: RunData, keys: Sequence[str]) -> dict[str, Any]:
+        values = tables.run_results(run)
+        return {key: run.config.get(key) for key in keys} | {key: values.get(key) for key in _METRICS}
 
+    curves = [curve for run in group.runs if (curve := evaluation_curve(run, "test_loss"))]
+    mean = average_curves(curves, are_complete=True).mean
     return {
         "method": first.variant,
-        "tuned": tuned,
+        "tuned": first.tuning.values,
         "at_grid_edge": first.tuning.edges,
-        "runs": [results(run) for run in group.runs],
-        "trials": [results(trial) for trial in trials if trial.variant == first.variant],
+        "runs": [results(run, ["seed", *first.tuning.values]) for run in group.runs],
+        "trials": [results(run, ["seed", "optimizer.lr", *varied]) for run in own_trials],
+        "curve": {"seconds": mean.seconds.round(1).tolist(), "loss": mean.values.round(3).tolist()},
     }
-
-
-def filled_page(records: Sequence[dict[str, Any]]) -> str:
-    """Return the manual's page with the table of these records."""
-    header = ["method", "seconds to target", "final test loss", "seconds for all steps", "tuned values"]
-    return report.filled(PAGE.read_text(), lambda _: report.grid(header, map(_row, records)))
-
-
-def _row(variant: dict[str, Any]) -> list[str]:
-    runs = variant["runs"]
-    times = [run[_TIME] for run in runs if isinstance(run[_TIME], float)]
-    seconds = mean_and_deviation(times, len(runs), digits=0)
-    tuned = tuned_values(variant["tuned"], variant["at_grid_edge"])
-    duration = statistics.fmean(run["simulated_seconds"] for run in runs)
-    loss = spread([run["loss"] for run in runs], digits=3)
-    return [variant["method"], seconds, loss, f"{duration:.0f}", tuned]
 
 
 def save_plot(groups: Sequence[SeedGroup], path: Path) -> None:

@@ -33,6 +33,7 @@ SCENARIOS = {
 ENGINES = {
     "async_diloco": "async_diloco",
     "gosgd": "GoSGD",
+    "streaming_diloco": "Streaming DiLoCo",
     "diloco": "DiLoCo",
     "ideal_diloco": "ideal DiLoCo",
     "persyn": "streamed PerSyn",
@@ -43,6 +44,18 @@ ENGINES = {
     "none": "no communication",
 }
 """The variant that each name of --engines selects."""
+_DILOCO = {
+    "method": "matrix",
+    "schedule": "complete",
+    "rule": {"name": "gosgd:DiLoCo", "outer_lr": 0.8, "outer_momentum": 0.5, "bits": 4},
+}
+_OTHER_VARIANTS = {
+    "DiLoCo": {"exchange": _DILOCO | {"tau": 25}},
+    "ideal DiLoCo": {"exchange": _DILOCO | {"tau": 7}, "simulate": {"bandwidth": None, "latency": 0}},
+    "streamed PerSyn": {"exchange": {"method": "persyn", "tau": 60, "blocks": 20, "overlap_steps": 3}},
+    "balanced_sync": {"exchange": {"method": "balanced_sync"}},
+}
+"""Released values of --engines that are not part of the study."""
 KEYS = {
     "text": "data.path",
     "layers": "model.layers",
@@ -54,13 +67,17 @@ KEYS = {
     "steps": "train.steps",
 }
 """The configuration key that each option sets."""
-_ADAMW_LR_FACTOR = 0.25
+_ADAMW_LR_FACTOR = 0.125
 """The study's learning rates are for Muon, which needs higher ones."""
 
 
 def read_study(args: Namespace) -> Settings:
     """Return the sweep with the options that apply to all variants."""
     study: Settings = yaml.safe_load(STUDY.read_text())
+    job = yaml.safe_load(STUDY.with_name(study["base"]).read_text())
+    study["base"] = job.pop("extends")
+    del job["exchange"]  # each variant has its own
+    study |= job
     for option, key in KEYS.items():
         if (value := getattr(args, option)) is not None:
             for part in reversed(key.split(".")):
@@ -72,13 +89,16 @@ def read_study(args: Namespace) -> Settings:
         study["target"] = f"loss={args.target}"
     if args.step_ms:
         study["simulate"]["step_time"] = args.step_ms / 1000
-    study["variants"]["GoSGD"]["exchange"] |= args.gosgd_options or {}
+    gosgd = study["variants"]["GoSGD"]["exchange"]
+    if "wire_dtype" in (args.gosgd_options or {}):
+        del gosgd["compress"]
+    gosgd |= args.gosgd_options or {}
     return study
 
 
 def _variant(study: Settings, name: str, scenario: str, optimizer: str | None) -> Settings:
     """Return a variant of the study on the cluster of a scenario."""
-    variant = study["variants"].get(name, {"exchange": {"method": name}})
+    variant = (_OTHER_VARIANTS | study["variants"])[name]
     variant = merge_settings({"run": {"workers": study["run"]["workers"]}, "tune": study["tune"]}, variant)
     if scenario != STUDY_SCENARIO:  # a sweep rejects equal configurations, as one worker has in two scenarios
         variant["name"] = scenario

@@ -6,9 +6,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from torch import nn
 
+from benchmarks.common.network_namespaces import why_none
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import released_version, results, sweep_file
+from benchmarks.time_to_loss import pages, released_version, sweep_file, torchft_worker, wall_clock
 from gosgd.launch.sweep.combinations import combinations
 
 COMPARISONS = """
@@ -52,13 +54,18 @@ def test_options_reach_the_configuration():
     assert (run.model.layers, run.model.width, run.data.context, run.data.batch_size) == (3, 8, 5, 6)
     assert (run.optimizer.name, run.optimizer.schedule.warmup, run.optimizer.weight_decay) == ("adamw", 0, 0.1)
     assert (run.data.test_tokens, run.train.steps, run.seed, run.exchange.rho) == (99, 11, 7, 0.5)
-    assert (run.simulate.step_time, run.simulate.bandwidth) == ([0.25, 0.25, 0.5, 1.25], None)
+    assert (run.simulate.step_time, run.simulate.bandwidth) == ([0.25, 0.25, 0.5, 1.25] * 2, None)
     assert linked.loaded.config.simulate.bytes_per_s == 0.5 * 500e6 / 0.25
     assert linked.target.value == 3
 
 
 def test_a_variant_may_be_the_same_in_two_scenarios():
     assert len(planned("--engines one_worker,balanced_sync --scenarios equal,unequal --seeds 0")) == 4
+
+
+def test_released_engines_and_options_outside_the_study_still_plan_runs():
+    runs = planned('--engines diloco,ideal_diloco,persyn,gosgd --seeds 0 --gosgd-options {"wire_dtype":"int8"}')
+    assert [run.loaded.config.exchange.method for run in runs] == ["matrix", "matrix", "persyn", "gosgd"]
 
 
 @pytest.mark.slow
@@ -69,6 +76,8 @@ def test_a_sweep_trains_and_is_reported_again():
     (run,) = record["runs"]
     assert run["loss"] < math.log(256) - 0.1
     assert run["simulated_seconds"] == 12
+    assert record["curve"]["loss"][-1] == round(run["loss"], 3)
+    assert len(record["trials"]) == 3
 
     benchmark.main(["--phase=report", "--results=runs.jsonl", "--json=b.json", "--plot=loss.png"])
     assert json.loads(Path("b.json").read_text())["results"] == [record]
@@ -113,6 +122,26 @@ def test_a_mistake_or_an_option_without_effect_is_reported_before_any_run(words,
     assert why in capfd.readouterr().err
 
 
-def test_the_page_shows_the_stored_result():
-    stored = json.loads((sweep_file.STUDY.parents[1] / "results/time_to_loss.json").read_text())
-    assert results.filled_page(stored["results"]) == results.PAGE.read_text()
+@pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
+def test_the_pages_show_the_stored_results(page):
+    assert "<!-- end -->" in page.read_text()
+    assert pages.filled(page) == page.read_text()
+
+
+def test_the_fragments_of_torchft_are_equal_and_hold_tied_weights_once():
+    model = nn.Sequential(*(nn.Linear(size, 1, bias=False) for size in (2, 3, 5, 5)))
+    model[3].weight = model[2].weight
+    fragments = torchft_worker.equal_fragments(model, 2)
+    assert [[weight.numel() for weight in fragment] for fragment in fragments] == [[5], [3, 2]]
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.skipif(bool(why_none()), reason=why_none())
+def test_wall_clock_time_covers_the_paced_steps_and_the_start():
+    Path("text").write_text("to be or not to be, that is the question " * 100)
+    wall_clock.main(["--quick", "--text=text", "--json=a.json"])
+    (run,) = json.loads(Path("a.json").read_text())["results"]
+    assert run["seconds"] > run["training_seconds"] > 2
+    assert run["interface_bytes"] > run["sent_bytes"]
+    assert run["loss"] < math.log(256) - 0.1

@@ -1,0 +1,88 @@
+"""Generates the study's tables and its plot, in the manual and in the README, from the stored results."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from benchmarks.common import report
+from benchmarks.papers.result_pages import spread
+from benchmarks.simulation.time_to_accuracy import mean_and_deviation
+from gosgd.launch.output import load_pyplot
+
+ROOT = Path(__file__).parents[2]
+PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
+_PANELS = {"time_to_loss": "equally fast workers", "time_to_loss_stragglers": "random stragglers"}
+_CURVES = {
+    "GoSGD": "C0-",
+    "Streaming DiLoCo": "C1-",
+    "async_diloco": "C2-",
+    "one worker": "k--",
+    "no communication": "k:",
+}
+Records = list[dict[str, Any]]
+
+
+def _stored(name: str) -> Records:
+    records: Records = json.loads((ROOT / f"benchmarks/results/{name}.json").read_text())["results"]
+    return records
+
+
+def _cell(runs: Records, key: str, digits: int) -> str:
+    return spread([run[key] for run in runs], digits)
+
+
+def _sweep_table(name: str) -> str:
+    rows = []
+    for variant in _stored(name):
+        runs = variant["runs"]
+        times = [time for run in runs if isinstance(time := run["simulated_seconds_to_target"], float)]
+        duration = f"{fmean(run['simulated_seconds'] for run in runs):.0f}"
+        rows.append(
+            [variant["method"], _cell(runs, "loss", 3), duration, mean_and_deviation(times, len(runs), digits=0)]
+        )
+    return report.grid(["method", "final loss", "seconds", "seconds to target"], rows)
+
+
+def _wall_clock_table(with_simulation: bool) -> str:
+    real = _stored("wall_clock")
+    simulated = {variant["method"]: variant["runs"] for variant in _stored("wall_clock_simulated")}
+    rows = [["method", "seconds", "test loss", "steps", "simulated seconds", "simulated loss"]]
+    for method in dict.fromkeys(run["method"] for run in real):
+        runs, simulations = [run for run in real if run["method"] == method], simulated.get(method, [])
+        rows.append([method, _cell(runs, "seconds", 0), _cell(runs, "loss", 3), str(runs[0]["steps"])])
+        rows[-1] += [_cell(simulations, "simulated_seconds", 0), _cell(simulations, "loss", 3)]
+    header, *body = (row if with_simulation else row[:3] for row in rows)
+    return report.grid(header, body)
+
+
+def _table(name: str) -> str:
+    return _wall_clock_table(name == "wall_clock") if name in ("wall_clock", "headline") else _sweep_table(name)
+
+
+def filled(page: Path) -> str:
+    """Return a page with current tables."""
+    return report.filled(page.read_text(), _table)
+
+
+def save_plot(path: Path) -> None:
+    figure, axes = load_pyplot("--page").subplots(1, 2, figsize=(9, 3.4), sharey=True, layout="constrained")
+    for axis, (name, title) in zip(axes, _PANELS.items(), strict=True):
+        # A later variant of a method, such as "Streaming DiLoCo, 250 steps", fits the plotted time and replaces it.
+        curves = {variant["method"].partition(",")[0]: variant["curve"] for variant in _stored(name)}
+        for method, style in _CURVES.items():
+            label = method.replace("async_diloco", "asynchronous DiLoCo")
+            axis.plot(curves[method]["seconds"], curves[method]["loss"], style, label=label)
+        axis.set(title=title, xlabel="simulated seconds", xlim=(0, 430), ylim=(2, 2.9))
+        axis.grid(alpha=0.3)
+    axes[0].set_ylabel("test loss")
+    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False)
+    figure.savefig(path, dpi=100)
+
+
+def update() -> None:
+    for page in PAGES:
+        page.write_text(filled(page))
+    save_plot(ROOT / "docs/plots/language_model.png")
