@@ -33,7 +33,7 @@ STUDIES = {"mnist": STUDY, "cifar10": STUDY.with_name("time_to_accuracy_cifar10.
 CONTROLS = "controls"
 _QUICK_CLUSTERS = {"mnist": "one slow worker", "cifar10": "equal workers"}
 _README_CLUSTERS = ("random stragglers", "slow link")
-_UNCOMPRESSED = {"GoSGD with int8": "GoSGD", "ideal int8 PerSyn": "PerSyn"}
+_UNCOMPRESSED = {"GoSGD with int8": "GoSGD"}
 _HEADER = ["method", "seconds", "final accuracy, %", "tuned"]
 
 Results = dict[str, dict[str, SeedGroup]]

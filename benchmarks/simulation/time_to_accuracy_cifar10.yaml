@@ -68,11 +68,6 @@ variants:
   slow link, GoSGD with int8:
     simulate: *slow
     exchange: &int8 {method: gosgd, rho: auto, wire_dtype: int8}
-  # Its baseline: an exact all-reduce that is timed for the bytes of int8, and takes 3.7 steps.
-  slow link, ideal int8 PerSyn:
-    simulate: {<<: *slow, model_size: 26.6MB}
-    exchange: &int8_persyn {method: persyn, tau: 4, blocks: 4, overlap_steps: 1}
-    tune: *extended_up
 
   slow link and stragglers, GoSGD: {simulate: &both {bandwidth: 1Gbit/s, jitter: 0.7}, exchange: *gosgd}
   slow link and stragglers, DDP: {simulate: *both, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}
@@ -86,10 +81,6 @@ variants:
     tune: {optimizer.lr: [0.0125, 0.025, 0.05], exchange.overlap_steps: [1, 2, 4, 8]}
   slow link and stragglers, AD-PSGD: {simulate: *both, exchange: *ad_psgd, tune: *extended_down}
   slow link and stragglers, GoSGD with int8: {simulate: *both, exchange: *int8, tune: *extended_up}
-  slow link and stragglers, ideal int8 PerSyn:
-    simulate: {<<: *both, model_size: 26.6MB}
-    exchange: *int8_persyn
-    tune: {optimizer.lr: [0.025, 0.05, 0.1], exchange.overlap_steps: [1, 2, 3, 4]}
 
   controls, one worker:
     exchange: &none {method: none}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable
 from typing import Literal, NamedTuple
@@ -9,9 +10,11 @@ from typing import Literal, NamedTuple
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
 VERY_SLOW_LINK = 0.1
-"""Model copies per step. It lies between the links on which gossip (0.125) and `async_diloco` (0.03) were studied."""
+"""Model copies per step. It lies between the links of the CIFAR-10 (0.125) and language-model (0.03) studies."""
 MOST_DILOCO_WORKERS = 16
-"""An estimate. `async_diloco` sends each packet to all workers, so its lead over gossip shrinks with their number."""
+"""An estimate. Compressed DiLoCo and `async_diloco` connect all pairs of workers, and were studied with eight."""
+_MAX_PERIOD = 16
+"""An estimate. Plain averaging was studied only with periods up to 8."""
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
 Stragglers = Literal["none", "permanent", "random"]
@@ -24,6 +27,7 @@ class Cluster(NamedTuple):
     gpus: int
     copies_per_step: float
     gpus_per_worker: int = 1
+    is_sharded: bool = False
 
     @property
     def workers(self) -> int:
@@ -48,6 +52,7 @@ class Recommendation(NamedTuple):
     stragglers: Stragglers | None = None  # the workers for which this row comes first; None for any
     n: Callable[[Cluster], int] | None = None  # the value of N in the texts
     n_formula: str = ""
+    optimizer: str | None = None  # the optimizer with which this row comes first; None for any
 
     def filled_in(self, cluster: Cluster) -> Recommendation:
         if self.n is None:
@@ -61,12 +66,22 @@ class Recommendation(NamedTuple):
         return next(code for code in self.choice.split("`") if code.startswith("exchange: "))
 
 
+def _suits_diloco(cluster: Cluster) -> bool:
+    return cluster.has_very_slow_link and cluster.workers <= MOST_DILOCO_WORKERS
+
+
+def _one_bit_period(cluster: Cluster) -> int:
+    """Return the steps in which a host's link carries its workers' all-reduce of one bit per float32 weight."""
+    copies = 2 * (1 - 1 / cluster.hosts) * (cluster.workers / cluster.hosts) / 32
+    return math.ceil(copies / cluster.copies_per_step)
+
+
 RULES = [
     Recommendation(
         f"a fast network (one host, or at least {FAST_LINK} copies per step) and equally fast workers",
         "DDP: `exchange: {method: fully_sync}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[No method is faster]({_STUDY}#equal-workers)",
+        f"[No method is faster]({_STUDY}#fast-network)",
         stragglers="none",
     ),
     Recommendation(
@@ -80,38 +95,34 @@ RULES = [
         "a fast network and random stragglers",
         "`exchange: {method: gosgd, rho: auto}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[1.9 times as fast as DDP]({_STUDY}#random-stragglers), and ties with AD-PSGD and Downpour",
+        f"[1.9 times as fast as DDP]({_STUDY}#fast-network), and ties with AD-PSGD and Downpour",
         stragglers="random",
     ),
     Recommendation(
-        f"a slow network ({VERY_SLOW_LINK} to {FAST_LINK} copies per step)",
-        "`exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
-        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Ties with an ideal int8 PerSyn]({_STUDY}#slow-link),"
-        f" and is [fastest with stragglers]({_STUDY}#slow-link-and-stragglers)",
-    ),
-    Recommendation(
-        "a slow network, equally fast workers and no quantization",
-        "`exchange: {method: persyn, tau: N, blocks: N, overlap_steps: 1}`",
-        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
-        f"[Faster than GoSGD in float32]({_STUDY}#slow-link)",
-        n=lambda cluster: round(2 / cluster.copies_per_step),
-        n_formula=", with N = 2 / copies per step, rounded",
-    ),
-    Recommendation(
-        f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_WORKERS} workers",
+        f"a very slow network (under {VERY_SLOW_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers and AdamW",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
-        lambda cluster: cluster.has_very_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
-        f"[Faster than GoSGD and blocking DiLoCo]({_LANGUAGE_MODEL}) on a language model with four workers",
+        _suits_diloco,
+        f"[First with AdamW]({_LANGUAGE_MODEL}#adamw)",
+        optimizer="adamw",
     ),
     Recommendation(
-        f"a very slow network and more than {MOST_DILOCO_WORKERS} workers",
-        "GoSGD with int8 quantization: `exchange: {method: gosgd, rho: auto, wire_dtype: int8}`",
-        lambda cluster: cluster.has_very_slow_link and cluster.workers > MOST_DILOCO_WORKERS,
-        "Not measured; the traffic of each host grows with the job for `async_diloco`, but not for GoSGD",
+        f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers without FSDP",
+        "`exchange: {method: diloco, compress: sign, tau: N, blocks: N, overlap_steps: 1, outer_lr: 1,"
+        " outer_momentum: 0}`",
+        lambda cluster: _suits_diloco(cluster) and not cluster.is_sharded and _one_bit_period(cluster) <= _MAX_PERIOD,
+        f"[First with Muon]({_LANGUAGE_MODEL}#equal-workers)",
+        stragglers="none",
+        n=_one_bit_period,
+        n_formula=f", if `gosgd explain` finds an N up to {_MAX_PERIOD}",
     ),
     Recommendation(
-        "a slow or very slow network and N identical GPUs per host",
+        f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
+        "`exchange: {method: gosgd, rho: auto, compress: modulo}`",
+        lambda cluster: cluster.has_slow_link,
+        f"[Language model]({_LANGUAGE_MODEL}#random-stragglers), [CIFAR-10]({_STUDY}#slow-link)",
+    ),
+    Recommendation(
+        "a slow network and N identical GPUs per host",
         "in addition, one worker per host: `train.replicate: N`, or `gosgd run --group-size N`",
         lambda cluster: cluster.has_slow_link and cluster.gpus > 1,
         f"[Faster than flat gossip]({_STUDY}#four-nodes)",

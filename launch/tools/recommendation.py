@@ -30,10 +30,11 @@ def recommend(
     bytes_per_s *= min(1, gpus / options.links_per_node)  # a network card without a GPU is unused
     step_s = mean_compute_s(run, options)
     copies_per_step = bytes_per_s * step_s / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
-    cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step, dry_run.cluster.processes)
+    cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step, dry_run.cluster.processes, run.train.shard > 1)
     stragglers = _find_stragglers(dry_run)
     rules = [rule.filled_in(cluster) for rule in advice_for(cluster)]
     rules.sort(key=lambda rule: rule.stragglers not in (None, stragglers))
+    rules.sort(key=lambda rule: rule.optimizer not in (None, run.optimizer.name))
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
     return {
         "bytes_per_s": bytes_per_s,

@@ -44,8 +44,9 @@ def test_the_answer_comes_first_needs_no_data_and_can_be_pasted(explain, model):
 
 
 def test_the_advice_has_numbers_instead_of_placeholders(explain):
-    text = explain("digits", "simulate={step_time: 1, model_size: 200MB}", *LINK, "--workers=8")
+    text = explain("--model-size=4GB", *LINK, "--workers=8")
     assert "tau: 8, blocks: 8" in text and "train.replicate: 2" in text
+    assert "# predicted: 2 s per step" in text, "the link carries the advised period"
 
 
 @pytest.mark.parametrize(
@@ -65,9 +66,15 @@ def test_a_huge_period_costs_no_time(explain, options):
 
 
 @pytest.mark.parametrize(
-    ("layout", "method"), [("--workers=32", "gosgd"), ("--workers=4 train.replicate=8", "async_diloco")]
+    ("layout", "method"),
+    [
+        ("--workers=32", "gosgd"),
+        ("--workers=4 train.replicate=8", "diloco"),
+        ("train.shard=2 train.channels_last=false", "gosgd"),
+        ("simulate.jitter=0.7 simulate.step_time=1", "gosgd"),
+    ],
 )
-def test_the_limit_of_async_diloco_counts_workers(explain, layout, method):
+def test_diloco_is_advised_for_few_equal_workers_without_sharding(explain, layout, method):
     assert explain("cifar10", "--model-size=4GB", *LINK, *layout.split()).startswith(f"exchange: {{method: {method}")
 
 

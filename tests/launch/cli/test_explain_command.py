@@ -223,17 +223,18 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
     [
         (1.6, "--workers 4 --hosts 2", ["fully_sync", "balanced_sync", "gosgd"]),
         (0.01, "--workers 2 --hosts 1", ["fully_sync", "balanced_sync", "gosgd"]),
-        (1.4, "--workers 2", ["wire_dtype: int8", "persyn"]),
-        (1.25, "--workers 4 --hosts 2", ["wire_dtype: int8", "persyn", "train.replicate"]),
-        (0.01, "--workers 16", ["async_diloco"]),
-        (0.01, "--workers 17", ["wire_dtype: int8"]),
-        (0.01, "--workers 4 --hosts 2", ["async_diloco", "train.replicate"]),
-        (0.01, "--workers 2 train.replicate=2", ["async_diloco", "train.replicate"]),
+        (1.4, "--workers 2", ["modulo"]),
+        (1.25, "--workers 4 --hosts 2", ["modulo", "train.replicate"]),
+        (0.03, "--workers 8", ["sign, tau: 2,", "modulo", "async_diloco"]),
+        (0.01, "--workers 16 optimizer.name=adamw", ["async_diloco", "sign", "modulo"]),
+        (0.003, "--workers 8", ["modulo", "async_diloco"]),
+        (0.01, "--workers 17", ["modulo"]),
+        (0.01, "--workers 2 train.replicate=2", ["sign", "modulo", "train.replicate", "async_diloco"]),
     ],
 )
 def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, capsys, roughly):
     weights = explained(capsys, "exchange={method: none}", "--workers", "1")["vector_bytes"]
-    link = ["--bandwidth", f"{8 * copies * weights / 0.5 / 1e3:.3f}kbit/s", "--step-time", "0.5s"]
+    link = ["--bandwidth", f"{8 * copies * weights / 0.5 / 1e3:.5f}kbit/s", "--step-time", "0.5s"]
     found = explained(capsys, "exchange={method: none}", *words.split(), *link)["link"]
     assert found["copies_per_step"] == pytest.approx(copies, rel=1e-3)
     assert all(choice in rule["choice"] for choice, rule in zip(choices, found["advice"], strict=True))
