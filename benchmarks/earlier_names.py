@@ -40,8 +40,7 @@ MOVED = {
 
 REMOVED = {
     "benchmarks.accuracy.__main__": (
-        "run `python -m benchmarks.papers comparison_digits`, `comparison_mnist` or `comparison_cifar10`;"
-        " results are in docs/results"
+        "run `python -m benchmarks.papers comparison_digits`, `comparison_mnist` or `comparison_cifar10`"
     ),
     "benchmarks.gpu_curves": "`gosgd report RUN_DIR` plots the loss of a run",
     "benchmarks.wires": "`python -m benchmarks.papers comparison_digits` compares the accuracy with 16-bit messages",

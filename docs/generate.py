@@ -9,6 +9,7 @@ On every page, the text between one of these comments and the next `<!-- end -->
 <!-- advice: rules -->                    the advice of `gosgd explain`
 <!-- methods: options -->                 which method takes which option
 <!-- summary: api -->                     the docstring summary of each name in the table's first column
+<!-- summary: names -->                   only the links, for classes that other pages explain
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import itertools
 import pkgutil
 import re
 import sys
+import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -101,19 +103,25 @@ def current() -> Iterator[tuple[Path, str]]:
             yield path, _BLOCK.sub(lambda match: f"{match[1]}{_generated(match)}{match[4]}", text)
 
 
+def _source_link(name: str) -> str:
+    source = Path(inspect.getfile(inspect.unwrap(pkgutil.resolve_name(name))))
+    return f"[`{name}`](../../{source.resolve().relative_to(HERE.resolve().parent)})"
+
+
 def _api_summary(names: Iterable[str]) -> str:
     """A table with the source file and the first paragraph of the docstring of each name."""
     rows = []
     for name in names:
         target = pkgutil.resolve_name(name)
-        source = Path(inspect.getfile(inspect.unwrap(target))).resolve().relative_to(HERE.resolve().parent)
         summary = " ".join(target.__doc__.partition("\n\n")[0].split()).replace("|", "\\|")
-        rows.append(f"| [`{name}`](../../{source}) | {summary} |\n")
+        rows.append(f"| {_source_link(name)} | {summary} |\n")
     return f"\n| Name | Purpose |\n| --- | --- |\n{''.join(rows)}\n"
 
 
 def _generated(block: re.Match[str]) -> str:
     kind, words = block[2], block[3]
+    if (kind, words) == ("summary", "names"):
+        return f"\n{textwrap.fill(', '.join(map(_source_link, listed_names(block[0]))), 160)}\n\n"
     if kind == "summary":
         return _api_summary(listed_names(block[0]))
     if kind == "methods":

@@ -110,6 +110,8 @@ def place(tmp_path_factory):
         assert forked(["train", "digits", "--workers", "2", *small, *more]) == 0
         for name in ("traced", "seldom", "persyn", "long"):
             shutil.copytree("runs/digits", f"runs/{name}")
+        for name in ("my_script.py", "divided.py"):
+            shutil.copy(ROOT / "examples" / name, folder)
         Path("texts").mkdir()
         Path("texts/novel.txt").write_text("It was a dark and stormy night. " * 300)
         for page in PAGES:

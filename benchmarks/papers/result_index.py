@@ -19,7 +19,8 @@ from gosgd.configs.schema_base import Config
 _INTRODUCTION = """# Results
 
 These pages compare gosgd's methods and reproduce experiments from [the papers](../README.md#sources).
-Each result comes with its command and machine. `a ± b` is the mean and standard deviation over seeds."""
+Each result comes with its command and machine, and each worker has one thread.
+`a ± b` is the mean and standard deviation over seeds."""
 
 _ABOUT_THE_TABLE = """## Comparison with the papers
 

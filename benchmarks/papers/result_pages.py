@@ -189,7 +189,7 @@ def _measured(found: Found) -> str:
     if not machines:
         return "The machine was not recorded."
     names = sorted({f"{one['cpus']} cores of an {one['cpu']}, torch {one['torch']}" for one in machines})
-    return f"Measured on {' and '.join(names)}, one thread per worker."
+    return f"Measured on {' and '.join(names)}."
 
 
 def table(recipe: Recipe, found: Found) -> str:

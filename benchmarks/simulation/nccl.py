@@ -1,6 +1,6 @@
 """Compare the all-reduce of the timing model with published nccl-tests results of three A100 clusters.
 
-The model gets the nominal bandwidths and no latency. docs/reference/simulation.md cites the sources.
+The model gets the nominal bandwidths and no latency. benchmarks/README.md cites the sources.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
-_TABLE = re.compile(r"<!-- summary: api -->.*?<!-- end -->", re.DOTALL)
+_TABLE = re.compile(r"<!-- summary: \w+ -->.*?<!-- end -->", re.DOTALL)
 _MEMBERS = {
     "gosgd.Exchange": [
         ":members:",
@@ -31,8 +31,8 @@ _WITH_ALL_MEMBERS = {
 
 
 def listed_names(table: str) -> list[str]:
-    """Return the names in the first column of a Markdown table."""
-    return re.findall(r"^\| \[?`([\w.]+)`", table, re.MULTILINE)
+    """Return the names that are links, or that stand in the first column of a Markdown table."""
+    return re.findall(r"(?:^\| |\[)`([\w.]+)`", table, re.MULTILINE)
 
 
 def _directive(name: str) -> str:

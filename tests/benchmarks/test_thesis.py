@@ -289,7 +289,7 @@ def test_a_page_names_each_machine_once():
 
     abacus, rule = ({"cpu": cpu, "cpus": 2, "torch": "2.0"} for cpu in ("Abacus", "Old Rule"))
     assert footer([{"machines": [abacus]}, {"machines": [rule, abacus]}]).startswith(
-        "Measured on 2 cores of an Abacus, torch 2.0 and 2 cores of an Old Rule, torch 2.0, one thread per worker. "
+        "Measured on 2 cores of an Abacus, torch 2.0 and 2 cores of an Old Rule, torch 2.0. "
     )
     assert "Abacus" in footer([{}], machine=abacus)
     assert "was not recorded" in footer([{}])
