@@ -51,6 +51,7 @@ def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys):
     page = (tmp_path / "smoke" / f"{name}.md").read_text()
     assert page.startswith(f"# {recipe.read(name).title}\n")
     assert "| --- |" in page and "Measured on " in page
+    assert "each worker has one thread" in (tmp_path / "smoke" / "README.md").read_text()
     assert (tmp_path / "smoke" / f"{name}.png").read_bytes().startswith(b"\x89PNG")
     assert ": starts" in said or recipe.read(name).shows == "simulation"
     again = {"table_3_1": "table_3_1", "figure_2_4": "figure_2_6"}.get(name)
