@@ -132,7 +132,11 @@ def streaming_diloco(
     address: str,
     bucketize: bool = False,
 ) -> tuple[TorchftWorker, Any]:
-    """Attach torchft's DiLoCo, with the options of our `diloco`. Keep the worker, which serves a store."""
+    """Attach torchft's DiLoCo, with the options of our `diloco`.
+
+    Returns:
+        The worker, which must stay referenced because it owns a `TCPStore`, and the `DiLoCo` object.
+    """
     from torchft.local_sgd import DiLoCo
 
     job = TorchftJob(dist.get_world_size(), 29510, heartbeat_s=30, longest_step_s=30, address=os.environ["MASTER_ADDR"])

@@ -8,11 +8,11 @@ from statistics import fmean
 from typing import Any
 
 from benchmarks.common import report
+from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.simulation.time_to_accuracy import mean_and_deviation
 from gosgd.launch.output import load_pyplot
 
-ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
 _PANELS = {"time_to_loss": "equally fast workers", "time_to_loss_stragglers": "random stragglers"}
 _CURVES = {
@@ -59,7 +59,9 @@ def _wall_clock_table(with_simulation: bool) -> str:
 
 
 def _table(name: str) -> str:
-    return _wall_clock_table(name == "wall_clock") if name in ("wall_clock", "headline") else _sweep_table(name)
+    if name in ("wall_clock", "headline"):
+        return _wall_clock_table(with_simulation=name == "wall_clock")
+    return _sweep_table(name)
 
 
 def filled(page: Path) -> str:
