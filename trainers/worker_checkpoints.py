@@ -144,7 +144,12 @@ class WorkerCheckpoints:
             )
         step_scale = self._step_rescale_factor(state["local"])
         if "job_step" in state["exchange"]:
-            state["exchange"]["job_step"] = round(step_scale * state["exchange"]["job_step"])
+            global_step = state["exchange"]["job_step"]
+            if self._run.train.stop == "each":
+                # Each worker continues from its own step, which other hosts may not have known when they saved.
+                saved_step = estimate_global_step(self._directory.checkpoints, metadata.job, metadata.workers)
+                global_step = max(global_step, saved_step)
+            state["exchange"]["job_step"] = round(step_scale * global_step)
         steps = round(step_scale * metadata.step)
         self._load_checkpoint(checkpoint)
         if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):

@@ -1,6 +1,7 @@
 """Resuming loses no training progress, even if one worker's checkpoint is stale."""
 
 import dataclasses
+import json
 import shutil
 import signal
 
@@ -97,6 +98,16 @@ def test_async_diloco_resumes_from_newest_weights_even_if_barely_newer(tmp_path)
 def test_workers_that_stopped_together_keep_their_own_weights(tmp_path):
     source, folder = stopped_run(tmp_path, "gosgd", (298, 298, 298), (302, 300, 300))
     assert steps_in_resumed_model(source, folder, "gosgd") == pytest.approx(299, abs=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "p2p", "downpour"])
+@pytest.mark.in_ci("gosgd")
+def test_steps_count_although_no_worker_had_heard_of_them_when_it_saved(tmp_path, method):
+    source, folder = stopped_run(tmp_path, method, (20, 18, 18), (20, 19, 19))
+    launch(source, folder, 2, f"exchange={METHODS[method]}", "train={steps: 25, stop: each}", "--resume", "auto")
+    summary = json.loads((folder / "final/summary.json").read_text())
+    assert (summary["steps"], summary["steps_total"]) == (25, 50)
 
 
 def test_checkpoint_of_unresponsive_worker_records_weight_staleness(tmp_path):

@@ -290,13 +290,18 @@ def _recency_key(metadata: CheckpointMetadata) -> tuple[int, int, int]:
     return -metadata.job, -_weights_step(metadata), metadata.worker
 
 
-def estimate_global_step(folder: Path, job: int) -> int:
-    """Estimate the global step for old checkpoints that lack it, as the mean of the workers' newest local steps."""
+def estimate_global_step(folder: Path, job: int, workers: int | None = None) -> int:
+    """Estimate a job's global step as the mean of the local steps in the workers' newest checkpoints.
+
+    Args:
+        workers: average over this many ranks, and count 0 for those without a checkpoint, which gives a lower bound.
+    """
     all_metadata = [metadata for metadata in _read_all_metadata(folder) if metadata.job == job]
     last_steps = {
         metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)
     }
-    return sum(last_steps.values()) // max(1, len(last_steps))
+    ranks = last_steps.keys() if workers is None else range(workers)
+    return sum(last_steps.get(rank, 0) for rank in ranks) // max(1, len(ranks))
 
 
 def check_checkpoint_numel(folder: Path, dimension: int) -> None:
