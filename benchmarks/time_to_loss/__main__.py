@@ -49,7 +49,7 @@ def _parser() -> Parser:
     folder.add_argument("--results", type=output, metavar="FILE.jsonl", help="short for --out FILE-sweep")
     add = parser.add_argument
     add("--plot", type=output, metavar="FILE.png", help="plot the test loss over time")
-    add("--page", action="store_true", help="update the manual from the files in benchmarks/results; needs --json")
+    add("--page", action="store_true", help="show the file of --json in the manual")
     add("--phase", choices=["tune", "measure", "report"], help="report: only read a finished sweep")
     add("--scenarios", type=some_of([*SCENARIOS, *released_version.SCENARIOS]), help=f"some of {', '.join(SCENARIOS)}")
     add("--engines", type=some_of([*ENGINES, *released_version.ENGINES]), help=f"some of {', '.join(ENGINES)}")
@@ -107,8 +107,10 @@ def _report(args: argparse.Namespace, machine: dict[str, Any]) -> None:
     report.finish(args, machine, records)
     if args.plot:
         results.save_plot(groups, args.plot)
-    if args.page:
+    if args.page and args.json.parent.samefile(pages.STORED):
         pages.update()
+    elif args.page:
+        pages.PAGE.write_text(pages.filled_page(records))
 
 
 def main(arguments: list[str] | None = None) -> None:

@@ -13,7 +13,9 @@ from benchmarks.papers.result_pages import spread
 from benchmarks.simulation.time_to_accuracy import mean_and_deviation
 from gosgd.launch.output import load_pyplot
 
-PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
+PAGE = ROOT / "docs/results/language_model.md"
+PAGES = (ROOT / "README.md", PAGE)
+STORED = ROOT / "benchmarks/results"
 _PANELS = {"time_to_loss": "equally fast workers", "time_to_loss_stragglers": "random stragglers"}
 _CURVES = {
     "GoSGD": "C0-",
@@ -26,7 +28,7 @@ Records = list[dict[str, Any]]
 
 
 def _stored(name: str) -> Records:
-    records: Records = json.loads((ROOT / f"benchmarks/results/{name}.json").read_text())["results"]
+    records: Records = json.loads((STORED / f"{name}.json").read_text())["results"]
     return records
 
 
@@ -34,9 +36,9 @@ def _cell(runs: Records, key: str, digits: int) -> str:
     return spread([run[key] for run in runs], digits)
 
 
-def _sweep_table(name: str) -> str:
+def _sweep_table(variants: Records) -> str:
     rows = []
-    for variant in _stored(name):
+    for variant in variants:
         runs = variant["runs"]
         times = [time for run in runs if isinstance(time := run["simulated_seconds_to_target"], float)]
         duration = f"{fmean(run['simulated_seconds'] for run in runs):.0f}"
@@ -61,12 +63,19 @@ def _wall_clock_table(with_simulation: bool) -> str:
 def _table(name: str) -> str:
     if name in ("wall_clock", "headline"):
         return _wall_clock_table(with_simulation=name == "wall_clock")
-    return _sweep_table(name)
+    return _sweep_table(_stored(name))
 
 
 def filled(page: Path) -> str:
     """Return a page with current tables."""
     return report.filled(page.read_text(), _table)
+
+
+def filled_page(records: Records) -> str:
+    """Return the manual's page with these records in place of the stored ones of equal workers."""
+    return report.filled(
+        PAGE.read_text(), lambda name: _sweep_table(records) if name == "time_to_loss" else _table(name)
+    )
 
 
 def save_plot(path: Path) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from benchmarks.time_to_loss.pages import PAGE, filled_page  # noqa: F401 (released here)
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
 from gosgd.launch.report.curves import average_curves, evaluation_curve

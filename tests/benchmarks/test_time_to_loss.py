@@ -2,6 +2,7 @@
 
 import json
 import math
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -69,7 +70,7 @@ def test_released_engines_and_options_outside_the_study_still_plan_runs():
 
 
 @pytest.mark.slow
-def test_a_sweep_trains_and_is_reported_again():
+def test_a_sweep_trains_and_is_reported_again(monkeypatch):
     Path("text").write_text("to be or not to be, that is the question " * 100)
     benchmark.main(["--quick", "--text=text", "--engines=one_worker", "--results=runs.jsonl", "--json=a.json"])
     (record,) = json.loads(Path("a.json").read_text())["results"]
@@ -79,7 +80,9 @@ def test_a_sweep_trains_and_is_reported_again():
     assert record["curve"]["loss"][-1] == round(run["loss"], 3)
     assert len(record["trials"]) == 3
 
-    benchmark.main(["--phase=report", "--results=runs.jsonl", "--json=b.json", "--plot=loss.png"])
+    monkeypatch.setattr(pages, "PAGE", Path(shutil.copy(pages.PAGE, ".")))
+    benchmark.main(["--phase=report", "--results=runs.jsonl", "--json=b.json", "--plot=loss.png", "--page"])
+    assert f"| one worker | {run['loss']:.3f}" in pages.PAGE.read_text()
     assert json.loads(Path("b.json").read_text())["results"] == [record]
     assert Path("loss.png").stat().st_size > 0
 
