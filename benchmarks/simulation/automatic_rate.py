@@ -69,7 +69,9 @@ def plain_tcp(hosts: int, mbits: float, round_trip_ms: float, seconds: float) ->
         return fmean(pool.starmap(_stream, streams, chunksize=1))
 
 
-def under_torchrun(settings: Settings, folder: Path, checkout: Path, mbits: float, round_trip_ms: float) -> None:
+def under_torchrun(
+    settings: Settings, folder: Path, checkout: Path, mbits: float = MBITS_PER_S, round_trip_ms: float = 0
+) -> None:
     """Train with the gosgd in `checkout`, with one torchrun per host."""
     hosts = settings["run"]["workers"]
     config, log = folder.with_suffix(".yaml"), folder.with_suffix(".log")
