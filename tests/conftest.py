@@ -119,6 +119,12 @@ def pytest_pycollect_makeitem(name):
     return cases
 
 
+def pytest_itemcollected(item):
+    """Mark the users of `with_libraries` as slow, because its imports take half a minute in each test process."""
+    if "with_libraries" in item.fixturenames:
+        item.add_marker(pytest.mark.slow)
+
+
 def pytest_collection_modifyitems(config, items):
     """Keep the tests for this kind of device, and begin with the longest files, so that all processes end together."""
     config.hook.pytest_deselected(items=[item for item in items if not _fits_devices(item)])

@@ -46,6 +46,7 @@ FACTORIES = {
 }
 
 
+@pytest.mark.slow
 def test_code_in_the_process_of_a_script_names_the_device_of_every_new_tensor() -> None:
     """The script may have called `torch.set_default_device`."""
     folders = ("gossip", "regularizers", "gosgd/extras/integrations", "gosgd/extras/run")

@@ -336,6 +336,7 @@ def test_the_reference_lists_the_classes_that_the_examples_import():
             assert [name for name in names.split(", ") if f".{name}`" not in reference] == [], path.name
 
 
+@pytest.mark.slow
 def test_the_messages_on_the_page_about_troubleshooting_are_in_the_source():
     folders = ("configs", "gosgd/extras", "gosgd/utils", "gossip", "launch", "trainers")
     sources = [path for name in folders for path in (ROOT / name).rglob("*.py")]

@@ -16,16 +16,16 @@ LEAD_EPOCH = 1
 LARGEST_STEP = 2 * BATCH
 CONVERGED = 0.8
 """Upper bound of a trained model's loss. An untrained one has about 1.1."""
-QUICK = ("loop_epochs", "trainer_epochs", "lightning_epochs")
-"""The cases of `make test`."""
+BASIC = ("loop_epochs", "trainer_epochs", "lightning_epochs")
+"""The cases that CI runs with both methods."""
 DEPEND_ON_PARTS = {"loop_frozen_batch_norm"}
 NEED_EQUAL_PARTS = {"loop_gan"}
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in CASES]
-)
+@pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 @pytest.mark.in_ci(
+    *BASIC,
     "loop_one_cycle",
     "loop_logged_loss",
     "loop_gan",
@@ -54,11 +54,10 @@ def test_same_results_as_ddp(name, run, with_ddp):
         check_results(case, run, ddp)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in CASES if "old_" not in name],
-)
+@pytest.mark.parametrize("name", [name for name in CASES if "old_" not in name])
+@pytest.mark.slow
 @pytest.mark.in_ci(
+    *BASIC,
     "loop_warmup_and_scaler",
     "loop_gan",
     "loop_stream",

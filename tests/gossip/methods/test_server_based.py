@@ -216,6 +216,7 @@ def test_workers_raise_when_parameter_server_dies(team, method):
             worker.ask("still_steps", 300.0)
 
 
+@pytest.mark.slow
 def test_server_is_started_automatically_without_launcher():
     with free_port() as port, reaped([]) as workers:
         for rank in (0, 1):

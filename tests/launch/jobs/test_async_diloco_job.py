@@ -4,6 +4,7 @@ import json
 import os
 import signal
 
+import pytest
 from support.launching import job_directories, pid_of, started, steps_made, until
 
 from gosgd.launch.cli.main import main
@@ -14,6 +15,7 @@ from gosgd.trainers.run_files.run_directory import read_lines
 JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "run.log_every=2")
 
 
+@pytest.mark.slow
 def test_job_survives_worker_kill_and_resumes_after_graceful_shutdown(job, capsys):
     def has_rejoined():
         lines = read_lines(job / "runs/own/workers/1/metrics.jsonl")

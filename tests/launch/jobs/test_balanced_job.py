@@ -134,6 +134,7 @@ def test_batch_norm_and_batch_dependent_regularizers_train_with_split_batch(job)
     assert torch.equal(first["vector"], idle["vector"])
 
 
+@pytest.mark.slow
 def test_kills_and_resume_with_different_world_size_do_not_change_final_model(job):
     settings = ["optimizer={name: adamw, lr: 0.003}", "run.checkpoint_every=20", "run.eval_every=50"]
     command_line = ["train", "own.yaml", BALANCED, *settings]

@@ -156,6 +156,7 @@ def test_status_queried_over_network_shows_global_step_of_load_balanced_job(job,
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+@pytest.mark.slow
 def test_status_queried_over_network_shows_workers_as_unknown_when_host_hangs(
     job, status, address, capsys, monkeypatch
 ):
