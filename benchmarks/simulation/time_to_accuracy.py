@@ -22,7 +22,6 @@ from benchmarks.papers.result_pages import spread
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
-from gosgd.launch.report.colors import PALETTE_SIZE
 from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.report.run_reader import RunData
@@ -33,7 +32,6 @@ STUDIES = {"mnist": STUDY, "cifar10": STUDY.with_name("time_to_accuracy_cifar10.
 CONTROLS = "controls"
 _QUICK_CLUSTERS = {"mnist": "one slow worker", "cifar10": "equal workers"}
 _README_CLUSTERS = ("random stragglers", "slow link")
-_UNCOMPRESSED = {"GoSGD with int8": "GoSGD"}
 _HEADER = ["method", "seconds", "final accuracy, %", "tuned"]
 
 Results = dict[str, dict[str, SeedGroup]]
@@ -83,7 +81,7 @@ def measurements(group: SeedGroup) -> dict[str, Any]:
         "learning_rate": group.runs[0].config["optimizer.lr"],
         "seconds_to_target": seconds_to_target(group.finished),
         "local_seconds_to_target": seconds_to_target(group.finished, "local_accuracy"),
-        **{key: tables.metric_values(group, key) for key in ("accuracy", "local_accuracy")},
+        **{key: tables.metric_values(group, key) for key in ("accuracy", "local_accuracy", "simulated_seconds")},
     }
 
 
@@ -130,13 +128,11 @@ def plot(results: Results, clusters: Sequence[str], path: Path) -> None:
         labelled = []
         for method, group in groups.items():
             seconds = mean_and_deviation(seconds_to_target(group.finished), len(group.runs))
-            number = methods.index(method)
-            if method in _UNCOMPRESSED:  # a darker shade of the same hue
-                number = PALETTE_SIZE + methods.index(_UNCOMPRESSED[method])
-            labelled.append(replace(group, number=number, label=f"{method}: {seconds}"))
+            labelled.append(replace(group, number=methods.index(method), label=f"{method}: {seconds}"))
         draw_over_time(axis, labelled, "accuracy")
         axis.get_legend().set_title("seconds to the target")
         axis.xaxis.set_major_formatter("{x:g}")
+        axis.xaxis.set_minor_formatter("")  # the labels would overlap
     figure.savefig(path, dpi=100)
 
 

@@ -82,6 +82,19 @@ variants:
   slow link and stragglers, AD-PSGD: {simulate: *both, exchange: *ad_psgd, tune: *extended_down}
   slow link and stragglers, GoSGD with int8: {simulate: *both, exchange: *int8, tune: *extended_up}
 
+  # These settings gave the best final validation accuracy in modulo_cifar10.yaml, which lists the trials.
+  slow link, compressed GoSGD: &modulo
+    {simulate: *slow, exchange: {method: gosgd, rho: auto, compress: modulo}, optimizer: {lr: 0.1}, tune: *fixed}
+  slow link, compressed PerSyn: {<<: *modulo, exchange: {method: persyn, compress: int2, tau: 1, overlap_steps: 1}}
+  slow link, async_diloco: &diloco {<<: *modulo, exchange: {method: async_diloco}}
+  slow link and stragglers, compressed GoSGD: {<<: *modulo, simulate: *both}
+  slow link and stragglers, compressed PerSyn:
+    <<: *modulo
+    simulate: *both
+    exchange: {method: persyn, compress: int2, tau: 2, overlap_steps: 2}
+    train: {steps: 352}  # as long as 512 steps without waiting
+  slow link and stragglers, async_diloco: {<<: *diloco, simulate: *both}
+
   controls, one worker:
     exchange: &none {method: none}
     train: {steps: 2048}  # 512 steps end far below the target
