@@ -9,8 +9,8 @@ from typing import Literal, NamedTuple
 
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
-VERY_SLOW_LINK = 0.1
-"""Model copies per step. It lies between the links of the CIFAR-10 (0.125) and language-model (0.03) studies."""
+VERY_SLOW_LINK = 0.2
+"""Model copies per step. An estimate, above the links of the CIFAR-10 (0.125) and language-model (0.03) studies."""
 MOST_DILOCO_WORKERS = 16
 """An estimate. Compressed DiLoCo and `async_diloco` connect all pairs of workers, and were studied with eight."""
 _MAX_PERIOD = 16
@@ -52,7 +52,7 @@ class Recommendation(NamedTuple):
     stragglers: Stragglers | None = None  # the workers for which this row comes first; None for any
     n: Callable[[Cluster], int] | None = None  # the value of N in the texts
     n_formula: str = ""
-    optimizer: str | None = None  # the optimizer with which this row comes first; None for any
+    optimizers: tuple[str, ...] = ()  # those with which this row comes first; empty for any
 
     def filled_in(self, cluster: Cluster) -> Recommendation:
         if self.n is None:
@@ -81,7 +81,7 @@ RULES = [
         f"a fast network (one host, or at least {FAST_LINK} copies per step) and equally fast workers",
         "DDP: `exchange: {method: fully_sync}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[No method is faster]({_STUDY}#fast-network)",
+        f"[Ties for first]({_STUDY}#fast-network)",
         stragglers="none",
     ),
     Recommendation(
@@ -99,11 +99,12 @@ RULES = [
         stragglers="random",
     ),
     Recommendation(
-        f"a very slow network (under {VERY_SLOW_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers and AdamW",
+        f"a very slow network (under {VERY_SLOW_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and"
+        " AdamW or SGD",
         "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
         _suits_diloco,
-        f"[First with AdamW]({_LANGUAGE_MODEL}#adamw)",
-        optimizer="adamw",
+        f"First with [AdamW]({_LANGUAGE_MODEL}#adamw) and [SGD]({_STUDY}#slow-link)",
+        optimizers=("adamw", "sgd"),
     ),
     Recommendation(
         f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers without FSDP",
@@ -119,7 +120,7 @@ RULES = [
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
         "`exchange: {method: gosgd, rho: auto, compress: modulo}`",
         lambda cluster: cluster.has_slow_link,
-        f"[Language model]({_LANGUAGE_MODEL}#random-stragglers), [CIFAR-10]({_STUDY}#slow-link)",
+        f"[First with Muon and stragglers]({_LANGUAGE_MODEL}#random-stragglers)",
     ),
     Recommendation(
         "a slow network and N identical GPUs per host",

@@ -225,11 +225,12 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
         (0.01, "--workers 2 --hosts 1", ["fully_sync", "balanced_sync", "gosgd"]),
         (1.4, "--workers 2", ["modulo"]),
         (1.25, "--workers 4 --hosts 2", ["modulo", "train.replicate"]),
-        (0.03, "--workers 8", ["sign, tau: 2,", "modulo", "async_diloco"]),
+        (0.125, "--workers 8", ["async_diloco", "sign, tau: 1,", "modulo"]),
+        (0.03, "--workers 8 optimizer.name=muon", ["sign, tau: 2,", "modulo", "async_diloco"]),
         (0.01, "--workers 16 optimizer.name=adamw", ["async_diloco", "sign", "modulo"]),
-        (0.003, "--workers 8", ["modulo", "async_diloco"]),
+        (0.003, "--workers 8", ["async_diloco", "modulo"]),
         (0.01, "--workers 17", ["modulo"]),
-        (0.01, "--workers 2 train.replicate=2", ["sign", "modulo", "train.replicate", "async_diloco"]),
+        (0.01, "--workers 2 train.replicate=2", ["async_diloco", "sign", "modulo", "train.replicate"]),
     ],
 )
 def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, capsys, roughly):
