@@ -246,7 +246,10 @@ def check_warm_start_with_negligible_learning_rate(job):
     for rank in job.ranks:
         before, after = job.weights(folder, rank), job.weights("warm/final", rank)
         floats = [name for name in before if before[name].is_floating_point()]
-        assert_close({name: after[name] for name in floats}, {name: before[name] for name in floats})
+        bounds = {}
+        if (job.row["method"], job.row["compress"]) == ("gosgd", "int8"):  # the documented rounding of one message
+            bounds = {"rtol": 0, "atol": max(before[name].abs().max().item() for name in floats) / 126}
+        assert_close({name: after[name] for name in floats}, {name: before[name] for name in floats}, **bounds)
     assert_metrics(job, summary_of("warm"), job.metrics(job.weights("warm/final", 0)))
 
 
