@@ -16,6 +16,7 @@ from torch import nn
 from torch.distributed import HashStore
 
 import gosgd
+from gosgd.gossip.communication.membership.member import FinalModel
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -186,15 +187,20 @@ def test_a_worker_that_gives_up_just_before_the_commit_holds_no_second_final_mod
     torch.testing.assert_close(root.flat.vector, expected)
 
 
+def request_final_model(workers):
+    sharings = {worker: FinalModelSharing(worker.transport, worker.flat.vector, lambda: False) for worker in workers}
+    for sharing in sharings.values():
+        sharing.request()
+    until(lambda: all(peer.status.final_model for worker in workers for peer in worker.transport.remotes()))
+    return sharings
+
+
 @pytest.mark.parametrize("victim", [None, 1])
 def test_the_hosts_of_an_elastic_job_relay_the_final_model(build, monkeypatch, victim):
     workers = build(((0,), (1,), (2,), (3,)))
     start(workers)
     expected = randomize(workers)[0]
-    sharings = {worker: FinalModelSharing(worker.transport, worker.flat.vector, lambda: False) for worker in workers}
-    for sharing in sharings.values():
-        sharing.request()
-    until(lambda: all(peer.status.final_model for worker in workers for peer in worker.transport.remotes()))
+    sharings = request_final_model(workers)
     fetch, pieces = multi_host.MultiHost.fetch, Counter()
 
     def counted(transport, name, tensor, source, span):
@@ -218,6 +224,31 @@ def test_the_hosts_of_an_elastic_job_relay_the_final_model(build, monkeypatch, v
     assert len(holders) == 4 - bool(victim)
     assert all(torch.equal(worker.flat.vector, expected) for worker in holders)
     assert victim or pieces == {(0, 1): 6, (1, 2): 6, (2, 3): 6}
+
+
+def test_a_finished_relay_stays_the_source_if_its_status_overtakes_its_offer(build, monkeypatch):
+    root, relay, follower = workers = build(THREE_HOSTS)
+    start(workers)
+    expected = randomize(workers)[0]
+    sharings = request_final_model(workers)
+    offer, fetch, sources = relay.transport.offer, follower.transport.fetch, set()
+
+    def offer_only_pieces(name, tensor):
+        if name.startswith("part of"):
+            offer(name, tensor)
+
+    def recorded(name, tensor, source, span):
+        sources.add(source.rank)
+        return fetch(name, tensor, source, span)
+
+    monkeypatch.setattr(relay.transport, "offer", offer_only_pieces)
+    monkeypatch.setattr(follower.transport, "fetch", recorded)
+    assert sharings[root].share(True, PATIENCE_S)
+    assert sharings[relay].share(False, PATIENCE_S)
+    until(lambda: follower.transport.status_of(relay.transport.me).final_model == FinalModel.HELD)
+    assert sharings[follower].share(False, PATIENCE_S)
+    assert torch.equal(follower.flat.vector, expected)
+    assert sources == {1}
 
 
 def test_the_last_updates_of_async_diloco_show_their_progress(build, monkeypatch):

@@ -74,8 +74,10 @@ class RelayedDownload:
         transport = self._transport
         sources = {}
         for worker_id, name in transport.remote_offers():
-            is_downloading = transport.status_of(worker_id).final_model == FinalModel.WANTED
-            is_relay = name == self._relay_name and is_downloading and worker_id < transport.me
+            status = transport.status_of(worker_id)
+            # The status of a relay that has finished may arrive before its offer of the whole model.
+            has_given_up = status.final_model != FinalModel.WANTED and status.relayed_elements < len(self.buffer)
+            is_relay = name == self._relay_name and not has_given_up and worker_id < transport.me
             if (name == self.name or is_relay) and transport.reachable(worker_id):
                 sources[worker_id] = name
         return sources
