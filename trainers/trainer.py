@@ -21,6 +21,7 @@ from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.shutdown_timeout import MIN_WAIT_S
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
@@ -46,9 +47,10 @@ from gosgd.trainers.worker_checkpoints import WorkerCheckpoints
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _log = logging.getLogger("gosgd")
-_LEAVE_TIMEOUT_S = 1.0
 _LEAVE_TIMEOUT_STEPS = 4
-"""On shutdown, a worker has this many step durations (at least `_LEAVE_TIMEOUT_S`) to hand its weights to a peer."""
+"""On shutdown, a worker has this many step durations to hand its weights to a peer on its host."""
+_LEAVE_GRACE_FRACTION = 1 / 3
+"""Between hosts, it has this part of the remaining grace period. The rest is for writing the final model and logs."""
 
 
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
@@ -97,6 +99,7 @@ class Worker:
         self.directory = directory
         self.final_checkpoint_failed = False
         self._interrupted = False
+        self._signal_time = math.inf
         self._diverged = False
         self._first_step = 0
         self._last_logged_step = 0
@@ -191,6 +194,7 @@ class Worker:
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
         self._interrupted = True
+        self._signal_time = min(self._signal_time, time.monotonic())
         for pid in self._shard.others:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -440,14 +444,21 @@ class Worker:
             metrics["checkpoints_failed"] = self._checkpoints.files.failures
         self._metrics_writer.write(step, metrics | self._simulation.worker_time_metrics())
 
+    def _timeout_after_signal_s(self) -> float:
+        now, grace_s = time.monotonic(), self.run.run.grace_s
+        step_s = (now - self._start_time) / max(1, self.exchange.steps - self._first_step)
+        timeout_s = min(grace_s / 2, max(MIN_WAIT_S, _LEAVE_TIMEOUT_STEPS * step_s))
+        if self.job.hosts is None:
+            return timeout_s
+        # Step times say nothing about the link, and another host cannot read a message after its sender has exited.
+        remaining_s = grace_s - max(0.0, now - self._signal_time)
+        return max(timeout_s, _LEAVE_GRACE_FRACTION * remaining_s)
+
     def _leave(self, job_start_time: float) -> None:
         """Take part in the final weight averaging and leave the job. The last worker to leave saves the final model."""
         exchange = self.exchange
-        timeout_s = 60.0
         (interrupted,) = self._shard.agree(self._interrupted)
-        if interrupted:
-            step_s = (time.monotonic() - self._start_time) / max(1, exchange.steps - self._first_step)
-            timeout_s = min(self.run.run.grace_s / 2, max(_LEAVE_TIMEOUT_S, _LEAVE_TIMEOUT_STEPS * step_s))
+        timeout_s = self._timeout_after_signal_s() if interrupted else 60.0
         personal_layers = self._checkpoints.personal
         if personal_layers is not None:
             personal_layers.save_final()

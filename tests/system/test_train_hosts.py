@@ -479,13 +479,17 @@ def test_workers_of_several_processes_finish_along_the_chain_and_resume(job, clu
         assert hosts.ended() == [0, 0], hosts.errors(0) + hosts.errors(1)
         logs = "".join(path.read_text() for path in job.glob("run/logs/**/*.log"))
         assert "is reachable" in logs and "not pipelined" not in logs
-        one, other = (load_file(path)["vector"] for path in job.glob(f"run/checkpoints/*/step-*{last}.safetensors"))
-        assert not one.equal(other)
-        mean = (one + other) / 2
-        final = torch.cat([tensor.flatten() for tensor in load_file(job / "run/final/model.safetensors").values()])
-        torch.testing.assert_close(final.sort().values, mean[mean != 0].sort().values)  # the layouts differ
+        assert_final_model_is_the_mean(job, f"step-*{last}.safetensors")
         summary = json.loads((job / "run/final/summary.json").read_text())
         assert (summary["steps"], summary["mass_total"], summary["mass_lost"]) == (last, 1, 0)
+
+
+def assert_final_model_is_the_mean(job, checkpoint):
+    one, other = (load_file(path)["vector"] for path in job.glob(f"run/checkpoints/*/{checkpoint}"))
+    assert not one.equal(other)
+    mean = (one + other) / 2
+    final = torch.cat([tensor.flatten() for tensor in load_file(job / "run/final/model.safetensors").values()])
+    torch.testing.assert_close(final.sort().values, mean[mean != 0].sort().values)  # the layouts differ
 
 
 def consensus_errors_on_two_hosts(job, cluster, exchange, eval_every):
@@ -579,3 +583,30 @@ def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
 def test_a_finish_without_the_chain_shows_progress(job, cluster, method, subjects):
     output, _ = train_wide_model(job, cluster, f"{{method: {method}}}", mbits=2)
     assert set(re.findall(r"transferring the (.+): .+B of 3 MB, [\d:]+ left", output)) == set(subjects)
+
+
+@needs_network
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["gosgd, rho: 0", "p2p", "async_diloco"], ids=["gosgd", "p2p", "async_diloco"])
+@pytest.mark.in_ci("gosgd")
+def test_a_preempted_job_uses_its_grace_period_for_the_final_average(job, cluster, method):
+    """A copy of the model takes 2 s, which is as long as many steps."""
+    (job / "hosts.yaml").write_text(JOB)
+    (job / "slowly.py").write_text(SLOWLY)
+    (job / "wide.py").write_text(WIDE)
+    overrides = "model={name: 'wide:model', differs: false}", "optimizer.lr=0.001", "run.eval_every=0"
+    with network(2) as net:
+        net.limit(0, 12, queue_ms=50, also_received=True)
+        hosts = cluster(2, net)
+        hosts.start_all("hosts.yaml", *overrides, f"exchange={{method: {method}}}")
+        views = until(hosts.views)
+        until(lambda: all(steps(views, rank) > 20 for rank in range(2)))
+        for process in hosts.running.values():
+            process.send_signal(signal.SIGTERM)
+        hosts.ended()
+    output = hosts.errors(0) + hosts.errors(1)
+    assert not re.search("last messages|lacks the last weights|not received its last updates", output), output
+    summary = json.loads((job / "run/final/summary.json").read_text())
+    assert (summary["workers"], summary["interrupted"]) == (2, True)
+    if method.startswith("gosgd"):
+        assert_final_model_is_the_mean(job, "step-*.safetensors")

@@ -39,6 +39,7 @@ from gosgd.gossip.methods.gosgd.push_policy import (
 from gosgd.gossip.methods.gosgd.streaming import StreamingPushes
 from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
+from gosgd.gossip.runtime.lifecycle.shutdown_timeout import ShutdownTimeout
 from gosgd.gossip.runtime.trace import message_name
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.divergence import AsyncRms
@@ -371,9 +372,10 @@ class VectorGossip(PeerExchange):
             is_last = self._contribute(timeout_s)
             shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()
             return is_last
+        timeout = ShutdownTimeout(timeout_s, self.status.finish)
         is_last_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
         self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
-        self._contribute(timeout_s, must_be_last=bool(is_last_tensor))
+        self._contribute(timeout.next_wait_s(), must_be_last=bool(is_last_tensor))
         return bool(is_last_tensor)
 
     def _contribute(self, timeout_s: float, must_be_last: bool | None = None) -> bool:

@@ -16,6 +16,7 @@ from gosgd.gossip.communication.transports.transfer_progress import show_progres
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.p2p import records
 from gosgd.gossip.methods.p2p.options import HEADER_ROOM, MESSAGE_BUFFERS
+from gosgd.gossip.runtime.lifecycle.shutdown_timeout import ShutdownTimeout
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _DRAIN_ROUNDS = 3
@@ -42,6 +43,7 @@ class Shutdown:
         self._flat = flat
         self._communicate = communicate
         self._timeout_s = timeout_s
+        self._timeout = ShutdownTimeout(timeout_s, self._status.finish)
         self._has_finished = self._status.finish == StopReason.ALL_STEPS_DONE
         self._unresponsive: set[Channel] = set()
         self._senders_by_start: defaultdict[int, set[Channel]] = defaultdict(set)
@@ -144,7 +146,7 @@ class Shutdown:
         """Communicate until no peer is awaited. After a timeout, continue without those that still are."""
         channels = self._channels
         last_traffic = None
-        deadline = time.monotonic() + self._timeout_s
+        deadline = time.monotonic() + self._timeout.next_wait_s()
         while peers := awaited():
             traffic = [(peer.fragments_received, peer.bytes_read) for peer in peers]
             if traffic != last_traffic and self._has_finished:  # after a stop signal, time is limited
