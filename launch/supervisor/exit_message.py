@@ -40,7 +40,7 @@ def report_job_end(
 
     Args:
         step: step that all workers have reached.
-        others: ranks that are still training but were started by another launcher, e.g. on another host.
+        others: ranks that may still be training and were started by another launcher, e.g. on another host.
         interrupted: the signal that ended the job, or 0.
         checkpoint_errors: messages about processes that failed to save a checkpoint after the signal.
 
@@ -51,7 +51,9 @@ def report_job_end(
     summary = directory.read_summary()
     other_workers = f"{describe_ranks(others)} of another launcher"
     if interrupted:
-        next_action = f"the job continues with {other_workers}" if others else "continue with --resume auto"
+        next_action = "continue with --resume auto"
+        if others:  # they may have received the same signal
+            next_action = f"{other_workers} may still be training, otherwise {next_action}"
         print_message(f"interrupted after step {step}; {next_action} (run directory {directory.path})")
         for reason in checkpoint_errors:
             print_message(reason)

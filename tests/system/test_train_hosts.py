@@ -606,6 +606,7 @@ def test_a_preempted_job_uses_its_grace_period_for_the_final_average(job, cluste
         hosts.ended()
     output = hosts.errors(0) + hosts.errors(1)
     assert not re.search("last messages|lacks the last weights|not received its last updates", output), output
+    assert all("continue with --resume auto" in hosts.errors(host) for host in range(2))
     summary = json.loads((job / "run/final/summary.json").read_text())
     assert (summary["workers"], summary["interrupted"]) == (2, True)
     if method.startswith("gosgd"):

@@ -67,7 +67,7 @@ def test_joined_workers_finish_run_after_initial_workers_stop(job, capfd, monkey
             founders.send_signal(signal.SIGINT)
             _, err = founders.communicate()
             assert founders.returncode == 130
-            assert "; the job continues with worker 1 of another launcher (" in err
+            assert "; worker 1 of another launcher may still be training, otherwise continue with" in err
             with pytest.raises(ValueError, match=r"which an earlier job is still using \(workers: 1\); "):
                 RunDirectory(job / "run").prepare(read_run_config("own.yaml", []), 2)
             (job / "slowly").unlink()
