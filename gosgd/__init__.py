@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from gosgd.trainers.evaluation.stored_run import Run, open_run
     from gosgd.trainers.optim.muon import MuonAdamW
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 __all__ = [
     "EASGD",
