@@ -28,14 +28,15 @@ class TimedWorker(Worker):
         directory = RunDirectory(folder)
         run = load(directory.resolved, [], RunConfig).config
         super().__init__(run, directory, Job(rank, job.founders, rank, job, supervised=True), resume=False)
-        self._start()
-        self._step()
+        steps = self.services.steps()
+        self.local.step(next(steps))
+        next(steps)
 
     def time_evaluation(self) -> dict[str, float]:
         """Return the seconds of one evaluation by each clock, from publishing the weights to writing the metrics."""
         began = {name: clock() for name, clock in _CLOCKS.items()}
-        self._evaluation.begin(self.exchange.job_step)
-        self._evaluation.poll()
+        self.services._evaluation.begin(self.exchange.job_step)
+        self.services._evaluation.poll()
         return {name: clock() - began[name] for name, clock in _CLOCKS.items()}
 
     def evaluation_share(self, steps: int) -> float:

@@ -89,10 +89,16 @@ def _time(step: Callable[[], None], steps: int) -> list[float]:
 def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: int, steps: int) -> None:
     job = Job(rank, run.run.workers, rank, place, supervised=True)
     worker = Worker(run, RunDirectory(folder / "run"), job, resume=False)
-    worker._start()
+    positions = worker.services.steps()
+    next(positions)
+
+    def built_in_step() -> None:
+        worker.local.step(worker.exchange.steps)
+        next(positions)
+
     plain = PlainLoop(build_initial_model(run, worker.data, torch.device("cpu")), job.workers)
     plain.step()  # the averager begins with an average, whereas PerSyn ends a period with one
-    loops = {"gosgd": worker._step, "plain": plain.step}
+    loops = {"gosgd": built_in_step, "plain": plain.step}
     seconds: dict[str, list[list[float]]] = {name: [] for name in loops}
     for step in loops.values():
         _time(step, _PERIOD)
@@ -101,7 +107,7 @@ def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: i
             seconds[name].append(_time(loops[name], steps))
     if rank == 0:
         (folder / "seconds.json").write_text(json.dumps(seconds))
-    worker._close_files(10.0)
+    worker.services._close_files(10.0)
     worker.exchange.close()
 
 

@@ -15,9 +15,9 @@ from gosgd.gossip.communication.membership.mailboxes import MailboxWriter
 from gosgd.gossip.communication.parameter_server.client import CentralClient
 from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 from gosgd.gossip.methods.p2p.exchange import PeerToPeer
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.worker.services import WorkerServices
 
-NOT_TRAINING = {"before_exchange", "_evaluate_and_log", "_write_metrics", "average_buffers", "save"}
+NOT_TRAINING = {"before_exchange", "_evaluate_and_log", "write", "average_buffers", "save"}
 
 
 class State(NamedTuple):
@@ -55,7 +55,8 @@ class Observer:
         self.note("start")
         spy(MailboxWriter, "announce", before=self.count_message)
         spy(CentralClient, "_move", after=self.count_request)
-        spy(worker, "_train", before=self.watch_collectives, after=self.end_training)
+        spy(worker, "_start", after=self.watch_collectives)
+        spy(worker, "_finish", before=lambda **_: self.end_training())
         if isinstance(exchange, gosgd.GoSGD | PeerToPeer):
             spy(exchange, "answer", after=self.note_late_bytes)
         spy(exchange, "count_step", after=lambda: self.note("before"))
@@ -130,6 +131,6 @@ def _kill_once(worker):
 def install():
     """Apply $OBSERVED and $KILLED_STEP to the workers, which are forks of this process."""
     if "OBSERVED" in os.environ:
-        spy(Worker, "work", before=Observer)
+        spy(WorkerServices, "running", before=Observer)
     if "KILLED_STEP" in os.environ:
-        spy(Worker, "_step", before=_kill_once)
+        spy(WorkerServices, "_begin_step", before=_kill_once)

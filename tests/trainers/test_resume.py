@@ -27,10 +27,10 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.file_format import read, to_tensor_file
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
+from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 
 CONFIG = """
 name: small

@@ -178,11 +178,11 @@ def checkpoint(size, folder, restores):
     worker = new_worker(size, folder)
     worker.local.step(0)
     if not restores:
-        return partial(worker._checkpoints.save, 0, wait=True), 0
-    worker._checkpoints.save(0, wait=True)
+        return partial(worker.services._checkpoints.save, 0, wait=True), 0
+    worker.services._checkpoints.save(0, wait=True)
     worker.local.optimizer.state.clear()
     # The pages of the file count as resident while it is mapped; it has the weights and the momentum.
-    return partial(worker._checkpoints.restore, resume=True), 2 * size + size
+    return partial(worker.services._checkpoints.restore, resume=True), 2 * size + size
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from gosgd.trainers.checkpoints.model_folder import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
+from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
 from gosgd.trainers.checkpoints.model_state import load_extra_state, save_extra_state, split_state_dict
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.atomic_files import write_atomically

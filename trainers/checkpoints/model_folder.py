@@ -5,35 +5,25 @@ from __future__ import annotations
 import contextlib
 import copy
 import importlib
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch import Tensor, nn
+from torch import nn
 
+from gosgd.trainers.checkpoints.adapters import has_adapter as has_adapter
+from gosgd.trainers.checkpoints.adapters import is_instance
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.hub.image_processor import ImageInputSpec, save_image_processor
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 from gosgd.utils.errors import UserError
 
-ADAPTER_FILE = "adapter_model.safetensors"
-
-
-def _is_instance(model: nn.Module, module_name: str, class_name: str) -> bool:
-    """Like `isinstance` for a class of an optional package, but without importing the package."""
-    return module_name in sys.modules and isinstance(model, getattr(sys.modules[module_name], class_name))
-
-
-def has_adapter(model: nn.Module) -> bool:
-    return _is_instance(model, "peft.peft_model", "PeftModel")
-
 
 def _unwrap_transformers_model(model: Any) -> Any:
     """Return the underlying transformers model, unwrapping a PEFT model, or None for any other model."""
     base_model = model.get_base_model() if has_adapter(model) else model
-    return base_model if _is_instance(base_model, "transformers.modeling_utils", "PreTrainedModel") else None
+    return base_model if is_instance(base_model, "transformers.modeling_utils", "PreTrainedModel") else None
 
 
 def is_pretrained(model: nn.Module) -> bool:
@@ -44,19 +34,6 @@ def is_pretrained(model: nn.Module) -> bool:
 
 def is_transformers_folder(folder: Path) -> bool:
     return (folder / "config.json").is_file() or (folder / "adapter_config.json").is_file()
-
-
-def adapter_state(model: nn.Module) -> dict[str, Tensor]:
-    """Return the adapter's state dict, with the keys that PEFT uses in saved files."""
-    peft: Any = importlib.import_module("peft")
-    return dict(peft.get_peft_model_state_dict(model, save_embedding_layers=False))
-
-
-def load_adapter(model: nn.Module, state: dict[str, Tensor]) -> None:
-    if state.keys() != adapter_state(model).keys():
-        raise RuntimeError("the adapter's tensors do not match")
-    peft: Any = importlib.import_module("peft")
-    peft.set_peft_model_state_dict(model, state)
 
 
 def tokenizer_warning(model: nn.Module, data: Data) -> str | None:

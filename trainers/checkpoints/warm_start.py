@@ -14,8 +14,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
 from gosgd.trainers.checkpoints.final_model import EXTRA_STATE_FILE, WEIGHTS_FILE, weights_file
-from gosgd.trainers.checkpoints.model_folder import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
 from gosgd.trainers.checkpoints.model_inputs import read_model_inputs
 from gosgd.trainers.checkpoints.model_state import load_extra_state
 from gosgd.trainers.config import RunConfig

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -14,15 +14,8 @@ from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.trainers.worker.evaluator import MetricSums as MetricSums
 from gosgd.utils.errors import UserError
-
-
-class MetricSums(NamedTuple):
-    """The loss and metrics of a task, summed over a set of samples or tokens."""
-
-    totals: dict[str, float]  # sums by metric name
-    terms: float  # number of samples or tokens that were summed
-    confusion: Sequence[Sequence[int]] = ()  # sparse confusion matrix: rows of [true class, predicted class, count]
 
 
 def evaluate(

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import io
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
@@ -20,7 +18,6 @@ from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
-from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.regularizers.layer_selection import eval_mode
@@ -44,6 +41,7 @@ from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, seed_all, set_rng_states
+from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
 
@@ -52,7 +50,7 @@ _MAX_SKIPPED_BATCHES = 1000
 """Training fails after this many consecutive batches that cannot be split evenly among a worker's processes."""
 
 
-class LocalTrainer:
+class LocalTrainer(TrainingState):
     """Runs one worker's forward pass, backward pass and optimizer step.
 
     Args:
@@ -63,6 +61,8 @@ class LocalTrainer:
         task: loss and metrics; classification by default.
         shard: this process's position in the worker's DDP or FSDP2 group, which splits every batch among its processes.
     """
+
+    divergence_advice = "lower optimizer.lr or set train.clip"
 
     def __init__(
         self,
@@ -91,6 +91,7 @@ class LocalTrainer:
         self.optimizer = optimizers.build(
             run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare_model
         )
+        self.optimizer_name = getattr(run.optimizer, "name", type(run.optimizer).__name__)
         self._unfrozen_layers = UnfrozenLayers(run.optimizer, self.optimizer, bare_model)
         self._wrapped_model = model
         self.model = maybe_compile(model, run.train.compile)
@@ -124,8 +125,18 @@ class LocalTrainer:
         """Samples per worker and optimizer step, including gradient accumulation."""
         return self.batches.batch_size * self._grad_accum_steps
 
-    def begin(self) -> None:
-        """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
+    @property
+    def current_lr(self) -> Any:
+        return self.optimizer.param_groups[0]["lr"]
+
+    def seek(self, global_step: int) -> None:
+        self.batches.join(global_step * self.run.train.grad_accum_steps)
+
+    def load_data_position(self, state: dict[str, Any]) -> None:
+        self.batches.load_state_dict(state["batches"])
+
+    def close(self) -> None:
+        self.batches.close()
 
     def end(self) -> None:
         """Hook called after the worker's last step."""
@@ -297,25 +308,7 @@ class LocalTrainer:
             self._metric_sums.update(zip(names, totals, strict=False))
             self._penalty_sums.copy_(sums[1 + len(names) :])
 
-    def gather_process_states(self) -> list[dict[str, Any]]:
-        """Gather the regularizer and RNG states of this worker's other processes. This is a collective call."""
-        if self._shard.count == 1:
-            return []
-        group = self._shard.group or dist.group.WORLD
-        assert group is not None
-        buffer = io.BytesIO()
-        torch.save(self._process_state(), buffer)
-        states = [broadcast_plain(buffer.getvalue(), group, source) for source in range(1, self._shard.count)]
-        return [torch.load(io.BytesIO(state), map_location="cpu", weights_only=True) for state in states]
-
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore the result of `state_dict`.
-
-        Args:
-            optimizer: whether the checkpoint has the same kind of optimizer; otherwise its state is not restored.
-            own: whether this worker wrote the checkpoint; otherwise the random generators are not restored, because
-                two workers would then draw the same numbers.
-        """
         self._unfrozen_layers.match(state["optimizer"])
         initial_options = self._unfrozen_layers.group_options
         if not optimizer or not optimizers.restore(

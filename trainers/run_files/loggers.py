@@ -15,14 +15,14 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import yaml
 
 from gosgd.configs.loader import flatten
 from gosgd.configs.user_components import check_call, import_callable
-from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_options import RunOptions
 from gosgd.utils.atomic_files import append, open_to_append, to_json
 from gosgd.utils.errors import UserError
 
@@ -41,6 +41,15 @@ class MetricsRecord(NamedTuple):
 
 Logger = Callable[[Iterator[MetricsRecord]], None]
 """A function that consumes a stream of metrics records in a background thread."""
+
+
+class LoggedConfig(Protocol):
+    """A job's configuration, as far as loggers need it: their options, and the hyperparameters to record."""
+
+    @property
+    def run(self) -> RunOptions: ...
+
+    def model_dump(self, *, mode: str) -> dict[str, Any]: ...
 
 
 class Metrics:
@@ -144,7 +153,7 @@ def check_logger_names(names: list[str]) -> None:
             raise UserError(f"logger {name!r} needs a package: pip install {name}")
 
 
-def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Logger]:
+def build(run: LoggedConfig, directory: RunDirectory, series: str) -> dict[str, Logger]:
     """Build the run's loggers by name. `series` is "worker-<rank>", or "consensus" for the averaged model's metrics."""
     names = ["tensorboard"] * run.run.tensorboard + run.run.loggers
     built_in = _LOGGERS
@@ -153,7 +162,7 @@ def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Log
     return {name: partial(built_in.get(name) or partial(_run_custom_logger, name), directory, series) for name in names}
 
 
-def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, enabled: bool) -> Metrics:
+def open_metrics(path: Path, run: LoggedConfig, directory: RunDirectory, series: str, enabled: bool) -> Metrics:
     """Open a metrics writer. Only one process per worker logs; the others pass `enabled=False`."""
     return Metrics(path, build(run, directory, series)) if enabled else Metrics(Path(os.devnull))
 

@@ -11,10 +11,10 @@ import gosgd
 from gosgd.launch.supervisor.progress import format_summary
 from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.shards import ShardContents
-from gosgd.trainers.evaluation.local_results import average_local_metrics
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import empty_summary
 from gosgd.trainers.run_files.shard_records import write_shards
+from gosgd.trainers.worker.local_results import average_local_metrics
 
 GOSSIP = "exchange={method: gosgd, rho: 0.2}"
 

@@ -21,28 +21,19 @@ from gosgd.gossip.methods.easgd import EASGDSync
 from gosgd.gossip.methods.server_based import ServerBased
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.weight_sample import sample_stride
-from gosgd.trainers.checkpoints.model_export import ModelExporter
-from gosgd.trainers.checkpoints.model_folder import is_pretrained
-from gosgd.trainers.checkpoints.tensor_file import ShardWriters
-from gosgd.trainers.config import RunConfig, evaluates_local_models
-from gosgd.trainers.data.base import Data, split_options
-from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets
-from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, write_confusion_matrix
-from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics, metric_sums
-from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.evaluation.local_results import LocalModelResults
-from gosgd.trainers.evaluation.monitor import BestModelMonitor
-from gosgd.trainers.evaluation.sent_bytes import SentBytesCounter
-from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
-from gosgd.trainers.evaluation.step_counts import steps_per_rank
-from gosgd.trainers.local_step.train_step import LocalTrainer
-from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
-from gosgd.trainers.simulation import SimulatedTimeRecorder
-from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.rng_state import snapshot_rng
+from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
+from gosgd.trainers.worker.local_results import LocalModelResults
+from gosgd.trainers.worker.monitor import BestModelMonitor
+from gosgd.trainers.worker.options import WorkerOptions
+from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
+from gosgd.trainers.worker.step_counts import steps_per_rank
+from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
 _MASS_AUDIT_TIMEOUT_S = 0.1
@@ -58,7 +49,6 @@ class ConsensusEvaluation:
 
     Args:
         stop_policy: polled before every batch for a shutdown request.
-        writers: coordinates this worker's FSDP2 processes, which evaluate and save the model together.
 
     Attributes:
         monitor: tracks the best model and early stopping; None without `train.monitor`.
@@ -66,48 +56,40 @@ class ConsensusEvaluation:
 
     def __init__(
         self,
-        run: RunConfig,
+        options: WorkerOptions,
         directory: RunDirectory,
         exchange: Exchange,
-        local: LocalTrainer,
-        data: Data,
-        held_out_sets: HeldOutSets,
+        local: TrainingState,
+        evaluator: Evaluator,
         stop_policy: StopPolicy,
-        writers: ShardWriters,
         sent_bytes: SentBytesCounter | None = None,
     ) -> None:
-        self._run = run
+        self._options = options
         self._directory = directory
         self._exchange = exchange
         self._trainer = local
-        self._data = data
-        self._held_out_sets = held_out_sets
+        self._evaluator = evaluator
+        self._shard = exchange.job.shard or Shard()
         self._stopping = stop_policy
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self._consensus_sent_bytes: float | None = None
         self._consensus_step, self._consensus_time = 0, 0.0  # global step and Unix time of the evaluated weights
         self._final_samples: FinalSamples | None = None
         self._missing_workers = 0  # in the evaluated weights
-        self._sample_is_partial = writers.shard.any(exchange.job.hosts is not None and sample_stride(exchange.flat) > 1)
-        self._precision = Precision(run.train.precision, exchange.flat.vector.device)
-        self._shard = writers.shard
-        self._exporter = ModelExporter(run, local.bare_model, data, writers)
-        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare_model, data, held_out_sets, self._shard)
-        monitor_options = run.train.monitor
+        self._sample_is_partial = self._shard.any(exchange.job.hosts is not None and sample_stride(exchange.flat) > 1)
         self.monitor = (
             None
-            if monitor_options is None
-            else BestModelMonitor(monitor_options, directory, exchange, self._exporter, held_out_sets)
+            if options.monitor is None
+            else BestModelMonitor(options.monitor, directory, exchange, evaluator.criterion(), evaluator.export)
         )
         self._final_model_time: float | None = None
         self._final_metric_sums: list[MetricSums] | None = None
         self._final_subset_sums: list[MetricSums] | None = None
-        self._local_results = LocalModelResults(directory, exchange) if evaluates_local_models(run) else None
+        self._local_results = LocalModelResults(directory, exchange) if evaluator.evaluates_local_models else None
         self._has_final_local_record = False
         writes_metrics = self._shard.index == 0
-        self._metrics_writer = loggers.open_metrics(directory.metrics, run, directory, "consensus", writes_metrics)
+        self._metrics_writer = options.open_metrics(directory.metrics, "consensus", writes_metrics)
         self._simulation = SimulatedTimeRecorder(exchange, directory)
-        self._has_partition = split_options(run.data).partition is not None
         self._pending_eval_step: int | None = None
         self._evaluates_at_start = False
         self._initial_weights: Tensor | None = None
@@ -121,9 +103,9 @@ class ConsensusEvaluation:
         Args:
             steps: step count restored from a checkpoint, or 0 for a new run.
         """
-        eval_at_start = self._run.run.eval_at_start
+        eval_at_start = self._options.run.eval_at_start
         if eval_at_start is None:
-            eval_at_start = is_pretrained(self._trainer.bare_model) or self._run.train.init_from is not None
+            eval_at_start = self._evaluator.is_pretrained
         worker_id = self._exchange.me
         evaluates_at_start, is_evaluator = self._shard.agree(
             eval_at_start and steps == 0 and worker_id.generation == 0, worker_id.rank == 0
@@ -164,7 +146,7 @@ class ConsensusEvaluation:
         exchange = self._exchange
         self._error_before_exchange = None
         step = exchange.steps + 1
-        eval_every = self._run.run.eval_every
+        eval_every = self._options.run.eval_every
         is_eval_step = step >= self._trainer.steps or (eval_every > 0 and step % eval_every == 0)
         if is_eval_step and (error := exchange.error_before_exchange()) is not None:
             (self._error_before_exchange,) = self._shard.sum(error)
@@ -196,11 +178,11 @@ class ConsensusEvaluation:
             return {}
         if self._shard.any(self._exchange.status.state == State.JOINING):  # a joining worker has no trained weights yet
             return {}
-        sums = self._sums(self._held_out_sets.local_batches(None if is_final else self._run.run.eval_samples))
+        sums = self._sums(self._evaluator.batches(None if is_final else self._options.run.eval_samples, local=True))
         self._exchange.flat.reshard()
         if sums is None:
             return {}
-        record = {f"test_{name}": value for name, value in mean_metrics(self._trainer.task, [sums]).items()}
+        record = {f"test_{name}": value for name, value in self._evaluator.metrics([sums]).items()}
         record |= {"eval_step": step, "eval_count": sums.terms}
         if is_final:
             record |= {"eval_final": True, "job": self._directory.job_number()}
@@ -218,7 +200,7 @@ class ConsensusEvaluation:
         self._sent_bytes.share()  # a gossip worker also sends while it evaluates
         self._sent_bytes.gather()
         self._publish(needs_mean=not isinstance(exchange, EASGDSync | ServerBased))  # these evaluate central weights
-        options = self._run.run  # checkpoints also replace the snapshots
+        options = self._options.run  # checkpoints also replace the snapshots
         exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
         if self._evaluate_sharded(step, self._consensus if is_evaluator else lambda: None):
@@ -244,7 +226,7 @@ class ConsensusEvaluation:
     def was_skipped_at(self, step: int) -> bool:
         """Return whether the previous job stopped at `step` before running the evaluation scheduled for that step."""
         exchange = self._exchange
-        eval_every = self._run.run.eval_every
+        eval_every = self._options.run.eval_every
         if not (eval_every and 0 < step < self._trainer.steps and step % eval_every == 0):
             return False
         if not exchange.kind.steps_together and exchange.job.workers > 1:  # async workers resume at different steps
@@ -262,7 +244,7 @@ class ConsensusEvaluation:
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
             return
-        if (metrics := self._compute_metrics(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
+        if (metrics := self._compute_metrics(self._evaluator.batches(self._options.run.eval_samples))) is not None:
             self.monitor.check_patience(step, metrics)
 
     def poll(self) -> None:
@@ -298,17 +280,17 @@ class ConsensusEvaluation:
         Args:
             find_consensus: returns the averaged weights on the worker that logs the result, and None on all others.
         """
-        shard = self._sharded_evaluation.assign()
-        if shard is None:
+        sharding = self._evaluator.sharding
+        if sharding is None or (shard := sharding.assign()) is None:
             return False
         consensus = find_consensus()
-        source_index = self._sharded_evaluation.find_consensus_owner(consensus is not None)
+        source_index = sharding.find_consensus_owner(consensus is not None)
         if source_index is None:
             return False
-        with self._sharded_evaluation.consensus_weights(source_index, None if consensus is None else consensus.vector):
-            sums = self._sharded_evaluation.sums(shard, self._run.run.eval_samples, self._sums)
+        with sharding.consensus_weights(source_index, None if consensus is None else consensus.vector):
+            sums = sharding.sums(shard, self._options.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
-                self._record_evaluation(step, mean_metrics(self._trainer.task, sums), consensus)
+                self._record_evaluation(step, self._evaluator.metrics(sums), consensus)
         # Synchronous training yields no `sums` only when shutting down. Return True then, so that no worker retries.
         return sums is not None or self._exchange.collective
 
@@ -384,21 +366,19 @@ class ConsensusEvaluation:
             metrics["sent_bytes_per_worker"] = self._consensus_sent_bytes
         if mass_audit:
             metrics["ledger"] = mass_audit
-        if self._has_partition and step > 0 and any(steps := steps_per_rank(self._exchange)):
+        if self._evaluator.has_partition and step > 0 and any(steps := steps_per_rank(self._exchange)):
             metrics["step_shares"] = [count / sum(steps) for count in steps]
         self._metrics_writer.write(step, metrics)
 
-    def _compute_metrics(self, batches: Iterator[Batch]) -> dict[str, float] | None:
+    def _compute_metrics(self, batches: Iterator[Any]) -> dict[str, float] | None:
         """Return the model's mean metrics on `batches`, or None if a shutdown interrupts the evaluation."""
         sums = self._sums(batches)
-        return None if sums is None else mean_metrics(self._trainer.task, [sums])
+        return None if sums is None else self._evaluator.metrics([sums])
 
-    def _sums(self, batches: Iterator[Batch]) -> MetricSums | None:
-        restore_rng = snapshot_rng(self._data.device)
+    def _sums(self, batches: Iterator[Any]) -> MetricSums | None:
+        restore_rng = snapshot_rng(self._exchange.flat.vector.device)
         try:
-            return metric_sums(
-                self._trainer.task, self._trainer.bare_model, self._interruptible_batches(batches), self._precision
-            )
+            return self._evaluator.measure(self._interruptible_batches(batches))
         except InterruptedError:
             self._is_aborted = True
             return None
@@ -408,21 +388,18 @@ class ConsensusEvaluation:
     def _must_abort_for_shutdown(self) -> bool:
         if not self._stopping.requested():
             return False
-        self._deadline = min(self._deadline, time.monotonic() + _EVAL_GRACE_FRACTION * self._run.run.grace_s)
+        self._deadline = min(self._deadline, time.monotonic() + _EVAL_GRACE_FRACTION * self._options.run.grace_s)
         return self._shard.any(time.monotonic() > self._deadline)
 
-    def _interruptible_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+    def _interruptible_batches(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
             if self._must_abort_for_shutdown():
                 raise InterruptedError
-            # In a multi-process worker, a full batch may not fit in one process's memory, so use micro-batches.
-            num_chunks = min(self._run.train.processes, len(get_targets(batch)))
-            for chunk_index in range(num_chunks):
-                yield batch_chunk(batch, chunk_index, num_chunks) if num_chunks > 1 else batch
+            yield batch
 
-    def _batches_during_training(self, local_weights: Tensor) -> Iterator[Batch]:
+    def _batches_during_training(self, local_weights: Tensor) -> Iterator[Any]:
         """Yield test batches, and serve peers between batches so that a long evaluation does not block them."""
-        for batch in self._held_out_sets.batches(self._run.run.eval_samples):
+        for batch in self._evaluator.batches(self._options.run.eval_samples):
             yield batch
             self._exchange.coordination.between_test_batches(local_weights)
 
@@ -483,16 +460,17 @@ class ConsensusEvaluation:
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
         self._final_model_time = time.time()
-        shard = self._sharded_evaluation.assign()
-        source_index = None if shard is None else self._sharded_evaluation.find_consensus_owner(holds_consensus)
-        if shard is None or source_index is None:
+        sharding = self._evaluator.sharding
+        if sharding is None or (shard := sharding.assign()) is None:
             return
-        with self._sharded_evaluation.consensus_weights(source_index, None):
-            self._final_metric_sums = self._sharded_evaluation.sums(shard, None, self._try_metric_sums)
-            if self.monitor is not None and (max_samples := self._run.run.eval_samples):
-                self._final_subset_sums = self._sharded_evaluation.sums(shard, max_samples, self._try_metric_sums)
+        if (source_index := sharding.find_consensus_owner(holds_consensus)) is None:
+            return
+        with sharding.consensus_weights(source_index, None):
+            self._final_metric_sums = sharding.sums(shard, None, self._try_metric_sums)
+            if self.monitor is not None and (max_samples := self._options.run.eval_samples):
+                self._final_subset_sums = sharding.sums(shard, max_samples, self._try_metric_sums)
 
-    def _try_metric_sums(self, batches: Iterator[Batch]) -> MetricSums | None:
+    def _try_metric_sums(self, batches: Iterator[Any]) -> MetricSums | None:
         try:
             return self._sums(batches)
         except Exception:  # defer the error: the evaluation is retried after the final model is safely saved
@@ -515,17 +493,17 @@ class ConsensusEvaluation:
         end_time = self._final_model_time or time.time()  # the final evaluation counts as training for no method
         step_samples = self._trainer.samples_per_step
         summary = build_run_summary(
-            self._run.name, self._run.exchange.method, exchange, self._directory, step_samples, start_time, end_time
+            self._options.name, self._options.method, exchange, self._directory, step_samples, start_time, end_time
         )
         local_metrics: dict[str, float] = {}
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
-        self._exporter.write(self._directory.final, {})
+        self._evaluator.export(self._directory.final, {})
         consensus = self._consensus(is_final=True)
         self._consensus_time = end_time
         mass_audit = self._audit_mass()
         sums = [] if interrupted else self._final_model_metric_sums()
-        test_metrics = mean_metrics(self._trainer.task, sums) if sums else None
+        test_metrics = self._evaluator.metrics(sums) if sums else None
         if self.monitor is not None:
             if test_metrics and (subset_metrics := self._metrics_for_monitor(test_metrics)):
                 self.monitor.save_if_best(exchange.job_step, subset_metrics)
@@ -544,17 +522,8 @@ class ConsensusEvaluation:
         if "consensus_error_estimated" in error_metrics:
             summary["consensus_error_estimated"] = True
         summary["interrupted"] = test_metrics is None
-        summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
-        if self._held_out_sets.differ_by_worker:
-            summary["pooled_sets"] = self._held_out_sets.coverage()
         if self._shard.index == 0:
-            if self._sharded_evaluation.data_differs:
-                self._directory.add_notice(
-                    f"warning: the workers have different held-out data, and only that of worker {exchange.me.rank} was"
-                    " used for the consensus model; set data.partition.name=own to pool their sets"
-                )
-            class_names = self._data.encoding().class_names_or_indices()
-            write_confusion_matrix(self._directory.final, confusion_matrix(sums, class_names, test_metrics or {}))
+            self._evaluator.add_to_summary(summary, sums)
             metrics = test_metrics or dict.fromkeys(("loss", *self._trainer.last_metrics))
             # If a custom task also defines a metric such as `local_loss`, keep it and drop the per-worker average.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
@@ -563,15 +532,15 @@ class ConsensusEvaluation:
     def _metrics_for_monitor(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
-            return mean_metrics(self._trainer.task, self._final_subset_sums)
-        max_samples = self._run.run.eval_samples
-        return self._compute_metrics(self._held_out_sets.batches(max_samples)) if max_samples else full_metrics
+            return self._evaluator.metrics(self._final_subset_sums)
+        max_samples = self._options.run.eval_samples
+        return self._compute_metrics(self._evaluator.batches(max_samples)) if max_samples else full_metrics
 
     def _final_model_metric_sums(self) -> list[MetricSums]:
         """Return the final model's metric sums, one per evaluating worker, or [] if a shutdown interrupts them."""
         if self._final_metric_sums is not None:
             return self._final_metric_sums
-        sums = self._sums(self._held_out_sets.batches())
+        sums = self._sums(self._evaluator.batches())
         return [] if sums is None else [sums]
 
     def close(self, timeout_s: float) -> None:

@@ -16,10 +16,10 @@ from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import Checkpoints, estimate_global_step, find_common_step
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
-from gosgd.trainers.config import RunConfig
-from gosgd.trainers.evaluation.sent_bytes import SentBytesCounter
-from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
+from gosgd.trainers.worker.options import WorkerOptions
+from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -43,14 +43,14 @@ class WorkerCheckpoints:
 
     def __init__(
         self,
-        run: RunConfig,
+        options: WorkerOptions,
         directory: RunDirectory,
         exchange: Exchange,
-        local: LocalTrainer,
+        local: TrainingState,
         writers: ShardWriters,
         sent_bytes: SentBytesCounter | None = None,
     ) -> None:
-        self._run = run
+        self._options = options
         self._directory = directory
         self._exchange = exchange
         self._trainer = local
@@ -60,7 +60,7 @@ class WorkerCheckpoints:
             exchange.me.rank,
             together=exchange.coordination.resume_together,
             writers=writers,
-            interval=run.run.checkpoint_every,
+            interval=options.run.checkpoint_every,
             independent=exchange.coordination.own_checkpoints_only,
         )
         self.simulated_times: list[float] = []
@@ -86,8 +86,8 @@ class WorkerCheckpoints:
             workers=exchange.job.workers,
             incarnation=exchange.me.generation,
             job=self._job_number,
-            method=self._run.exchange.method,
-            optimizer=self._optimizer_name,
+            method=self._options.method,
+            optimizer=trainer.optimizer_name,
             fingerprint=exchange.flat.fingerprint,
             dimension=full_vector.shape.numel(),
             packages=package_versions(),
@@ -145,7 +145,7 @@ class WorkerCheckpoints:
         step_scale = self._step_rescale_factor(state["local"])
         if "job_step" in state["exchange"]:
             global_step = state["exchange"]["job_step"]
-            if self._run.train.stop == "each":
+            if self._options.stop == "each":
                 # Each worker continues from its own step, which other hosts may not have known when they saved.
                 saved_step = estimate_global_step(self._directory.checkpoints, metadata.job, metadata.workers)
                 global_step = max(global_step, saved_step)
@@ -192,7 +192,7 @@ class WorkerCheckpoints:
             name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()
         }
         if not exchange.coordination.takes_state_of(metadata.worker):
-            trainer.batches.load_state_dict(trainer_state["batches"])  # a new worker continues at a peer's batch index
+            trainer.load_data_position(trainer_state)
             if "model" in state:
                 load_unfrozen_parameters(trainer.bare_model, exchange.flat, state["model"])
             if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
@@ -204,7 +204,7 @@ class WorkerCheckpoints:
             trainer.bare_model.load_state_dict(trainer_state["counters"], strict=False)
         saved_by_this_worker = metadata.worker == exchange.me.rank
         trainer.load_state_dict(
-            trainer_state, optimizer=metadata.optimizer == self._optimizer_name, own=saved_by_this_worker
+            trainer_state, optimizer=metadata.optimizer == trainer.optimizer_name, own=saved_by_this_worker
         )
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
@@ -259,7 +259,7 @@ class WorkerCheckpoints:
     def has_same_method(self, checkpoint: Checkpoint) -> bool:
         """Return whether the checkpoint was written with the same weight synchronization algorithm as this job's."""
         metadata, _ = checkpoint
-        return bool(metadata.method == self._run.exchange.method)
+        return bool(metadata.method == self._options.method)
 
     def _map_vectors(self, transform: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
         """Return `state` with `transform` applied to each flat weight vector, a 1-D tensor of length `dimension`."""
@@ -267,7 +267,3 @@ class WorkerCheckpoints:
             name: transform(value) if isinstance(value, Tensor) and value.shape == (dimension,) else value
             for name, value in state.items()
         }
-
-    @property
-    def _optimizer_name(self) -> str:
-        return getattr(self._run.optimizer, "name", type(self._run.optimizer).__name__)

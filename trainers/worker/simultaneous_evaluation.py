@@ -15,9 +15,9 @@ from torch import Tensor
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
-from gosgd.trainers.evaluation.sent_bytes import SentBytesCounter
-from gosgd.trainers.evaluation.step_counts import steps_per_rank
+from gosgd.trainers.worker.evaluation import ConsensusEvaluation
+from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.step_counts import steps_per_rank
 
 
 @contextlib.contextmanager

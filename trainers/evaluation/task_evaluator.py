@@ -1,0 +1,87 @@
+"""Scores the built-in trainer's model with its task on the held-out data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from gosgd.gossip.methods import Exchange
+from gosgd.trainers.checkpoints.best_model import SelectionCriterion
+from gosgd.trainers.checkpoints.model_export import ModelExporter
+from gosgd.trainers.checkpoints.model_folder import is_pretrained
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
+from gosgd.trainers.config import RunConfig, evaluates_local_models
+from gosgd.trainers.data.base import Data, split_options
+from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets
+from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, write_confusion_matrix
+from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics, metric_sums
+from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
+from gosgd.trainers.evaluation.monitor import job_criterion
+from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
+from gosgd.trainers.local_step.train_step import LocalTrainer
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.run_files.run_summary import RunSummary
+from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.trainers.worker.evaluator import Evaluator
+
+
+class TaskEvaluator(Evaluator):
+    def __init__(
+        self,
+        run: RunConfig,
+        directory: RunDirectory,
+        exchange: Exchange,
+        local: LocalTrainer,
+        data: Data,
+        held_out_sets: HeldOutSets,
+        writers: ShardWriters,
+    ) -> None:
+        self._run = run
+        self._directory = directory
+        self._rank = exchange.me.rank
+        self._trainer = local
+        self._data = data
+        self._held_out_sets = held_out_sets
+        self._precision = Precision(run.train.precision, exchange.flat.vector.device)
+        self._exporter = ModelExporter(run, local.bare_model, data, writers)
+        self.sharding: ShardedEvaluation = ShardedEvaluation(
+            exchange, local.bare_model, data, held_out_sets, writers.shard
+        )
+        self.is_pretrained = is_pretrained(local.bare_model) or run.train.init_from is not None
+        self.evaluates_local_models = evaluates_local_models(run)
+        self.has_partition = split_options(run.data).partition is not None
+
+    def batches(self, most: int | None = None, local: bool = False) -> Iterator[Batch]:
+        return self._held_out_sets.local_batches(most) if local else self._held_out_sets.batches(most)
+
+    def measure(self, batches: Iterator[Batch]) -> MetricSums:
+        return metric_sums(self._trainer.task, self._trainer.bare_model, self._micro_batches(batches), self._precision)
+
+    def _micro_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+        """In a multi-process worker, a full batch may not fit in one process's memory."""
+        for batch in batches:
+            num_chunks = min(self._run.train.processes, len(get_targets(batch)))
+            for chunk_index in range(num_chunks):
+                yield batch_chunk(batch, chunk_index, num_chunks) if num_chunks > 1 else batch
+
+    def metrics(self, sums: Sequence[MetricSums]) -> dict[str, float]:
+        return mean_metrics(self._trainer.task, sums)
+
+    def criterion(self) -> SelectionCriterion:
+        return job_criterion(self._run, self._data, self._directory, self._held_out_sets)
+
+    def export(self, folder: Path, metadata: Mapping[str, str]) -> None:
+        self._exporter.write(folder, metadata)
+
+    def add_to_summary(self, summary: RunSummary, sums: Sequence[MetricSums]) -> None:
+        summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
+        if self._held_out_sets.differ_by_worker:
+            summary["pooled_sets"] = self._held_out_sets.coverage()
+        if self.sharding.data_differs:
+            self._directory.add_notice(
+                f"warning: the workers have different held-out data, and only that of worker {self._rank} was"
+                " used for the consensus model; set data.partition.name=own to pool their sets"
+            )
+        class_names = self._data.encoding().class_names_or_indices()
+        matrix = confusion_matrix(sums, class_names, self.metrics(sums) if sums else {})
+        write_confusion_matrix(self._directory.final, matrix)

@@ -1,0 +1,346 @@
+"""Everything between the iterations of a training loop, from restoring a checkpoint to leaving the job."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import time
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from gosgd import gossip
+from gosgd.gossip.methods.balanced_sync.membership import StoppedError
+from gosgd.gossip.runtime.health.recovery import DivergedError
+from gosgd.gossip.runtime.lifecycle.shutdown_timeout import MIN_WAIT_S
+from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
+from gosgd.trainers.worker.evaluation import ConsensusEvaluation
+from gosgd.trainers.worker.evaluator import Evaluator
+from gosgd.trainers.worker.options import WorkerOptions
+from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
+from gosgd.trainers.worker.simultaneous_evaluation import SimultaneousEvaluation
+from gosgd.trainers.worker.training_log import TrainingLog
+from gosgd.trainers.worker.training_state import TrainingState
+from gosgd.utils.stop_signals import handle_stop_signals
+
+_log = logging.getLogger("gosgd")
+_LEAVE_TIMEOUT_STEPS = 4
+"""On shutdown, a worker has this many step durations to hand its weights to a peer on its host."""
+_LEAVE_GRACE_FRACTION = 1 / 3
+"""Between hosts, it has this part of the remaining grace period. The rest is for writing the final model and logs."""
+
+
+class WorkerServices:
+    """Exchanges, logs, evaluates, checkpoints and stops on behalf of a training loop.
+
+        with services.running():
+            for position in services.steps():
+                ...
+
+    Args:
+        resume: whether to resume from the newest checkpoint.
+    """
+
+    def __init__(
+        self,
+        options: WorkerOptions,
+        directory: RunDirectory,
+        exchange: gossip.Exchange,
+        local: TrainingState,
+        evaluator: Evaluator,
+        writers: ShardWriters,
+        resume: bool,
+    ) -> None:
+        self.options = options
+        self.directory = directory
+        self.exchange = exchange
+        self.job = exchange.job
+        self.local = local
+        self.is_complete = False
+        self.final_checkpoint_failed = False
+        self._shard = writers.shard
+        self._is_training = False
+        self._interrupted = False
+        self._signal_time = math.inf
+        self._first_step = 0
+        self._global_step = 0
+        self._previous_global_step = 0
+        self._position = 0  # step that drives the learning rate schedule and ends training
+        self._start_time = 0.0
+        self._job_start_time = 0.0
+
+        if exchange.options.trace != "off":
+            exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
+        self._simulation = SimulatedTimeRecorder(exchange, directory)
+        self._worker_hooks = exchange.coordination
+        self._stopping = self._worker_hooks.stopping(lambda: self._interrupted, options.run.grace_s)
+        self._sent_bytes = SentBytesCounter(exchange)
+        self._checkpoints = WorkerCheckpoints(options, directory, exchange, local, writers, self._sent_bytes)
+        self._evaluation = ConsensusEvaluation(
+            options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
+        )
+        self._simultaneous_evaluation: SimultaneousEvaluation | None = None
+        self._monitor = self._evaluation.monitor
+        self._training_log = TrainingLog(options, directory, exchange, local, self._sent_bytes, self._checkpoints.files)
+        (generation,) = self._shard.agree(exchange.me.generation)
+        self._should_resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
+
+    def interrupt(self, number: int, frame: FrameType | None) -> None:
+        """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
+        self._interrupted = True
+        self._signal_time = min(self._signal_time, time.monotonic())
+        for pid in self._shard.others:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Handle stop signals, and the errors that a stopping peer causes in the body of the loop."""
+        handle_stop_signals(self.interrupt)
+        try:
+            try:
+                yield
+            except RuntimeError as error:
+                if not self._is_training:
+                    raise
+                steps = self.exchange.steps
+                if isinstance(error, StoppedError):  # while waiting for peers; the last completed step is intact
+                    self._finish(is_complete=steps >= self.local.steps)
+                elif self._stopping.explains_failed_step():
+                    _log.warning("step %d was interrupted because another worker has stopped: %s", steps, error)
+                    self._finish(is_complete=False, step_failed=True)
+                else:
+                    raise
+        except DivergedError:
+            self._close_files(self.options.run.grace_s / 4)
+            raise
+        finally:
+            self._checkpoints.files.finish()
+
+    def steps(self) -> Iterator[int]:
+        """Yield positions in the learning rate schedule until the last step, early stopping or a signal. Then leave."""
+        self._start()
+        self._job_start_time = self.job.started_at()  # unaffected by worker restarts
+        self._is_training = True
+        while self._position < self.local.steps and not (self._monitor is not None and self._monitor.stops):
+            if self._stopping.stops_before(self.exchange.steps + 1):
+                self._finish(is_complete=False)
+                return
+            self._begin_step()
+            yield self._position
+            self._end_step()
+        # The last step normally evaluates this worker's model. Do it here if training stopped early or took no steps.
+        if local_metrics := self._evaluate_final_local_model():
+            self._training_log.write(self._global_step, local_metrics)
+        self._finish(is_complete=True)
+
+    def _finish(self, is_complete: bool, step_failed: bool = False) -> None:
+        self._is_training = False
+        self.is_complete = is_complete
+        if not is_complete:
+            self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
+        self._evaluation.end_training()
+        self._save_final_state(step_failed)
+        if not step_failed:
+            self.local.end()
+        if self._worker_hooks.can_leave(is_complete):
+            self._leave()
+        else:
+            self.exchange.abandon()
+        self.job.clock.close()
+        self._stopping.close()
+        self._close_files(60.0 if is_complete and not self._interrupted else self.options.run.grace_s / 4)
+
+    def _close_files(self, timeout_s: float) -> None:
+        self.local.close()
+        self._training_log.close(timeout_s)
+        self._evaluation.close(timeout_s)
+
+    def _can_save_weights(self) -> bool:
+        """Return whether the weights are safe to checkpoint. If they have diverged, first try to fetch healthy ones."""
+        return not self._shard.any(not self.exchange.check_weights())
+
+    def _start(self) -> None:
+        """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
+        exchange = self.exchange
+        restored_step = self._checkpoints.restore(self._should_resume)
+        self._evaluation.snapshot_initial_weights(restored_step)
+        exchange.start(restored_step, lambda: self._interrupted)
+        (self._first_step,) = self._shard.agree(exchange.steps)
+        exchange.continue_at(self._first_step)
+        self._sent_bytes.start()
+        self._simulation.start(self._checkpoints.simulated_times)
+        self._worker_hooks.started(resumed=self._should_resume and self._first_step > 0)
+        if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
+            device_info = self.options.describe_devices(self.job, exchange.memory_in_use)
+            num_samples = self.local.samples_per_step
+            self.directory.update_env_file(**device_info, samples_per_step=num_samples, steps=self.local.steps)
+        self._evaluation.evaluate_initial_weights()
+        self._stop_if_evaluation_aborted()
+        self._global_step = self._read_global_step()
+        # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
+        is_resumed = self._first_step > 0 and (self._should_resume or not self._worker_hooks.rejoins)
+        if is_resumed:
+            self._evaluation.resume(self._global_step, self._checkpoints.consensus_error)
+        # Check whether the run stopped before evaluating this step. Check before `_monitor.start`, which is a barrier:
+        # after it, a faster peer could log that evaluation, and the workers would disagree on whether to run it.
+        lacks_evaluation = is_resumed and self._evaluation.was_skipped_at(self._global_step)
+        if self._monitor is not None:
+            self._monitor.start(self._global_step)
+        self.local.seek(self._global_step)
+        self.local.begin()
+        self._evaluation.begin_training()
+        eval_every = self.options.run.eval_every
+        if isinstance(self.job.clock, AsynchronousClock) and 0 < eval_every < self.local.steps:
+            eval_steps = range(eval_every, self.local.steps, eval_every)
+            self._simultaneous_evaluation = SimultaneousEvaluation(
+                self.job.clock,
+                exchange,
+                self._evaluation,
+                self._sent_bytes,
+                eval_steps,
+                lambda local_metrics: self._training_log.write_during_step(self._global_step, local_metrics),
+            )
+        self._start_time = time.monotonic()
+        self._training_log.start(self._first_step)
+        if lacks_evaluation:
+            self._evaluation.check_early_stopping_locally(self._global_step)
+            self._evaluate_and_log(should_evaluate=True)
+
+    def _stop_if_evaluation_aborted(self) -> None:
+        """Stop at this step if a shutdown aborted any worker's evaluation, so that resuming repeats the evaluation."""
+        if self._evaluation.is_aborted_on_any_worker():
+            self._interrupted = True
+
+    def _evaluate_final_local_model(self) -> dict[str, Any]:
+        return self._evaluation.evaluate_local_model(min(self._position, self.local.steps), is_final=True)
+
+    def _save_final_state(self, step_failed: bool) -> None:
+        """Write the metrics and the checkpoint of the last step. The weights after a failed step are not saved."""
+        steps = self.exchange.steps
+        checkpoint_files = self._checkpoints.files
+        self.local.profile.end()
+        self._simulation.write_timeline()
+        if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
+            self._training_log.write(self._global_step, {})
+        checkpoint_files.finish()
+        (needs_checkpoint,) = self._shard.agree(steps not in (self._first_step, checkpoint_files.saved))
+        if needs_checkpoint and not step_failed and self._can_save_weights():
+            self._checkpoints.save(self._previous_global_step, wait=True)
+            self.final_checkpoint_failed = checkpoint_files.saved != steps
+
+    def _read_global_step(self) -> int:
+        """Return the global step (the workers' mean step count), which schedules evaluations and checkpoints.
+
+        Also update `_position`, which drives the learning rate and ends training. It is this worker's own step count
+        with `train.stop=each`, and the global step otherwise.
+        """
+        (global_step,) = self._shard.agree(self.exchange.job_step)
+        self._position = self.exchange.steps if self.options.stop == "each" else global_step
+        return global_step
+
+    def _begin_step(self) -> None:
+        if self._simultaneous_evaluation is not None:
+            self._simultaneous_evaluation.before_step()
+        self.job.clock.begin_step(self.exchange.steps)
+
+    def _end_step(self) -> None:
+        """Exchange weights. Then log, evaluate and checkpoint if they are due."""
+        exchange = self.exchange
+        run_options = self.options.run
+        self.local.averaged_steps += 1
+        self.job.clock.wait_for_turn()
+        self._checkpoints.consensus_error = self._evaluation.before_exchange()
+        exchange_start = time.perf_counter()
+        with self.local.profile.range("exchange"):
+            exchange.step()
+        self._training_log.record_exchange(time.perf_counter() - exchange_start)
+        self._sent_bytes.share()
+        self._previous_global_step = self._global_step
+        self._global_step = self._read_global_step()
+
+        def is_due(interval: int) -> bool:
+            return interval > 0 and self._global_step // interval > self._previous_global_step // interval
+
+        should_evaluate = is_due(run_options.eval_every) and self._global_step < self.local.steps
+        if should_evaluate and self._worker_hooks.steps_together:  # ignore eval steps skipped by a rejoin
+            should_evaluate = self._global_step % run_options.eval_every == 0
+        if self._simultaneous_evaluation is not None:
+            should_evaluate = False
+            if local_metrics := self._simultaneous_evaluation.after_step(self._global_step):
+                self._training_log.write(self._global_step, local_metrics)
+        self._evaluate_and_log(should_evaluate)
+        if is_due(run_options.checkpoint_every) and self._can_save_weights():
+            self._worker_hooks.checkpoint_is_due(self._global_step)
+            self._checkpoints.save(self._previous_global_step)
+
+    def _evaluate_and_log(self, should_evaluate: bool) -> None:
+        run_options = self.options.run
+        eval_step = self._global_step - self._global_step % (run_options.eval_every or 1)
+        local_metrics = {}
+        if self._position >= self.local.steps:
+            local_metrics = self._evaluate_final_local_model()
+        elif should_evaluate:
+            local_metrics = self._evaluation.evaluate_local_model(eval_step, is_final=False)
+        if local_metrics or self.exchange.steps % run_options.log_every == 0:
+            self._training_log.write(self._global_step, local_metrics)
+        if should_evaluate:  # never true at the last step: the final model is evaluated separately
+            self._evaluation.begin(eval_step)
+            self._stop_if_evaluation_aborted()
+        self._evaluation.poll()
+        if self._monitor is not None:
+            self._monitor.update(all_workers=should_evaluate)
+
+    def _timeout_after_signal_s(self) -> float:
+        now, grace_s = time.monotonic(), self.options.run.grace_s
+        step_s = (now - self._start_time) / max(1, self.exchange.steps - self._first_step)
+        timeout_s = min(grace_s / 2, max(MIN_WAIT_S, _LEAVE_TIMEOUT_STEPS * step_s))
+        if self.job.hosts is None:
+            return timeout_s
+        # Step times say nothing about the link, and another host cannot read a message after its sender has exited.
+        remaining_s = grace_s - max(0.0, now - self._signal_time)
+        return max(timeout_s, _LEAVE_GRACE_FRACTION * remaining_s)
+
+    def _leave(self) -> None:
+        """Take part in the final weight averaging and leave the job. The last worker to leave saves the final model."""
+        exchange = self.exchange
+        (interrupted,) = self._shard.agree(self._interrupted)
+        timeout_s = self._timeout_after_signal_s() if interrupted else 60.0
+        personal_layers = self._checkpoints.personal
+        if personal_layers is not None:
+            personal_layers.save_final()
+        self._sent_bytes.share()
+        self._evaluation.publish_last_weights()
+        all_finished = self._position >= self.local.steps or (
+            self._monitor is not None and self._monitor.stops_together
+        )
+        self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
+        if not interrupted:
+            self._evaluation.request_final_snapshots(lambda: self._interrupted)
+        is_last_worker = exchange.evaluate_and_leave(
+            self._evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted
+        )
+        if is_last_worker:
+            if personal_layers is not None:
+                personal_layers.load_from_worker_0()
+            try:
+                self._evaluation.finish(self._job_start_time, bool(interrupted))
+            except OSError as error:  # a full disk, or held-out data that cannot be read
+                _log.error(
+                    "the folder final/ is incomplete; the checkpoint of step %d is saved: %s",
+                    self._checkpoints.files.saved,
+                    error,
+                )
+            except Exception:  # an error in the user's task or test data, or out of memory
+                self._worker_hooks.final_model_failed()
+                raise
+        else:
+            self._evaluation.serve_final_snapshot()
+        self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
+        exchange.release(is_last_worker)

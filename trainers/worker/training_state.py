@@ -1,0 +1,89 @@
+"""What a training loop supplies so that the worker can log, checkpoint and resume it."""
+
+from __future__ import annotations
+
+import io
+from abc import ABC, abstractmethod
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.torch_settings.profiling import StepProfiler
+
+
+class TrainingState(ABC):
+    """The model, optimizers, data position and running metrics of one process."""
+
+    bare_model: nn.Module  # without DDP
+    optimizer_name: str
+    steps: int  # training duration
+    epoch_steps: float | None = None  # set if that duration was given in epochs
+    averaged_steps = 0  # since the last call of `figures`; the worker counts them
+    last_metrics: dict[str, float]
+    profile: StepProfiler
+    divergence_advice: str
+    _shard: Shard
+
+    @property
+    @abstractmethod
+    def samples_per_step(self) -> float: ...
+
+    @property
+    @abstractmethod
+    def current_lr(self) -> Any: ...
+
+    @abstractmethod
+    def figures(self) -> dict[str, Any]:
+        """Return the mean metrics and the count of `samples` since the last call."""
+
+    @abstractmethod
+    def seek(self, global_step: int) -> None:
+        """Let a worker that joins late skip the beginning of a data stream."""
+
+    def begin(self) -> None:  # noqa: B027
+        """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """Hook called after the worker's last step, unless that has failed."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Shut down the data loaders."""
+
+    @abstractmethod
+    def state_dict(self) -> dict[str, Any]:
+        """Return everything but the model. It includes `_process_state`, and the key "optimizer"."""
+
+    @abstractmethod
+    def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
+        """Restore the result of `state_dict`.
+
+        Args:
+            optimizer: whether the checkpoint has the same kind of optimizer; otherwise its state is not restored.
+            own: whether this worker wrote the checkpoint; otherwise the random generators are not restored, because
+                two workers would then draw the same numbers.
+        """
+
+    @abstractmethod
+    def load_data_position(self, state: dict[str, Any]) -> None:
+        """Let a new worker continue at the batch index in a peer's `state_dict`."""
+
+    @abstractmethod
+    def _process_state(self) -> dict[str, Any]:
+        """Return the state that differs between a worker's processes."""
+
+    def gather_process_states(self) -> list[dict[str, Any]]:
+        """Gather the regularizer and RNG states of this worker's other processes. This is a collective call."""
+        if self._shard.count == 1:
+            return []
+        group = self._shard.group or dist.group.WORLD
+        assert group is not None
+        buffer = io.BytesIO()
+        torch.save(self._process_state(), buffer)
+        states = [broadcast_plain(buffer.getvalue(), group, source) for source in range(1, self._shard.count)]
+        return [torch.load(io.BytesIO(state), map_location="cpu", weights_only=True) for state in states]
