@@ -1,7 +1,8 @@
 """Records the public interface of a released commit in interface_COMMIT.json, which test_interface.py then holds.
 
 It also lists the classes and functions of every public module in modules_COMMIT.json, for test_moved_names.py. A module
-is public if an earlier release has recorded it, or if docs/reference/python.md lists it.
+is public if an earlier release has recorded it, or if docs/reference/python.md lists it. From 0.11.0 on, the
+same holds for each name in such a module.
 
 python tests/releases/record_interface.py COMMIT
 """
@@ -18,6 +19,7 @@ from pathlib import Path
 from interface_description import describe, resolve
 from make_runs import extract
 
+import gosgd
 from gosgd._compat import current_module
 
 HERE = Path(__file__).resolve().parent
@@ -36,7 +38,7 @@ def record(commit):
 def write(commit):
     """Describe the release in the working directory."""
     tree = Path.cwd()
-    assert Path(sys.modules["gosgd"].__file__).is_relative_to(tree)
+    assert Path(gosgd.__file__).is_relative_to(tree)
     manual = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/**/*.md"))])
     examples = "\n".join(path.read_text() for path in sorted(tree.glob("examples/*.py")))
     code = "\n".join([examples, *re.findall(r"```(?:python|diff)\n(.*?)```", manual, re.DOTALL)])
@@ -46,7 +48,10 @@ def write(commit):
     modules = [module for module in exporting_modules(tree) if module_of(module, defined) not in internal]
     mentioned = [path for path in import_paths(manual + examples) if module_of(path, defined) not in internal]
     exported = [f"{module}.{name}" for module in modules for name in resolve(module).__all__]
-    description = describe(modules, sorted({*exported, *mentioned}))
+    is_public_name = public_name_filter(tree, gosgd.__version__)
+    description = describe(modules, sorted(filter(is_public_name, {*exported, *mentioned})))
+    for module, entry in description["exports"].items():
+        entry["names"] = [name for name in entry["names"] if is_public_name(f"{module}.{name}")]
 
     python = public_entries(description["python"], code)
     public_classes = {path.rpartition(".")[2] for path, entry in python.items() if entry["kind"] == "class"}
@@ -55,7 +60,11 @@ def write(commit):
             entry["bases"] = [base for base in entry["bases"] if base in {*public_classes, "Module", "ValueError"}]
     description["python"] = python
     (HERE / f"interface_{commit}.json").write_text(one_entry_a_line(description))
-    public = {module: names for module, names in defined.items() if module not in internal}
+    public = {
+        module: " ".join(name for name in names.split() if is_public_name(f"gosgd.{module}.{name}"))
+        for module, names in defined.items()
+        if module not in internal
+    }
     (HERE / f"modules_{commit}.json").write_text(json.dumps(public, indent=0, sort_keys=True) + "\n")
 
 
@@ -66,6 +75,24 @@ def public_modules(tree, modules):
     reference = (tree / "docs/reference/python.md").read_text()
     linked = {path.replace("/", ".") for path in re.findall(r"\(\.\./\.\./([\w/]+)\.py\)", reference)}
     return {module_of(path, modules) for path in released | linked | import_paths(reference)} - {""}
+
+
+def public_name_filter(tree, version):
+    """Return a function that tells whether a dotted name in a public module is public in this version."""
+    if tuple(map(int, version.split(".")[:2])) < (0, 11):
+        return lambda path: True
+    released = set()
+    for record in tree.glob("tests/releases/interface_*.json"):
+        released.update(json.loads(record.read_text())["python"])
+    for record in tree.glob("tests/releases/modules_*.json"):
+        for module, names in json.loads(record.read_text()).items():
+            released.update(f"gosgd.{module}.{name}" for name in names.split())
+    reference = (tree / "docs/reference/python.md").read_text()
+    listed = import_paths(reference)
+    for name, file in re.findall(r"(\w+)`\]\(\.\./\.\./(?:gosgd/)?([\w/]+?)(?:/__init__)?\.py\)", reference):
+        listed.add(f"gosgd.{file.replace('/', '.')}.{name}")
+    public = listed | released | set(map(current_module, released))
+    return lambda path: path in public
 
 
 def module_of(path, modules):

@@ -9,6 +9,7 @@ import pytest
 from interface_comparison import COMPARISONS, breaking_changes
 from interface_description import describe, describe_command, describe_object, describe_yaml
 from pydantic import Field, create_model
+from record_interface import public_name_filter
 
 import gosgd
 
@@ -40,6 +41,21 @@ def test_the_guard_notices_a_removal_and_a_changed_default_in_the_package(monkey
     changes = changes_since(HERE / "interface_3d812c8.json")
     assert "gosgd.consensus_of: removed" in changes
     assert "gosgd.attach: the default of seed changed from 0 to 1" in changes
+
+
+def test_a_new_name_in_a_public_module_is_recorded_only_if_the_reference_lists_it(tmp_path):
+    files = {
+        "tests/releases/modules_old.json": json.dumps({"gossip.job": "Job"}),
+        "tests/releases/interface_old.json": json.dumps({"python": {"gosgd.METHODS": {}}}),
+        "docs/reference/python.md": "[`gosgd.Listed`](../../gossip/runtime/job.py) is in `gosgd.gossip.runtime.job`.",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    public = ["gosgd.METHODS", "gosgd.Listed", "gosgd.gossip.runtime.job.Job", "gosgd.gossip.runtime.job.Listed"]
+    names = [*public, "gosgd.gossip.runtime.job.helper", "gosgd.Unlisted"]
+    assert list(filter(public_name_filter(tmp_path, "0.11.0"), names)) == public
+    assert list(filter(public_name_filter(tmp_path, "0.10.0"), names)) == names
 
 
 def assert_change(section, old, new, expected):
