@@ -36,6 +36,9 @@ STREAMED = "{method: matrix, schedule: ring, tau: 4, overlap_steps: 3, blocks: 4
 IN_FLIGHT = "{method: persyn, tau: 4, overlap_steps: 3, blocks: 4}"
 INT8 = "{method: gosgd, rho: 1, blocks: 4, wire_dtype: int8}"
 DILOCO = "{method: matrix, schedule: complete, tau: 3, rule: {name: 'gosgd:DiLoCo', bits: 4}}"
+MODULO = "{method: gosgd, rho: 1, blocks: 4, compress: modulo}"
+OVERLAPPED = "tau: 4, overlap_steps: 3, blocks: 4"
+AVERAGING = "outer_lr: 1, outer_momentum: 0"
 EQUAL_STEPS = "simulate={step_time: 1}"
 TWO_CARDS = "{step_time: 1, bandwidth: 1kB/s, links_per_node: 2}"
 PERSONAL = ["data.partition={name: classes, per_worker: 5}", "exchange.local=['head.*']"]
@@ -68,6 +71,14 @@ RUNS = {
     "streamed_persyn": ["digits", *DIGITS, f"exchange={IN_FLIGHT}"],
     "int8": ["digits", *DIGITS, f"exchange={INT8}", "simulate={step_time: 1, latency: 2s}"],
     "diloco_4_bits": ["digits", *DIGITS, f"exchange={DILOCO}"],
+    "modulo": ["digits", *DIGITS, f"exchange={MODULO}", "simulate={step_time: 1, latency: 2s}"],
+    "modulo_matrix": [
+        "digits",
+        *DIGITS,
+        f"exchange={{method: matrix, schedule: ring, {OVERLAPPED}, compress: modulo}}",
+    ],
+    "diloco_int2": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: int2}}"],
+    "diloco_sign": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: sign, {AVERAGING}}}"],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
     "personal_events": ["digits", *DIGITS, "exchange={method: gosgd, rho: 1, trace: events}", *PERSONAL, EQUAL_STEPS],

@@ -23,7 +23,8 @@ from gosgd.trainers.local_step.train_step import LocalTrainer
 pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 STEPS = 16
 WITH_RULES = ("/rule", "/choco", "/merge", "/p2p", "/diloco_4_bits")
-IN_FLIGHT = ("/overlap", "/blocks", "/streamed", "/streamed_persyn", "/int8")
+COMPRESSED = ["6aef368/modulo_matrix", "6aef368/diloco_int2", "6aef368/diloco_sign"]
+IN_FLIGHT = ("/overlap", "/blocks", "/streamed", "/streamed_persyn", "/int8", "/modulo", *COMPRESSED)
 UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_sync", *WITH_RULES, *IN_FLIGHT))]
 """These methods cannot record a trace."""
 REPLICATED = "3425efa/replicated"
@@ -137,7 +138,7 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["3425efa/overlap", *STREAMED, "61306f0/diloco_4_bits", REPLICATED])
+@pytest.mark.parametrize("name", ["3425efa/overlap", *STREAMED, *COMPRESSED, "61306f0/diloco_4_bits", REPLICATED])
 def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name):
     """These checkpoints hold overlapped exchanges in flight, or lie between two exchanges."""
     run = copy_of(name)

@@ -13,7 +13,7 @@ from gosgd.launch.report.tables import groups_csv
 from gosgd.launch.sweep.comparison import read_runs
 
 
-@pytest.fixture(params=["fe1f08b", "directory_8", "9dc2b88", "3425efa", "61306f0"])
+@pytest.fixture(params=["fe1f08b", "directory_8", "9dc2b88", "3425efa", "61306f0", "6aef368"])
 def stored_sweep(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     copy_of(f"{request.param}/sweep").rename("sweep")
