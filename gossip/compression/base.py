@@ -87,12 +87,27 @@ class Workspace:
 
 
 class InPlaceCompressor(Compressor):
-    """A compressor that writes straight into a message buffer, and merges without a decoded copy."""
+    """A compressor that writes straight into a message buffer, and merges without a decoded copy.
+
+    Attributes:
+        step_size: the fraction of a synchronous mixing step to take, if a full one would add too much noise.
+        block_scale: how much larger GoSGD's blocks may be on a slow link, if messages are small but costly.
+        widening: with `has_range`, multiplies the range of the next messages.
+        distances: with `has_range`, the RMS distance from the peers for each group of values, shape [groups, 1].
+        out_of_range: with `has_range`, which groups the last merge had to skip, shape [groups, 1].
+    """
 
     memory_passes: ClassVar[int]
     """Memory traffic of writing and merging a message, in vector sizes. It is the assumed cost in simulated time."""
     needs_own_weights: ClassVar[bool] = True
     """Whether decoding may depend on the values of the receiver's vector."""
+    has_range: ClassVar[bool] = False
+    """Whether a message can be decoded only by a receiver whose vector is close to the sender's."""
+    step_size = 1.0
+    block_scale = 1
+    widening = 1.0
+    distances: Tensor
+    out_of_range: Tensor
     _placement: Placement | None = None
 
     @abstractmethod
@@ -106,6 +121,12 @@ class InPlaceCompressor(Compressor):
     def bind(self, vector: Tensor, placement: Placement, workspace: Workspace) -> None:
         """Prepare for the vector that all later calls receive."""
         self._placement = placement
+
+    def start_synchronous(self, vector: Tensor) -> None:
+        """Prepare, after `bind`, for a method whose workers must decode the same values, and resume bitwise."""
+
+    def reset(self, vector: Tensor) -> None:
+        """Note that the vector was initialized, loaded or copied from a peer, rather than trained."""
 
     def reseed(self, seed: str) -> None:
         """Make the stochastic rounding of the next messages depend only on `seed`."""
@@ -136,6 +157,10 @@ class InPlaceCompressor(Compressor):
         decoded = like.detach().clone()
         self.merge(message, decoded, 1.0)
         return decoded
+
+    def decode_own(self, message: Tensors, vector: Tensor) -> Tensor:
+        """Return what the peers get from a message of `vector`, without taking it as a sign that they are close."""
+        return self.decode(message, vector)
 
     def _bind_on_first_use(self, vector: Tensor) -> Placement:
         if self._placement is None or (self._placement.numel, self._placement.dtype) != (len(vector), vector.dtype):

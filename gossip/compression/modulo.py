@@ -36,6 +36,8 @@ GROUP_SIZE = _ROWS * _COLUMNS
 """Number of weights that share a period. The codes of a column fill whole bytes at any bit width."""
 _RANGES = {2: 4.2, 3: 5.5, 4: 7.5}
 """The largest difference that each bit width can decode, in multiples of the expected RMS distance."""
+_TWO_BIT_STEP_SIZE = 0.6
+"""With full steps, the rounding would add nearly as much distance as the mixing removes."""
 _DISTANCE_DECAY = 0.6
 """The expected distance rises at once, and falls by at most this factor per message."""
 _NOISE_THRESHOLD = 0.7
@@ -68,24 +70,18 @@ _FUSE_ROWS = {
 
 
 class Modulo(InPlaceCompressor):
-    """Sends `bits` bits per weight, and one byte for 128 weights. The error is relative to the workers' distance.
-
-    Attributes:
-        groups: the number of groups.
-        sketch: random projections of each group at its last message.
-        shrinks: whether a merge moves less if noise dominates a message. If not, all receivers decode the same values.
-        widening: multiplies the periods of the next messages.
-        out_of_range: which groups the last merge had to skip, shape [groups, 1].
-    """
+    """Sends `bits` bits per weight, and one byte for 128 weights. The error is relative to the workers' distance."""
 
     memory_passes = 17
+    has_range = True
 
     def __init__(self, bits: int = 2) -> None:
         if type(bits) is not int or bits not in _RANGES:
             raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
         self.bits = bits
-        self.widening = 1.0
-        self.shrinks = True
+        self.step_size = _TWO_BIT_STEP_SIZE if bits == 2 else 1.0
+        self.block_scale = 8 // bits
+        self._is_synchronous = False
 
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
         groups = sum(group_counts(placement.tensor_sizes, GROUP_SIZE))
@@ -105,12 +101,15 @@ class Modulo(InPlaceCompressor):
         self.groups = sum(counts)
         self._tensor_ends = torch.tensor(counts, device=vector.device).cumsum(0)
         self.sketch = self._kernels.probe.new_zeros(self.groups, _SKETCH_SIZE)
-        self._distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
+        self.distances = vector.new_zeros(self.groups, 1, dtype=torch.float32)
         # Shorter periods would only resolve the rounding of the weights, or of the arithmetic.
         self._resolution = max(torch.finfo(vector.dtype).eps / 8, 16 * torch.finfo(self.sketch.dtype).eps)
 
+    def start_synchronous(self, vector: Tensor) -> None:
+        self._is_synchronous = True
+        self.reset(vector)
+
     def reset(self, vector: Tensor) -> None:
-        """Measure movement from these weights, which were initialized, loaded or copied from a peer."""
         self.sketch = self._sketch_of([self._read(chunk, vector) for chunk in self._chunks])
 
     def reseed(self, seed: str) -> None:
@@ -132,11 +131,11 @@ class Modulo(InPlaceCompressor):
         zeros = flat.new_zeros(len(self._tensor_ends))
         typical = (zeros.index_add(0, tensor, flat * flat) / zeros.index_add(0, tensor, flat)).nan_to_num_(0.0)
         if_idle = typical.mul_(_IDLE_MARGIN).index_select(0, tensor).view(-1, 1)
-        if not self.shrinks:  # noise then leaves the mean alone, so be generous while no distance has been observed
-            moved = torch.where(moved > _JUMP * self._distances, _JUMP_MARGIN * moved.maximum(if_idle), moved)
-        if_idle.mul_(moved <= _IDLE_MOVEMENT * self._distances)
-        self._distances.clamp_(min=moved)
-        return _norms(sketch).mul_(self._resolution).clamp_(min=self._distances).clamp_(min=if_idle)
+        if self._is_synchronous:  # noise then leaves the mean alone, so be generous until a distance has been observed
+            moved = torch.where(moved > _JUMP * self.distances, _JUMP_MARGIN * moved.maximum(if_idle), moved)
+        if_idle.mul_(moved <= _IDLE_MOVEMENT * self.distances)
+        self.distances.clamp_(min=moved)
+        return _norms(sketch).mul_(self._resolution).clamp_(min=self.distances).clamp_(min=if_idle)
 
     def encode_into(self, vector: Tensor, message: Tensors) -> None:
         seed, period_bytes, codes = message
@@ -164,36 +163,36 @@ class Modulo(InPlaceCompressor):
         noise = kernels.noise(seed)
         periods = _decode_periods(period_bytes, noise)
         units = periods / math.sqrt(GROUP_SIZE)  # the RMS distance that shifts the phases by one turn
-        expected = self._distances / units
+        expected = self.distances / units
+        shrinks = not self._is_synchronous  # moving less if noise dominates would differ between the receivers
         spreads = []
         for chunk in self._chunks:
             groups, rows = self._read(chunk, vector), chunk.groups
             words = codes[:, rows].int().bitwise_left_shift_(self._constants.byte_shifts).sum(0, dtype=torch.int32)
             spreads.append(
-                kernels.merge(
-                    groups, words, periods[rows], expected[rows], noise, self._constants, weight, self.shrinks
-                )
+                kernels.merge(groups, words, periods[rows], expected[rows], noise, self._constants, weight, shrinks)
             )
             chunk.write_back(vector, groups)
         spread = torch.cat(spreads)
         self.out_of_range = spread == _OUT_OF_RANGE_SPREAD
         observed = spread.mul_(units)
-        self._distances.lerp_(observed, 1 - _DISTANCE_DECAY).clamp_(min=observed)
+        self.distances.lerp_(observed, 1 - _DISTANCE_DECAY).clamp_(min=observed)
         if distances is not None:
             distances.record(observed.square().sum() * GROUP_SIZE)
 
     def decode_own(self, message: Tensors, vector: Tensor) -> Tensor:
-        """Return what the peers get from a message of `vector`, without taking it as a sign that they are close."""
-        distances = self._distances.clone()
+        distances = self.distances.clone()
         decoded = self.decode(message, vector)
-        self._distances = distances
+        self.distances = distances
         return decoded
 
     def state_dict(self) -> dict[str, Any]:
-        return {"distances": self._distances}
+        return {"distances": self.distances} | ({"sketch": self.sketch} if self._is_synchronous else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._distances.copy_(state["distances"])
+        self.distances.copy_(state["distances"])
+        if self._is_synchronous:
+            self.sketch = state["sketch"]
 
 
 def _norms(sketch: Tensor) -> Tensor:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,7 +12,6 @@ from gosgd.gossip.compression.base import Placement, Workspace
 from gosgd.gossip.compression.int4 import GROUP_SIZE
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.message_format import PackedTensors
-from gosgd.gossip.compression.modulo import Modulo
 from gosgd.utils.private_random import preserve_random_state
 
 _MIN_SHARD_NUMEL = 2**17
@@ -53,9 +51,7 @@ class ShardCodec:
         with preserve_random_state():
             self.compressor = compression.create()
         self.compressor.bind(vector[span], placement, workspace)
-        if isinstance(self.compressor, Modulo):
-            self.compressor.reset(vector[span])
-            self.compressor.shrinks = False
+        self.compressor.start_synchronous(vector[span])
 
     def encode(self, values: Tensor, seed: str) -> Tensor:
         """Return the bytes of a message. The seed makes stochastic rounding the same in a resumed job."""
@@ -68,16 +64,4 @@ class ShardCodec:
         return self.compressor.decode(self._layout.views(message), like)
 
     def decode_own(self, message: Tensor, values: Tensor) -> Tensor:
-        """Return what the peers get from this worker's message of `values`."""
-        if isinstance(self.compressor, Modulo):
-            return self.compressor.decode_own(self._layout.views(message), values)
-        return self.decode(message, values)
-
-    def state_dict(self) -> dict[str, Any]:
-        sketch = {"sketch": self.compressor.sketch} if isinstance(self.compressor, Modulo) else {}
-        return self.compressor.state_dict() | sketch
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.compressor.load_state_dict(state)
-        if isinstance(self.compressor, Modulo):
-            self.compressor.sketch = state["sketch"]
+        return self.compressor.decode_own(self._layout.views(message), values)

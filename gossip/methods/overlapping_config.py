@@ -6,7 +6,6 @@ import math
 from typing import Any
 
 from gosgd.gossip.compression.loading import NO_COMPRESSION, Compression
-from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.rules import ChocoTopK, DiLoCo, FedProx, GradientTracking, Scaffold, UpdateRule
 from gosgd.gossip.rules.choco import Choco
@@ -54,7 +53,7 @@ class OverlappingConfig(CollectiveConfig):
             )
         if not overrides(rule, "exchange"):
             compression.check_suits_weights("matrix")
-        elif isinstance(compression.sizer, Modulo):
+        elif compression.sizer.has_range:
             raise UserError(
                 f"{got}, which each worker decodes differently, expected a compressor for updates such as int4 or int2;"
                 " modulo is for gosgd, and for matrix without a rule"

@@ -21,7 +21,6 @@ from torch import Tensor
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.loading import Compression
-from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.compression.shards import ShardCodec, message_layout, shard_layout, shard_placement
 from gosgd.gossip.runtime.devices.transfer_pipeline import Finish, Scratch, TransferPipeline
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange
@@ -29,8 +28,6 @@ from gosgd.gossip.weights.weight_means import summation_dtype
 
 Messages = dict[int, Tensor]
 """Bytes by the rank of their sender or receiver."""
-_TWO_BIT_STEP_SIZE = 0.6
-"""With full steps, the rounding of 2-bit modulo would add nearly as much distance as the mixing removes."""
 
 
 @dataclass
@@ -59,8 +56,7 @@ class CompressedMixing(ABC):
         self._rank = context.rank
         self._codecs: list[ShardCodec] = []
         self._tensor_sizes = tensor_sizes
-        sizer = context.compression.sizer
-        self._step_size = _TWO_BIT_STEP_SIZE if isinstance(sizer, Modulo) and sizer.bits == 2 else 1.0
+        self._step_size = context.compression.sizer.step_size
         self._chunks = [
             {owner: self._new_codec(vector, span) for owner, span in enumerate(spans) if span.start < span.stop}
             for spans in shard_layout(len(vector), context.workers if self.is_all_reduce else 1)
@@ -89,16 +85,16 @@ class CompressedMixing(ABC):
 
     def _decode(self, codec: ShardCodec, message: Tensor, like: Tensor) -> Tensor:
         decoded = codec.decode(message, like).to(summation_dtype(like.dtype))
-        if isinstance(codec.compressor, Modulo):
+        if codec.compressor.has_range:
             self._context.on_range(codec.compressor.out_of_range)
         return decoded
 
     def state_dict(self) -> dict[str, Any]:
-        return {"compressors": [codec.state_dict() for codec in self._codecs]}
+        return {"compressors": [codec.compressor.state_dict() for codec in self._codecs]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for codec, saved in zip(self._codecs, state["compressors"], strict=True):
-            codec.load_state_dict(saved)
+            codec.compressor.load_state_dict(saved)
 
 
 class NeighbourMixing(CompressedMixing):
@@ -253,7 +249,6 @@ class ModuloMean(_CompressedAllReduce):
         self._errors: dict[int, Tensor] = {}
 
     def _send_shard(self, codec: ShardCodec, vector: Tensor, seed: str) -> Tensor:
-        assert isinstance(codec.compressor, Modulo)
         codec.compressor.widening = math.sqrt(2)  # the sender sees its distance to the mean, not that to the owner
         self._sent[codec] = super()._send_shard(codec, vector, f"{seed} {self._rank}")
         return self._sent[codec]
@@ -288,4 +283,4 @@ def choose_mixing(op: Mix, compression: Compression, of_weights: bool) -> type[C
         return NeighbourMixing
     if not of_weights:
         return UpdateMean
-    return ModuloMean if isinstance(compression.sizer, Modulo) else WeightMean
+    return ModuloMean if compression.sizer.has_range else WeightMean

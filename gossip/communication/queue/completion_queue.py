@@ -10,7 +10,10 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from torch import Event
+import torch
+from torch import Event, Tensor
+
+from gosgd.gossip.weights.divergence import event_recorder
 
 
 class CompletionQueue:
@@ -32,6 +35,12 @@ class CompletionQueue:
             self.waiting.append((event, callback))
             if self._blocking:
                 self.finish()
+
+    def read_later(self, scalars: list[Tensor], use: Callable[..., None]) -> None:
+        """Call `use` with the values of `scalars`, once the device has computed them."""
+        on_host = torch.stack(scalars).to("cpu", non_blocking=True)
+        record = event_recorder(scalars[0])
+        self.add(None if record is None else record(), lambda: use(*on_host.tolist()))
 
     def run_completed(self) -> None:
         """Run the callbacks whose events have completed, without blocking."""

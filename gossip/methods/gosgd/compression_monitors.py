@@ -6,8 +6,6 @@ On a GPU, each result is read once it is ready, so the host never waits for one 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Callable
 from functools import partial
 
 import torch
@@ -16,11 +14,10 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.member import RangeRequest, WorkerId
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.compression.base import RoundingCompressor
-from gosgd.gossip.compression.modulo import Modulo
+from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.compression.weight_codec import WeightCodec
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
-from gosgd.gossip.weights.divergence import event_recorder
 
 _WIDENING_FRACTION = 0.25
 """A worker asks for a wider range if more than this fraction of a message was out of range."""
@@ -29,8 +26,6 @@ _FAILURE_SCORE = 4
 because a single distant weight is detected in only about half of the messages."""
 _BLOCK_LIMIT, _GROUP_LIMIT = 3 * _FAILURE_SCORE, 30 * _FAILURE_SCORE
 """A worker asks for an exact block if half of its groups fail above the first score, or any above the second."""
-_WARNING_FRACTION, _WARNING_MESSAGES = 0.1, 16
-"""Warn if more than this fraction of the groups is out of range in two consecutive windows of this many messages."""
 _CLOSE_UPDATES = 4
 """Workers are close if their distance is below this multiple of the updates between two messages."""
 _WARNING_DISTANCE = 0.7
@@ -69,11 +64,6 @@ class CompressionMonitor:
     def stats(self) -> dict[str, float | None]:
         return {}
 
-    def _read_later(self, values: list[Tensor], use: Callable[..., None]) -> None:
-        on_host = torch.stack(values).to("cpu", non_blocking=True)
-        record = event_recorder(values[0])
-        self._reads.add(None if record is None else record(), lambda: use(*on_host.tolist()))
-
 
 class _Approach:
     """Compares the distance in a block's exact messages with the worker's updates, on a sample of the weights."""
@@ -99,8 +89,8 @@ class _Approach:
         return ~is_far
 
 
-class RangeMonitor(CompressionMonitor):
-    """Counts the groups that `modulo` could not decode, and asks the peers for a wider range, or for exact blocks.
+class RangeRequester(CompressionMonitor):
+    """Asks the peers for a wider range, or for exact blocks, if this worker cannot decode their messages.
 
     A worker that has drifted away cannot decode the very messages that would bring it back. Without these requests, it
     would only pull the others towards its own weights. Exact blocks are the last resort, because they fill a slow link.
@@ -109,18 +99,16 @@ class RangeMonitor(CompressionMonitor):
     def __init__(self, codec: WeightCodec, queue: MessageQueue) -> None:
         super().__init__(queue)
         self._parameters = codec.parameters
-        self._compressors = {block: modulo for block, modulo in codec.compressors.items() if isinstance(modulo, Modulo)}
+        self._compressors = codec.compressors
         self._status = queue.status
         self._status_of = queue.transport.status_of
         self._scores = {
-            block: self._parameters[block].new_zeros(modulo.groups, 1, dtype=torch.int8)
-            for block, modulo in self._compressors.items()
+            block: torch.zeros_like(compressor.distances, dtype=torch.int8)
+            for block, compressor in self._compressors.items()
         }
-        self._groups = self._failed_groups = self._exact_blocks = 0
-        self._window_groups = _WARNING_MESSAGES * sum(modulo.groups for modulo in self._compressors.values())
-        self._window_start = 0, 0
-        self._window_fractions = deque([0.0, 0.0], maxlen=2)
-        self._has_warned = self._has_warned_of_distance = False
+        self._monitor = RangeMonitor(len(self._compressors), partial(log.warning, "worker %d: %s", self._rank))
+        self._exact_blocks = 0
+        self._has_warned_of_distance = False
         self._approaches: dict[int, _Approach] = {}  # the blocks that stay exact until the workers are close
         self._squared_sizes: dict[int, tuple[float, float]] = {}  # by block, of the distance and of the weights
 
@@ -147,12 +135,14 @@ class RangeMonitor(CompressionMonitor):
             failed = self._compressors[block].out_of_range
             scores = self._scores[block].add_(failed, alpha=_FAILURE_SCORE + 1).sub_(1).clamp_(0, _GROUP_LIMIT + 1)
             counts = [failed.count_nonzero(), (failed & (scores > _BLOCK_LIMIT)).count_nonzero(), scores.max()]
-            self._read_later(counts, partial(self._count, block))
-            self._read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
+            self._reads.read_later(counts, partial(self._count, block))
+            self._reads.read_later(self._measure_sizes(block), partial(self._compare_sizes, block))
         elif block in self._approaches:
             self._exact_blocks += 1
             self.weights_replaced(block)  # the distance that has just been removed needs no range
-            self._read_later([self._approaches[block].is_close_after_merge(weight)], partial(self._end_approach, block))
+            self._reads.read_later(
+                [self._approaches[block].is_close_after_merge(weight)], partial(self._end_approach, block)
+            )
         elif self._status.wants_exact(block):
             self._exact_blocks += 1
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
@@ -164,7 +154,7 @@ class RangeMonitor(CompressionMonitor):
             self._status.set_range_request(block, RangeRequest.QUADRUPLE)
 
     def _count(self, block: int, failed: int, failed_again: int, highest_score: int) -> None:
-        groups = self._compressors[block].groups
+        groups = len(self._scores[block])
         request = self._status.range_request(block)
         if failed_again >= groups / 2:
             self._warn_of_distance("it repeatedly failed to decode a block, and now asks for an exact copy")
@@ -175,17 +165,11 @@ class RangeMonitor(CompressionMonitor):
         elif request:
             request = RangeRequest(request - 1)
         self._status.set_range_request(block, request)
-        self._groups += groups
-        self._failed_groups += failed
-        groups_before, failed_before = self._window_start
-        if self._groups - groups_before >= self._window_groups:
-            self._window_start = self._groups, self._failed_groups
-            self._window_fractions.append((self._failed_groups - failed_before) / (self._groups - groups_before))
-            self._warn_if_persistent()
+        self._monitor.count(groups, failed)
 
     def _measure_sizes(self, block: int) -> list[Tensor]:
         """Estimate the mean squares of the distance from the peers and of the weights, each summed over the groups."""
-        distances = self._compressors[block].state_dict()["distances"]
+        distances = self._compressors[block].distances
         sample = _sample_rows(self._parameters[block]).float()
         return [distances.square().sum(), sample.square().sum() * (len(distances) / max(1, sample.numel()))]
 
@@ -208,25 +192,9 @@ class RangeMonitor(CompressionMonitor):
                 evidence,
             )
 
-    def _warn_if_persistent(self) -> None:
-        if min(self._window_fractions) > _WARNING_FRACTION and not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "worker %d: %.0f%% of the weights in its last %d messages were out of range for modulo and were not"
-                " averaged, expected a few percent at most; use more bits, as in compress: {name: modulo, bits: 4}, or"
-                " int8",
-                self._rank,
-                50 * sum(self._window_fractions),
-                2 * _WARNING_MESSAGES,
-            )
-
     def stats(self) -> dict[str, float | None]:
         self._reads.finish()
-        return {
-            "out_of_range": self._failed_groups / self._groups if self._groups else None,
-            "out_of_range_groups": self._failed_groups,
-            "exact_blocks": self._exact_blocks,
-        }
+        return self._monitor.stats() | {"exact_blocks": self._exact_blocks}
 
 
 class RoundingMonitor(CompressionMonitor):
@@ -272,7 +240,7 @@ class RoundingMonitor(CompressionMonitor):
             blocks = zip(self._samples, self._squared_weights, strict=True)
             errors = torch.stack([self._compressor.squared_error(sample) * factor for sample, factor in blocks])
             squares = [part.square().sum() for part in (updates, earlier, updates - earlier)]
-            self._read_later([errors.sum(), *squares], self._compare)
+            self._reads.read_later([errors.sum(), *squares], self._compare)
 
     def _compare(self, error: float, update: float, first_half: float, second_half: float) -> None:
         if error > update and second_half <= _WARM_UP_GROWTH * first_half:
@@ -296,8 +264,8 @@ def _sample_rows(parameters: Tensor) -> Tensor:
 
 
 def create_monitor(codec: WeightCodec | None, queue: MessageQueue) -> CompressionMonitor:
-    if codec is not None and isinstance(codec.compression.sizer, Modulo):
-        return RangeMonitor(codec, queue)
+    if codec is not None and codec.compression.sizer.has_range:
+        return RangeRequester(codec, queue)
     if codec is not None and isinstance(codec.compression.sizer, RoundingCompressor):
         return RoundingMonitor(codec, codec.compression.sizer, queue)
     return CompressionMonitor(queue)

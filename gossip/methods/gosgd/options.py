@@ -15,7 +15,6 @@ from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.communication_matrices import Merge, PeerMixing, Schedule
 from gosgd.gossip.compression.loading import NO_COMPRESSION, Compression
-from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
 from gosgd.gossip.methods.gosgd.consensus_simulation import (
     AdaptiveGossipSimulation,
@@ -186,13 +185,10 @@ class GoSGDConfig(MethodConfig):
         dimension = len(weights) if simulated_bytes is None else int(simulated_bytes / weights.element_size())
         blocks = self.blocks_of(dimension)
         if not self.chosen_blocks() and between_hosts and self.rho == AUTO and self.can_stream:
-            blocks = max(blocks, _blocks_between_hosts(dimension) // self._block_divisor())
+            compression = self.message_compression()
+            block_scale = compression.sizer.block_scale if compression else 1
+            blocks = max(blocks, _blocks_between_hosts(dimension) // block_scale)
         return self if blocks == self.blocks_of(len(weights)) else self.model_copy(update={"blocks": blocks})
-
-    def _block_divisor(self) -> int:
-        """Return how much larger blocks may be: those of `modulo` travel faster than int8's, but cost more each."""
-        compression = self.message_compression()
-        return 8 // compression.sizer.bits if compression and isinstance(compression.sizer, Modulo) else 1
 
     @property
     def can_stream(self) -> bool:

@@ -13,7 +13,6 @@ from torch.utils._pytree import tree_map_only
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.compression.base import Compressor, Placement
 from gosgd.gossip.compression.int4 import GROUP_SIZE
-from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.schedules.compressed_mixing import (
     CompressedMixing,
     CompressionContext,
@@ -54,7 +53,7 @@ class BlockCompression:
         self._weight_sample = _sample(weights).clone()
         with preserve_random_state():
             self._compressor = self.compression.create()
-        if isinstance(self._compressor, Modulo):  # it chooses its first range from the distance to these weights
+        if self._compressor.has_range:  # it chooses its first range from the distance to these weights
             complete = Mix.uniform(context.workers)
             for algorithm in (NeighbourMixing, choose_mixing(complete, self.compression, of_weights)):
                 self._mixing(algorithm, weights)

@@ -10,6 +10,7 @@ import copy
 import sys
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,13 +18,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.compression.range_monitor import RangeMonitor
 from gosgd.gossip.rules.base import UpdateRule
 from gosgd.gossip.rules.execution.block_runner import BlockRunner
 from gosgd.gossip.rules.execution.loading import is_built_in
-from gosgd.gossip.rules.execution.range_count import RangeCount
 from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue, use_on_current_stream
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
@@ -71,7 +73,8 @@ class RuleMixing(BlockMixing):
         self.rule, self.compression = rule, compression
         self._sent_messages: float = 0
         self._sent_bytes = 0
-        self._range_count = RangeCount(len(blocks), show)
+        self._range_monitor = RangeMonitor(len(blocks), lambda text: show(f"warning: {text}"))
+        self._reads = CompletionQueue()
         self._job, self._flat, self._blocks = job, flat, blocks
         self._neighbours = NeighbourExchange(job.rank, flat.vector.device, self._on_traffic, all_reduce)
         self._queue: BackgroundQueue | None = None
@@ -150,7 +153,9 @@ class RuleMixing(BlockMixing):
         self._count(tally, lead)
         if tally.out_of_range:
             use_on_current_stream(tally.out_of_range)
-            self._range_count.add(torch.cat(tally.out_of_range))
+            failed = torch.cat(tally.out_of_range)
+            self._reads.read_later([failed.count_nonzero()], partial(self._range_monitor.count, len(failed)))
+        self._reads.run_completed()
         # After its first exchange, a built-in rule always sends the same bytes for the same matrix.
         repeats = self._in_thread and is_built_in(self.rule) and lead in self._exchanged_leads
         if repeats and len(self._known_traffic) < _MAX_KNOWN_EXCHANGES:
@@ -202,7 +207,9 @@ class RuleMixing(BlockMixing):
                 with contextlib.suppress(RuntimeError):  # a failed transfer raises again when it is due
                     self.runners[lead].wait()
                 self._count(tally, lead)
-        return {"sent": self._sent_messages, "sent_bytes": self._sent_bytes, **self._range_count.stats()}
+        self._reads.finish()
+        ranges = self._range_monitor.stats() if self.compression and self.compression.sizer.has_range else {}
+        return {"sent": self._sent_messages, "sent_bytes": self._sent_bytes, **ranges}
 
     # ---- checkpoints
 
@@ -224,9 +231,9 @@ class RuleMixing(BlockMixing):
         )
 
     def lacks_ranges(self, saved: dict[str, Any] | None) -> bool:
-        """Return whether modulo would resume without knowing how far apart the workers are."""
+        """Return whether a compressor with a range would resume without knowing how far apart the workers are."""
         saved_name = (saved or {}).get("compression", {}).get("name")
-        return self.compression is not None and self.compression.name == "modulo" and saved_name != "modulo"
+        return self.compression is not None and self.compression.sizer.has_range and saved_name != self.compression.name
 
     def restore(self, saved: dict[str, Any]) -> None:
         for runner, state in zip(self.runners.values(), [saved, *saved.get("other_blocks", ())], strict=True):
