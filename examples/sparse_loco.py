@@ -8,7 +8,7 @@ from gosgd.gossip.rules.base import MixFunction
 class SparseLoCo(gosgd.UpdateRule):
     """SparseLoCo (Sarfi et al. 2025): DiLoCo with decaying error feedback instead of outer momentum."""
 
-    blockwise = needs_equal_start = True
+    blockwise = needs_equal_start = needs_master_weights = True
 
     def __init__(self, decay: float = 0.95, outer_lr: float = 1.0) -> None:
         self.decay, self.outer_lr = decay, outer_lr

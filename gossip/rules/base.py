@@ -83,6 +83,8 @@ class UpdateRule:
     """Whether `init` must get the same weights on all workers. After step 0, it then gets their mean."""
     needs_constant_matrix: ClassVar[bool] = False
     """Whether the rule requires the same mixing matrix in every round. Time-varying topologies are then rejected."""
+    needs_master_weights: ClassVar[bool] = False
+    """Whether `matrix` passes 16-bit weights in float32, as error feedback needs. `exchange.compress` implies it."""
     gradient_needs_mix: ClassVar[bool] = False
     """Whether `gradient` calls `mix` to average with neighbours. GoSGD is asynchronous, so it rejects such a rule."""
     rank: int

@@ -37,6 +37,7 @@ class Choco(UpdateRule, ABC):
 
     blockwise = True
     needs_constant_matrix = True
+    needs_master_weights = True
     start: InitialEstimate = "zero"
 
     def __init__(self, gamma: float = 0.4, start: InitialEstimate = "zero") -> None:

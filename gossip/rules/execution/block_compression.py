@@ -88,8 +88,8 @@ class BlockCompression:
             sizes = self._tensor_sizes if self._of_weights else [len(vector)]
             self._mixings[key] = vector_type, algorithm(self._context, vector, sizes)
         mixing = self._mixings[key][1]
-        saved_type, state = self._saved.pop(key, (None, None))
-        if saved_type == vector_type:
+        saved_type, state = self._saved.pop(key, ("", None))
+        if saved_type.startswith(f"{len(vector)} "):  # the dtype differs if it was saved without master weights
             mixing.load_state_dict(_copy_to(state, self._device))
         return mixing
 

@@ -9,11 +9,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.rules.base import UpdateRule
 from gosgd.gossip.rules.execution.block_compression import BlockCompression
 from gosgd.gossip.rules.execution.loading import NO_OVERLAPPED_MIX_MESSAGE, has_apply_hook, is_built_in
+from gosgd.gossip.rules.execution.master_weights import MasterWeights, uses_master_weights
 from gosgd.gossip.rules.execution.mixer import Mixer, NoMixer
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue, use_on_current_stream
@@ -53,6 +55,8 @@ class BlockRunner(RuleRunner):
         seed: int,
     ) -> None:
         super().__init__(rule, flat, job, neighbours, show, block)
+        if uses_master_weights(rule, context is not None, flat):
+            self._vectors = MasterWeights(flat, block)
         self.queue: BackgroundQueue | None = None
         self._context = context if self.has_parameters else None
         self._compression: BlockCompression | None = None
@@ -178,6 +182,8 @@ class BlockRunner(RuleRunner):
     def state_dict(self) -> dict[str, Any]:
         self.wait()
         state = super().state_dict()
+        if isinstance(self._vectors, MasterWeights):
+            state["remainder"] = self._vectors.remainder.to("cpu", copy=True)
         if self._pending:
             state["pending"] = {name: tensor.to("cpu", copy=True) for name, tensor in self._pending.items()}
         if self._compression is not None:
@@ -186,6 +192,7 @@ class BlockRunner(RuleRunner):
 
     def restore(self, saved: dict[str, Any]) -> None:
         self.wait()
+        saved = self._restore_precision(saved)
         super().restore(saved)
         device = self._flat.vector.device
         self._pending = {name: tensor.to(device, copy=True) for name, tensor in saved.get("pending", {}).items()}
@@ -198,3 +205,17 @@ class BlockRunner(RuleRunner):
                 f"warning: exchange.compress is no longer {saved['compression']['name']}, so the job resumes without"
                 " that compressor's state and error feedback"
             )
+
+    def _restore_precision(self, saved: dict[str, Any]) -> dict[str, Any]:
+        """Restore the master weights. If only the checkpoint or only this job has them, convert the rule's tensors."""
+        dtype = self._flat.vector.dtype
+        saved_dtype = saved["remainder"].dtype if "remainder" in saved else dtype
+        if isinstance(self._vectors, MasterWeights):
+            self._vectors.remainder[:] = saved.get("remainder", 0)
+            dtype = self._vectors.remainder.dtype
+
+        def convert(tensor: Tensor) -> Tensor:
+            return tensor.to(dtype) if tensor.dtype == saved_dtype else tensor
+
+        pending = {name: one if "buffers" in name else convert(one) for name, one in saved.get("pending", {}).items()}
+        return saved | {"state": tree_map_only(Tensor, convert, saved["state"]), "pending": pending}

@@ -23,10 +23,12 @@ from gosgd.gossip.methods.balanced_sync.split import divide
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.rules import DiLoCo, UpdateRule
+from gosgd.gossip.rules.execution.master_weights import uses_master_weights
 from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
 from gosgd.gossip.schedules.compressed_mixing import choose_mixing
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
 from gosgd.gossip.schedules.streaming import blocks_by_lead
+from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
 from gosgd.utils.errors import UserError
 
@@ -147,7 +149,10 @@ class _MixingReplay:
         buffers = MixingTraffic.of(op, flat.vector[max(block.start, flat.parameter_size) : block.stop])
         if self._compression is not None:
             algorithm = choose_mixing(op, self._compression, of_weights=type(rule) is UpdateRule)
-            return [*algorithm.traffic(op, self._compression, sizes, flat.vector.dtype), buffers]
+            dtype = flat.vector.dtype
+            if uses_master_weights(rule, is_compressed=True, flat=flat):
+                dtype = summation_dtype(dtype)
+            return [*algorithm.traffic(op, self._compression, sizes, dtype), buffers]
         if not isinstance(rule, DiLoCo) or rule.bits is None:
             return [MixingTraffic.of(op, flat.vector[: sum(sizes)]), buffers]
         groups = -(-sum(sizes) // (self._dry_run.workers * GROUP_SIZE))
