@@ -15,6 +15,9 @@ from gosgd.gossip.weights.vector_copies import lerp_or_copy
 from gosgd.utils.errors import ConfigError
 from gosgd.utils.private_random import preserve_random_state
 
+_MAX_TRIAL_NUMEL = 2**22
+"""A larger trial call takes longer than importing torch's meta kernels."""
+
 
 def _describe(value: object) -> str:
     if isinstance(value, tuple | list):
@@ -108,3 +111,18 @@ class CheckedCompressor(InPlaceCompressor):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._compressor.load_state_dict(state)
+
+
+class TrustedCompressor(CheckedCompressor):
+    """Wraps a built-in compressor. It changes no argument, so copies would only cost memory and kernel launches."""
+
+    def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:
+        if placement.numel <= _MAX_TRIAL_NUMEL:
+            return super().message_spec(placement)
+        return _specs(self.encode(torch.empty(placement.numel, dtype=placement.dtype, device="meta")))
+
+    def encode(self, vector: Tensor) -> Tensors:
+        return self._compressor.encode(vector)
+
+    def decode(self, message: Tensors, like: Tensor) -> Tensor:
+        return self._compressor.decode(message, like).to(like)

@@ -52,6 +52,10 @@ class _HalfPrecision(RoundingCompressor):
                 upcast.clamp_(-_FLOAT16_MAX, _FLOAT16_MAX)
             lerp_or_copy(chunk, upcast, weight)
 
+    def decode(self, message: Tensors, like: Tensor) -> Tensor:
+        decoded = message[0].to(like.dtype, copy=True)
+        return decoded.clamp_(-_FLOAT16_MAX, _FLOAT16_MAX) if message[0].dtype == torch.float16 else decoded
+
     def squared_error(self, rows: Tensor) -> Tensor:
         # The actual error would be misleadingly small, because each merge pulls the weights towards rounded values.
         if self._message_dtype(rows.dtype) == rows.dtype:

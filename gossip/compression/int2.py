@@ -33,7 +33,8 @@ class Int2(Compressor):
 
     def decode(self, message: Tensors, like: Tensor) -> Tensor:
         scales, packed = message
-        levels = torch.cat([(packed >> shift) & 3 for shift in (0, 2, 4, 6)], dim=1).float().sub_(1.5)
+        shifts = torch.arange(0, 8, 2, dtype=torch.uint8, device=packed.device)[:, None]
+        levels = ((packed[:, None] >> shifts) & 3).flatten(1).float().sub_(1.5)
         # This product is exact even in TF32, so all workers get the same bits.
         groups = levels @ _rotation(packed.device).T
         return groups.mul_(scales).flatten()[: len(like)].to(like.dtype)

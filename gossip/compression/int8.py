@@ -7,7 +7,7 @@ No operation synchronizes the device or draws from torch's global random generat
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -49,6 +49,10 @@ class Int8(RoundingCompressor):
         self._layout = _layout_of(placement)
         self._quantizer = workspace.shared(Int8Quantizer)
 
+    def start_synchronous(self, vector: Tensor) -> None:
+        if not vector.is_cpu and len(vector) > conversion_chunk_size(vector):
+            self._quantizer.quantize_at_once()
+
     def reseed(self, seed: str) -> None:
         self._quantizer.reseed(seed)
 
@@ -75,6 +79,10 @@ class Int8(RoundingCompressor):
         self._quantizer.merge(groups, sections.values, sections.scales, weight)
         head.lerp_(sections.head, weight)
         tail.lerp_(sections.tail, weight)
+
+    def decode(self, message: Tensors, like: Tensor) -> Tensor:
+        values, scales, head, tail = message
+        return torch.cat([head, (values * scales).flatten().to(like.dtype), tail])
 
     def squared_error(self, rows: Tensor) -> Tensor:
         scales = rows.abs().amax(1).float() / _QUANT_MAX
@@ -193,7 +201,9 @@ class Int8Quantizer:
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
         self._groups = max(1, conversion_chunk_size(vector) // QUANT_GROUP_SIZE)
         self._generator = random.Random(seed)
-        self._quantize = CompiledWithFallback(_fused_quantize, self._quantize_in_chunks, _SMALL, compile_after)
+        self._quantize: Callable[..., Tensor] = CompiledWithFallback(
+            _fused_quantize, self._quantize_in_chunks, _SMALL, compile_after
+        )
         self._merge = CompiledWithFallback(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
 
     @cached_property
@@ -215,6 +225,10 @@ class Int8Quantizer:
     def reseed(self, seed: str) -> None:
         _ = self._noise_table  # build it from the initial seed, whichever message comes first
         self._generator.seed(seed)
+
+    def quantize_at_once(self) -> None:
+        """Take few kernel launches, at the price of temporary tensors as large as the input."""
+        self._quantize = _fused_quantize
 
     def round(self, weights: Tensor, values: Tensor, scales: Tensor) -> None:
         """Quantize `weights` [groups, group size] into `values` of the same shape and `scales` [groups, 1].

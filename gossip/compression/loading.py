@@ -10,7 +10,7 @@ from typing import Any
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object
 from gosgd.gossip.compression.base import Compressor, InPlaceCompressor
-from gosgd.gossip.compression.checked import CheckedCompressor
+from gosgd.gossip.compression.checked import CheckedCompressor, TrustedCompressor
 from gosgd.gossip.compression.half import BFloat16, Float16
 from gosgd.gossip.compression.int2 import Int2
 from gosgd.gossip.compression.int4 import Int4
@@ -86,7 +86,7 @@ class Compression:
         """Return the compressor for one block."""
         if self.is_built_in and isinstance(compressor := self._instantiate(), InPlaceCompressor):
             return compressor
-        return CheckedCompressor(self._instantiate)
+        return (TrustedCompressor if self.is_built_in else CheckedCompressor)(self._instantiate)
 
     def check_suits_weights(self, method: str) -> None:
         """Raise `UserError` if the compressor is too coarse for a method that sends weights rather than updates."""

@@ -107,6 +107,9 @@ class Modulo(InPlaceCompressor):
 
     def start_synchronous(self, vector: Tensor) -> None:
         self._is_synchronous = True
+        if not vector.is_cpu:  # the vector is only a shard, and kernel launches behind a transfer stall the host
+            sizes = self._bind_on_first_use(vector).tensor_sizes
+            self._chunks = [*split_into_chunks(sizes, GROUP_SIZE, self.groups)]
         self.reset(vector)
 
     def reset(self, vector: Tensor) -> None:

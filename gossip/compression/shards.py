@@ -16,13 +16,14 @@ from gosgd.utils.private_random import preserve_random_state
 
 _MIN_SHARD_NUMEL = 2**17
 """A shard of this size still fits in a CPU's cache, and is large enough to hide the cost of a call."""
-_MAX_SHARDS, _MAX_CHUNKS = 64, 16
-"""More shards of one block would cost too many kernel launches."""
+_MAX_SHARDS = 8
+"""Shards limit the temporary memory, but each costs kernel launches. CUDA blocks the host at about 1,000 pending ones,
+so a long queue behind a transfer would stall the training step."""
 
 
-def shard_layout(numel: int, owners: int) -> list[list[slice]]:
+def shard_layout(numel: int, owners: int, chunks: int | None = None) -> list[list[slice]]:
     """Return chunks of one shard per owner. Shards hold whole quantization groups, so some may be empty."""
-    chunks = max(1, min(numel // (owners * _MIN_SHARD_NUMEL), _MAX_SHARDS // owners, _MAX_CHUNKS))
+    chunks = chunks or max(1, min(numel // _MIN_SHARD_NUMEL, _MAX_SHARDS) // owners)
     groups, count = -(-numel // GROUP_SIZE), chunks * owners
     bounds = [min(numel, groups * index // count * GROUP_SIZE) for index in range(count + 1)]
     spans = [slice(start, stop) for start, stop in pairwise(bounds)]

@@ -1,20 +1,20 @@
 """Multiplies the workers' vectors by a mixing matrix K with a compressor Q, in place.
 
 `NeighbourMixing` sends to each neighbour. The others compute the mean in a reduce-scatter and an all-gather, so that
-a worker sends under two compressed copies in a job of any size. Chunks leave as soon as they are encoded, so the
-arithmetic overlaps with the transfer.
+a worker sends under two compressed copies in a job of any size. All shards for a peer travel in one message, because
+NCCL runs one round of messages after the other, and each pays the latency.
 """
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache
 from typing import Any, ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -22,12 +22,14 @@ from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.shards import ShardCodec, message_layout, shard_layout, shard_placement
-from gosgd.gossip.runtime.devices.transfer_pipeline import Finish, Scratch, TransferPipeline
+from gosgd.gossip.runtime.devices.transfer_pipeline import Scratch
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange
 from gosgd.gossip.weights.weight_means import summation_dtype
 
 Messages = dict[int, Tensor]
 """Bytes by the rank of their sender or receiver."""
+_ALIGNMENT = 16
+"""A message is viewed as tensors of any dtype, so it must start at a multiple of this many bytes."""
 
 
 @dataclass
@@ -49,17 +51,22 @@ class CompressionContext:
 class CompressedMixing(ABC):
     """Mixes one vector, whose tensors have the `tensor_sizes`, once in each exchange."""
 
+    name: ClassVar[str]
+    """Identifies the state in checkpoints, so it must never change."""
     is_all_reduce: ClassVar[bool]
 
     def __init__(self, context: CompressionContext, vector: Tensor, tensor_sizes: Sequence[int]) -> None:
         self._context = context
         self._rank = context.rank
-        self._codecs: list[ShardCodec] = []
         self._tensor_sizes = tensor_sizes
         self._step_size = context.compression.sizer.step_size
+        self._create_codecs(vector)
+
+    def _create_codecs(self, vector: Tensor, chunks: int | None = None) -> None:
+        self._codecs: list[ShardCodec] = []
         self._chunks = [
             {owner: self._new_codec(vector, span) for owner, span in enumerate(spans) if span.start < span.stop}
-            for spans in shard_layout(len(vector), context.workers if self.is_all_reduce else 1)
+            for spans in shard_layout(len(vector), self._context.workers if self.is_all_reduce else 1, chunks)
         ]
 
     @classmethod
@@ -69,8 +76,11 @@ class CompressedMixing(ABC):
         """Return the rounds of messages, for a prediction."""
         chunks = shard_layout(sum(tensor_sizes), len(op.rows) - 1 if cls.is_all_reduce else 1)
         placements = (shard_placement(span, tensor_sizes, dtype) for spans in chunks for span in spans)
-        nbytes = sum(message_layout(compression, placement).nbytes for placement in placements)
-        return [MixingTraffic(op, -(-nbytes // len(chunks[0])), is_all_reduce=False)] * (1 + cls.is_all_reduce)
+        sizes = [message_layout(compression, placement).nbytes for placement in placements]
+        if cls.is_all_reduce:
+            return [MixingTraffic(op, -(-sum(sizes) // len(chunks[0])), is_all_reduce=False)] * 2
+        rounds = _neighbour_rounds(op, sizes, sum(tensor_sizes) * dtype.itemsize)
+        return [MixingTraffic(op, sum(sizes[shards]), is_all_reduce=False) for shards in rounds]
 
     @abstractmethod
     def mix(self, op: Mix, vector: Tensor, seed: str) -> None:
@@ -83,6 +93,18 @@ class CompressedMixing(ABC):
         )
         return self._codecs[-1]
 
+    def _transfer(self, outgoing: list[Messages], incoming: list[dict[int, int]]) -> list[Messages]:
+        """Send the messages of all chunks in one round, and return those that arrive, with the sizes `incoming`."""
+        join = cache(lambda *parts: torch.cat(parts) if len(parts) > 1 else parts[0])  # peers may share a message
+        joined = {peer: join(*(chunk[peer] for chunk in outgoing)) for peer in outgoing[0]}
+        sizes = {peer: [chunk[peer] for chunk in incoming] for peer in incoming[0]}
+        receive = self._context.neighbours.start_messages(joined, {peer: sum(sizes[peer]) for peer in sizes}, Scratch())
+        received: list[Messages] = [{} for _ in incoming]
+        for peer, message in receive().items():
+            for chunk, part in zip(received, message.split_with_sizes(sizes[peer]), strict=True):
+                chunk[peer] = part.clone() if part.storage_offset() % _ALIGNMENT else part
+        return received
+
     def _decode(self, codec: ShardCodec, message: Tensor, like: Tensor) -> Tensor:
         decoded = codec.decode(message, like).to(summation_dtype(like.dtype))
         if codec.compressor.has_range:
@@ -92,43 +114,49 @@ class CompressedMixing(ABC):
     def state_dict(self) -> dict[str, Any]:
         return {"compressors": [codec.compressor.state_dict() for codec in self._codecs]}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any], vector: Tensor) -> None:
+        if (shards := len(state["compressors"])) != len(self._codecs):  # 0.10.0 cut large blocks into more chunks
+            self._create_codecs(vector, len(self._chunks) * shards // len(self._codecs))
         for codec, saved in zip(self._codecs, state["compressors"], strict=True):
             codec.compressor.load_state_dict(saved)
+
+
+def _neighbour_rounds(op: Mix, message_bytes: list[int], vector_bytes: int) -> list[slice]:
+    """Return the shards of each round. One round suffices unless a worker would receive more than a vector's bytes."""
+    in_degree = int(np.bincount(op.messages[0]).max(initial=1))
+    shards = max(1, len(message_bytes) * vector_bytes // max(1, in_degree * sum(message_bytes)))
+    return [slice(first, first + shards) for first in range(0, len(message_bytes), shards)]
 
 
 class NeighbourMixing(CompressedMixing):
     """v <- v + K Q(v) - Q(v). The rounding errors stay with their workers, so they do not move the mean."""
 
+    name = "NeighbourMixing"
     is_all_reduce = False
 
     def mix(self, op: Mix, vector: Tensor, seed: str) -> None:
-        traffic = MixingTraffic(op, sum(codec.nbytes for codec in self._codecs), is_all_reduce=False)
-        neighbours = self._context.neighbours
-        neighbours.report(traffic)
+        for shards in _neighbour_rounds(op, [codec.nbytes for codec in self._codecs], vector.nbytes):
+            self._mix_shards(op, vector, seed, self._codecs[shards])
+
+    def _mix_shards(self, op: Mix, vector: Tensor, seed: str, codecs: list[ShardCodec]) -> None:
+        traffic = MixingTraffic(op, sum(codec.nbytes for codec in codecs), is_all_reduce=False)
+        self._context.neighbours.report(traffic)
         edges = list(zip(*traffic.senders_and_receivers(), strict=True))
         senders = [sender for sender, receiver in edges if receiver == self._rank]
         receivers = [receiver for sender, receiver in edges if sender == self._rank]
         coefficients = op.matrix[self._rank + 1, 1:].tolist()
-
-        def start(codec: ShardCodec, scratch: Scratch) -> Finish:
+        if not senders and not receivers:
+            return
+        sent = [codec.encode(vector[codec.span], seed) for codec in codecs]
+        sizes = [dict.fromkeys(senders, codec.nbytes) for codec in codecs]
+        received = self._transfer([dict.fromkeys(receivers, message) for message in sent], sizes)
+        for codec, own_message, messages in zip(codecs, sent, received, strict=True):
             values = vector[codec.span]
-            message = codec.encode(values, seed)
-            receive = neighbours.start_messages(
-                dict.fromkeys(receivers, message), dict.fromkeys(senders, codec.nbytes), scratch
-            )
-
-            def finish() -> None:
-                own = codec.decode_own(message, values)
-                change = torch.zeros_like(values, dtype=summation_dtype(values.dtype))
-                for sender, received in receive().items():
-                    change.add_(self._decode(codec, received, values) - own, alpha=coefficients[sender])
-                values.add_(change, alpha=self._step_size)
-
-            return finish
-
-        if senders or receivers:
-            TransferPipeline().run(partial(start, codec) for codec in self._codecs)
+            own = codec.decode_own(own_message, values)
+            change = torch.zeros_like(values, dtype=summation_dtype(values.dtype))
+            for sender, message in messages.items():
+                change.add_(self._decode(codec, message, values) - own, alpha=coefficients[sender])
+            values.add_(change, alpha=self._step_size)
 
 
 class _CompressedAllReduce(CompressedMixing):
@@ -143,19 +171,22 @@ class _CompressedAllReduce(CompressedMixing):
         own_bytes = sum(chunk[self._rank].nbytes for chunk in self._chunks if self._rank in chunk)
         for sent_bytes in (total_bytes - own_bytes, len(peers) * own_bytes):
             neighbours.report(MixingTraffic(op, -(-total_bytes // workers), False, sent_bytes))
-        pending: deque[Callable[[], Messages]] = deque()
-        for chunk in self._chunks:
-            shards = {peer: self._send_shard(chunk[peer], vector, seed) for peer in peers if peer in chunk}
-            sizes = dict.fromkeys(peers, chunk[self._rank].nbytes) if self._rank in chunk else {}
-            pending.append(neighbours.start_messages(shards, sizes, Scratch()))
-        for chunk in self._chunks:
-            received = pending.popleft()()
-            replies = self._reduce(chunk[self._rank], vector, received, seed) if received else {}
-            sizes = {peer: chunk[peer].nbytes for peer in peers if peer in chunk}
-            pending.append(neighbours.start_messages(replies, sizes, Scratch()))
-        for chunk in self._chunks:
-            for owner, reply in pending.popleft()().items():
+        sizes = [{peer: chunk[peer].nbytes for peer in peers if peer in chunk} for chunk in self._chunks]
+        replies = self._reduce_scatter(vector, peers, seed)
+        for chunk, received in zip(self._chunks, self._transfer(replies, sizes), strict=True):
+            for owner, reply in received.items():
                 self._receive_reply(chunk[owner], vector, reply)
+
+    def _reduce_scatter(self, vector: Tensor, peers: list[int], seed: str) -> list[Messages]:
+        """Run the first round, and return this worker's replies for each chunk."""
+        shards, sizes = [], []
+        for chunk in self._chunks:
+            shards.append({peer: self._send_shard(chunk[peer], vector, seed) for peer in peers if peer in chunk})
+            sizes.append(dict.fromkeys(peers, chunk[self._rank].nbytes) if self._rank in chunk else {})
+        return [
+            self._reduce(chunk[self._rank], vector, received, seed) if received else {}
+            for chunk, received in zip(self._chunks, self._transfer(shards, sizes), strict=True)
+        ]
 
     def _send_shard(self, codec: ShardCodec, vector: Tensor, seed: str) -> Tensor:
         return codec.encode(vector[codec.span], seed)
@@ -175,6 +206,8 @@ class UpdateMean(_CompressedAllReduce):
     A worker does not compress its own shard, so that part of e takes the error of the second round. Messages are
     decoded against zeros, the only vector that all workers have.
     """
+
+    name = "UpdateMean"
 
     def __init__(self, context: CompressionContext, vector: Tensor, tensor_sizes: Sequence[int]) -> None:
         super().__init__(context, vector, tensor_sizes)
@@ -204,19 +237,22 @@ class UpdateMean(_CompressedAllReduce):
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"error": self._error}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict(state)
+    def load_state_dict(self, state: dict[str, Any], vector: Tensor) -> None:
+        super().load_state_dict(state, vector)
         self._error.copy_(state["error"])
 
 
 class WeightMean(_CompressedAllReduce):
     """v <- v + Q(mean of Q(v) - Q(v)). Each reply's error goes to the next worker, so the mean does not move."""
 
-    def __init__(self, context: CompressionContext, vector: Tensor, tensor_sizes: Sequence[int]) -> None:
-        super().__init__(context, vector, tensor_sizes)
+    name = "WeightMean"
+
+    def _create_codecs(self, vector: Tensor, chunks: int | None = None) -> None:
+        super()._create_codecs(vector, chunks)
         own_codecs = [chunk[self._rank] for chunk in self._chunks if self._rank in chunk]
         self._reply_codecs = {
-            codec: [self._new_codec(vector, codec.span) for _ in range(context.workers - 1)] for codec in own_codecs
+            codec: [self._new_codec(vector, codec.span) for _ in range(self._context.workers - 1)]
+            for codec in own_codecs
         }
 
     def _reduce(self, codec: ShardCodec, vector: Tensor, received: Messages, seed: str) -> Messages:
@@ -242,6 +278,8 @@ class ModuloMean(_CompressedAllReduce):
 
     All workers get the same error e from a reply. Its owner makes up for it in the next one, so it does not add up.
     """
+
+    name = "ModuloMean"
 
     def __init__(self, context: CompressionContext, vector: Tensor, tensor_sizes: Sequence[int]) -> None:
         super().__init__(context, vector, tensor_sizes)
@@ -271,8 +309,8 @@ class ModuloMean(_CompressedAllReduce):
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"errors": self._errors}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict(state)
+    def load_state_dict(self, state: dict[str, Any], vector: Tensor) -> None:
+        super().load_state_dict(state, vector)
         self._errors = state["errors"]
 
 

@@ -81,7 +81,7 @@ class BlockCompression:
         self.was_used = True
 
     def _mixing(self, algorithm: type[CompressedMixing], vector: Tensor) -> CompressedMixing:
-        key, vector_type = f"{self._calls} {algorithm.__name__}", f"{len(vector)} {vector.dtype}"
+        key, vector_type = f"{self._calls} {algorithm.name}", f"{len(vector)} {vector.dtype}"
         if key not in self._mixings or self._mixings[key][0] != vector_type:
             if key not in self._saved:
                 self._check_is_update(vector)
@@ -90,7 +90,7 @@ class BlockCompression:
         mixing = self._mixings[key][1]
         saved_type, state = self._saved.pop(key, ("", None))
         if saved_type.startswith(f"{len(vector)} "):  # the dtype differs if it was saved without master weights
-            mixing.load_state_dict(_copy_to(state, self._device))
+            mixing.load_state_dict(_copy_to(state, self._device), vector)
         return mixing
 
     def _check_is_update(self, vector: Tensor) -> None:

@@ -1,0 +1,81 @@
+"""A compressed exchange takes few kernel launches and rounds, and simulated time and `explain` know each round."""
+
+import numpy as np
+import pytest
+import torch
+from support.streamed_training import StreamedWorker
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from gosgd.gossip.communication_matrices import Mix
+from gosgd.gossip.compression import shards
+from gosgd.gossip.compression.base import Workspace
+from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.schedules.compressed_mixing import CompressionContext, choose_mixing
+
+
+class CountingLink(TorchDispatchMode):
+    """Takes the place of the network for meta tensors, and counts the operations after the first transfer."""
+
+    def __init__(self):
+        super().__init__()
+        self.reported, self.rounds, self.operations = [], 0, 0
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        self.operations += self.rounds > 0 and not func.is_view and "empty" not in str(func)
+        return func(*args, **(kwargs or {}))
+
+    def report(self, traffic):
+        self.reported.append(traffic.nbytes)
+
+    def start_messages(self, outgoing, incoming, scratch):
+        self.rounds += 1
+        return lambda: {peer: torch.empty(size, dtype=torch.uint8, device="meta") for peer, size in incoming.items()}
+
+
+def exchange_a_billion(name, op, of_weights):
+    vector, link, compression = torch.empty(10**9, device="meta"), CountingLink(), Compression(name)
+    algorithm = choose_mixing(op, compression, of_weights)
+    context = CompressionContext(compression, link, 0, len(op.rows) - 1, Workspace, print)
+    mixing = algorithm(context, vector, [len(vector)])
+    with link:
+        mixing.mix(op, vector, "0")
+    predicted = algorithm.traffic(op, compression, [len(vector)], vector.dtype)
+    assert link.reported == [traffic.nbytes for traffic in predicted]
+    assert link.rounds == len(predicted)
+    return link
+
+
+@pytest.mark.parametrize("workers", [2, 4, 16])
+@pytest.mark.parametrize("name", ["sign", "int2", "int4", "int8", "topk", "float16"])
+def test_the_mean_update_takes_two_rounds_and_few_operations(name, workers):
+    link = exchange_a_billion(name, Mix.uniform(workers), of_weights=False)
+    assert link.rounds == 2
+    assert link.operations <= 300
+
+
+@pytest.mark.parametrize(("degree", "rounds"), [(2, 1), (4, 2)])
+def test_neighbours_take_more_rounds_only_to_bound_the_memory(degree, rounds):
+    matrix = np.eye(9)
+    matrix[1:, 1:] = sum(np.roll(np.eye(8), shift, 1) for shift in range(degree + 1)) / (degree + 1)
+    link = exchange_a_billion("bfloat16", Mix(range(9), matrix), of_weights=True)
+    assert link.rounds == rounds
+    assert link.operations <= 300
+
+
+def with_more_shards(*arguments):
+    shards._MAX_SHARDS = 64
+    return StreamedWorker(*arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compress", ["sign", "modulo", "int8"])
+@pytest.mark.in_ci("modulo")
+def test_a_job_resumes_with_the_shards_of_its_checkpoint(team, tmp_path, compress):
+    method, options = ("persyn", {}) if compress == "sign" else ("matrix", {"schedule": "complete"})
+    options |= {"tau": 2, "overlap_steps": 2, "compress": compress}
+    earlier = team(method, 3, options, worker=with_more_shards)
+    earlier.ask("train", 5)
+    expected = earlier.ask("save", tmp_path)
+    resumed = team(method, 3, options, worker=StreamedWorker)
+    assert not any(resumed.ask("resume", tmp_path))
+    np.testing.assert_array_equal(resumed.ask("train", 9), expected)
