@@ -250,6 +250,9 @@ MOVED = {
     "gossip.communication.store.time_limit:call_within": "call_with_timeout",
     "gossip.communication.transports.cuda_ipc:ipc_of": "get_cuda_ipc",
     "gossip.communication.transports.gpu_memory:free_retired": "free_deferred_memory",
+    "gossip.communication.transports.remote.final_model_sharing:download_timeout_s": (
+        "gossip.runtime.legacy:download_timeout_s"
+    ),
     "gossip.communication.transports.remote.host_joining:HostJoining": "MultiHostJoinPolicy",
     "gossip.communication.transports.remote.network_thread:ABSENCE_S": "ABSENCE_TIMEOUT_S",
     "gossip.communication.transports.remote.network_thread:pause_between_rounds": "polling_interval_s",

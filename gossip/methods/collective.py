@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 from weakref import WeakSet
@@ -13,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import Exchange
@@ -22,9 +25,13 @@ from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import digest, iter_chunks
-from gosgd.gossip.weights.weight_means import all_reduce_bytes
+from gosgd.gossip.weights.weight_means import all_reduce_bytes, summation_dtype
 from gosgd.gossip.weights.weight_sample import sample_stride, sample_weights
 from gosgd.utils.errors import UserError
+
+_PIECES, _FINAL_PIECES = 32, 8
+"""Each piece costs latency. The final average has fewer, because no checkpoint waits for its cancellation."""
+_MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 32 << 10, 32 << 20
 
 
 class Collective(Exchange):
@@ -102,19 +109,50 @@ class Collective(Exchange):
 
     def _broadcast_vector(self, source: int, subject: str) -> None:
         if not self._hosts_have_equal_weights():
-            with self._showing_progress(subject, all_reduce=False):
-                dist.broadcast(self.flat.vector, group=self.group, group_src=source)
+            with self._showing_progress(subject, self.flat.vector.nbytes):
+                for piece in self._cancellable_pieces(self.flat.vector):
+                    dist.broadcast(piece, group=self.group, group_src=source)
 
     def _sum_weights(self, weights: Tensor, subject: str) -> Tensor:
-        """Sum this worker's weights, or a copy of them, over all workers in place. Equal weights are not sent."""
-        if self._hosts_have_equal_weights():
-            return weights.mul_(self.job.workers)
-        with self._showing_progress(subject):
-            return self._all_reduce(weights)
+        return self._average_weights(weights, subject).mul_(self.job.workers)
 
-    def _showing_progress(self, subject: str, all_reduce: bool = True) -> contextlib.AbstractContextManager[None]:
-        job, nbytes = self.job, self.flat.vector.nbytes
-        total_bytes = all_reduce_bytes(nbytes, job.workers) if all_reduce else nbytes
+    def _average_weights(self, weights: Tensor, subject: str) -> Tensor:
+        """Average this worker's weights, or a copy of them, over all workers in place. Equal weights are not sent."""
+        return weights if self._hosts_have_equal_weights() else self._all_reduce_mean(weights, subject)
+
+    def _all_reduce_mean(self, vector: Tensor, subject: str) -> Tensor:
+        """Average a whole vector in place, in at least float32. It may raise `Cancelled`, so no step may call it."""
+        dtype = summation_dtype(vector.dtype)
+        with self._showing_progress(subject, all_reduce_bytes(len(vector) * dtype.itemsize, self.job.workers)):
+            for piece in self._cancellable_pieces(vector):
+                for chunk in [piece] if piece.dtype == dtype else iter_chunks(piece):
+                    chunk.copy_(self._all_reduce(chunk.to(dtype)).div_(self.job.workers))
+        return vector
+
+    def _cancellable_pieces(self, weights: Tensor) -> Iterator[Tensor]:
+        """Yield the pieces of a transfer. At any worker's deadline, all raise `Cancelled` after the same piece.
+
+        Abandoning a running collective would block the device and break the group, which the checkpoint may need.
+        """
+        deadline = self.transport.deadline
+        if self.job.hosts is None or not deadline.has_checkpoints:
+            yield weights
+            return
+        piece_bytes = weights.nbytes / (_FINAL_PIECES if self._is_leaving else _PIECES)
+        piece_bytes = min(max(piece_bytes, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES)
+        piece_s = 0.0
+        for piece in weights.split(math.ceil(piece_bytes / weights.itemsize)):
+            start_time = time.monotonic()
+            votes = torch.tensor([int(deadline.remaining_s <= piece_s)], device=weights.device)
+            work = dist.all_reduce(votes, group=self.group, async_op=True)
+            yield piece
+            work.wait()
+            if (self.job.shard or Shard()).any(bool(votes)):
+                raise Cancelled
+            piece_s = time.monotonic() - start_time
+
+    def _showing_progress(self, subject: str, total_bytes: int) -> contextlib.AbstractContextManager[None]:
+        job = self.job
         return show_progress(subject, total_bytes, enabled=job.hosts is not None and job.local_rank == 0)
 
     def publish(self) -> None:
@@ -122,10 +160,7 @@ class Collective(Exchange):
         if self.job.hosts is None:
             super().publish()
             return
-        mean = self.flat.vector.clone()
-        if not self._hosts_have_equal_weights():
-            with self._showing_progress("the average to evaluate"):
-                self._all_reduce(mean).div_(self.job.workers)
+        mean = self._average_weights(self.flat.vector.clone(), "the average to evaluate")
         error = self._consensus_error_from_mean(iter_chunks(mean[: self.flat.parameter_size]))
         # The other workers keep it too, so that `broadcast_weights` need not send it again.
         self._mean = Consensus(mean if self.evaluates() else mean.cpu(), error, [self.steps] * self.job.workers)
@@ -260,9 +295,10 @@ class Collective(Exchange):
     def average(self) -> None:
         """Average the weights of all workers with one all-reduce of the flat vector."""
         if self.job.workers > 1:
-            weights = self.flat.vector
-            total = self._sum_weights(weights, "the final average") if self._is_leaving else self._all_reduce(weights)
-            total.div_(self.job.workers)
+            if self._is_leaving:
+                self._average_weights(self.flat.vector, "the final average")
+            else:
+                self._all_reduce(self.flat.vector).div_(self.job.workers)
             self.job.clock.all_reduce(self.flat.vector.nbytes)
         self._record_collective_move("average")
 

@@ -7,7 +7,9 @@ worker, w~ moves M times as far.
 
 from __future__ import annotations
 
+import contextlib
 from fractions import Fraction
+from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from pydantic import Field
@@ -73,15 +75,32 @@ class Downpour(ServerBased):
         # The update to push is computed as the weights minus this copy, so no per-step accumulation is needed.
         self._update_baseline = self.flat.vector.clone()
         self._has_unpushed_updates = False
+        self._may_have_marker = True
         self._push_count = self._fetch_count = 0
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
         self._update_baseline.copy_(self.flat.vector)
-        # Restore unpushed updates only if the server's weights are unchanged; newer ones may already include them.
-        if "updates" in self._loaded and self._loaded["version"] == self.client.version:
+        if "updates" in self._loaded and self._server_lacks_loaded_updates(steps):
             self._update_baseline.sub_(self._loaded["updates"].to(self._update_baseline.device))
             self._has_unpushed_updates = True
+
+    def _server_lacks_loaded_updates(self, steps: int) -> bool:
+        """Newer central weights may include the updates, unless a marker says that no push followed the checkpoint."""
+        if self._loaded.get("updates_version", self._loaded.get("version")) == self.client.version:
+            return True
+        return self._marker is not None and self._marker.exists() and self._marker.read_text() == str(steps)
+
+    @property
+    def _marker(self) -> Path | None:
+        """Holds the step of a checkpoint, as long as the server has not received its updates."""
+        return None if self.folder is None else self.folder / f"unpushed-{self.me.rank}"
+
+    def _remove_marker(self) -> None:
+        if self._marker is not None and self._may_have_marker:
+            with contextlib.suppress(OSError):
+                self._marker.unlink()
+        self._may_have_marker = False
 
     def step(self) -> None:
         self.count_step()
@@ -101,11 +120,12 @@ class Downpour(ServerBased):
         update = self._update_baseline.neg_().add_(weights)
         update[parameter_numel:].copy_(weights[parameter_numel:])
         version = self.client.flush(update, buffer_weight)
-        if version is None:  # interrupted while the server was down: the updates are kept
+        if version is None:  # cancelled by a stop signal: the updates are kept
             self._update_baseline.neg_().add_(weights)
             return
         self._update_baseline.copy_(weights)
         self._has_unpushed_updates = False
+        self._remove_marker()
         self._push_count += 1
         self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_weight)
 
@@ -131,6 +151,11 @@ class Downpour(ServerBased):
     def state_dict(self) -> dict[str, Any]:
         """Return the central weights and the updates that this worker has not pushed yet."""
         state = super().state_dict()
-        if not ("center" in state and self._joined and self._has_unpushed_updates):
+        if not (self._joined and self._has_unpushed_updates):
             return state
-        return state | {"updates": self.flat.vector - self._update_baseline}
+        if self._marker is not None:
+            self._may_have_marker = True
+            with contextlib.suppress(OSError):  # the checkpoint reports a full disk
+                self._marker.parent.mkdir(parents=True, exist_ok=True)
+                self._marker.write_text(str(self.steps))
+        return state | {"updates": self.flat.vector - self._update_baseline, "updates_version": self.client.version}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from gosgd.gossip.communication.membership.member import JobPhase, State, StopReason
+from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
@@ -16,6 +16,7 @@ from gosgd.gossip.communication.transports.transfer_progress import TransferTime
 from gosgd.gossip.methods.base import Exchange, log
 from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
 from gosgd.gossip.runtime.traits.peers import GossipTraits
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import oversubscription_factor
 
@@ -42,6 +43,8 @@ class PeerExchange(Exchange):
     queue: Peers[Any]
     after_late_answer: Callable[[], None] | None = None
     _final_model_sharing: FinalModelSharing | None = None
+    missing_workers: Sequence[int] = ()
+    _averaged_along_chain: Sequence[WorkerId] = ()
 
     @abstractmethod
     def _maintain(self) -> None:
@@ -125,7 +128,7 @@ class PeerExchange(Exchange):
                         "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                         " failed, resume the job from the run directory of any one host"
                     )
-            if warning_timeout.has_expired():
+            if warning_timeout.has_expired(readers=[self.status]):
                 warning_timeout.restart()
                 log.warning(
                     "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - start_time
@@ -158,21 +161,48 @@ class PeerExchange(Exchange):
         """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""
         if stay:  # wait longer if workers outnumber CPUs, but not when preempted (`stay=False`), as time is limited
             timeout_s *= oversubscription_factor(len(self.job.local_ranks))
+        else:
+            self.transport.deadline.limit(timeout_s)
         expects_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
         elif self.status.state != State.JOINING or expects_weights:
-            return super().leave(timeout_s, stay)
+            return self._leave_and_find_missing_workers(timeout_s, stay)
         self.abandon()
         return False
+
+    def _leave_and_find_missing_workers(self, timeout_s: float, stay: bool) -> bool:
+        if self._left or self._closed:
+            return self.holds_consensus
+        peers = [peer for peer in self.queue.expected() if peer.status.state in (State.ACTIVE, State.LEAVING)]
+        present = {peer.member for peer in peers if not self.transport.dead(peer.member)}
+        if super().leave(timeout_s, stay):
+            missing = {one.rank for one in self.transport.members() if self._is_missing(one, one in present)}
+            counts = (self.job.shard or Shard()).sum(*(rank in missing for rank in range(self.transport.capacity)))
+            self.missing_workers = [rank for rank, count in enumerate(counts) if count]
+            if missing and not self.transport.deadline.has_checkpoints:
+                log.warning("the final model lacks the last weights of workers %s", self.missing_workers)
+        return self.holds_consensus
+
+    def _is_missing(self, worker_id: WorkerId, was_present: bool) -> bool:
+        """Return whether a worker took part in the end of the job, but its last weights have not arrived."""
+        transport = self.transport
+        status = transport.status_of(worker_id)
+        if worker_id in (self.me, *self._averaged_along_chain) or status.has_handed_over:
+            return False
+        if self.job.elastic and status.finish == StopReason.ALL_STEPS_DONE:  # each host has a final model
+            is_finishing = not (status.gone or transport.dead(worker_id) or transport.long_unreachable(worker_id))
+            if (is_finishing and not transport.deadline.has_passed) or status.final_model == FinalModel.HELD:
+                return False
+        has_stopped = status.finish in (StopReason.ALL_STEPS_DONE, self.status.finish)
+        return was_present or (has_stopped and status.process_steps > 0)
 
     def _stay(self, timeout_s: float) -> None:
         """Process messages until all workers have finished, or until none has taken a step for `timeout_s`.
 
         If finished workers left immediately, the slowest would train alone and the final model would not be an average.
         """
-        last_peer_steps = -1
-        deadline = 0.0
+        timeout = TransferTimeout(self.transport, timeout_s)
         while not self._interrupted():
             self.answer()
             if self.after_late_answer is not None:
@@ -182,11 +212,7 @@ class PeerExchange(Exchange):
             ]
             if not training_peers:
                 break
-            peer_steps = sum(peer.status.process_steps for peer in training_peers)
-            if peer_steps != last_peer_steps:
-                last_peer_steps = peer_steps
-                deadline = time.monotonic() + timeout_s
-            elif time.monotonic() > deadline:
+            if timeout.has_expired(sum(peer.status.process_steps for peer in training_peers), readers=()):
                 log.warning(
                     "worker %d: exiting without waiting for %d workers that have stopped making progress",
                     self.me.rank,
@@ -211,7 +237,7 @@ class PeerExchange(Exchange):
         super()._close_transport()
 
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        timeout = TransferTimeout(self.transport, timeout_s, extends=self.status.finish == StopReason.ALL_STEPS_DONE)
+        timeout = TransferTimeout(self.transport, timeout_s)
         while condition() and not timeout.has_expired():
             self._maintain()
             self.queue.remove_dead()  # detect failed peers now, without waiting for the periodic check

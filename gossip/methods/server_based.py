@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import threading
 import time
@@ -195,16 +194,19 @@ class ServerBased(Exchange):
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the global step and, if the server is reachable, the central weights and their version."""
+        """Return the global step and, on the server's host, the central weights and their version."""
         if not self._joined:
             return self._loaded
+        if self._remote:  # a checkpoint must not wait for a download
+            self.client.refresh()
+            return super().state_dict()
         center = self.central()
         state = super().state_dict()
         return state if center is None else {"center": center, "version": self.client.version, **state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`; call it before `start`."""
-        if state.keys() - {"job_step"}:
+        if state.keys() - {"job_step", "updates", "updates_version"}:
             self._check_state(state, "center")
         self._loaded = state
         self._loaded_job_step = state.get("job_step", 0)
@@ -256,10 +258,10 @@ class ServerBased(Exchange):
 
     def _wait_for_others(self, timeout_s: float) -> None:
         """Make worker 0 leave last, since the final evaluation needs the weight snapshots collected on its host."""
-        deadline = math.inf
-        while self.client.leave(only_last=True) is False and time.monotonic() < deadline:
+        deadline = self.transport.deadline
+        while self.client.leave(only_last=True) is False and not deadline.has_passed:
             if self._interrupted():
-                deadline = min(deadline, time.monotonic() + timeout_s)
+                deadline.limit(timeout_s)
             time.sleep(_POLL_INTERVAL_S)
 
     def release(self, last: bool) -> None:

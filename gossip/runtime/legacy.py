@@ -42,5 +42,9 @@ class CollectiveCoordination(Coordination, LockstepTraits):
         self._equal_weights = equal_weights
 
 
+def download_timeout_s(nbytes: int) -> float:
+    return 60.0 + nbytes / 1e5
+
+
 def gather_at_step(exchange: Any, value: Any) -> Any:
     return exchange.gather_at_step(value)

@@ -77,7 +77,7 @@ class ModelWords:
         return TAPE.final[self.member][index]
 
     def __setitem__(self, index: int, value: int) -> None:
-        if index == control_block.HELD_MASS:  # a hint that no decision of the protocol depends on
+        if index in (control_block.HELD_MASS, control_block.HANDED_OVER):  # no decision of the protocol depends on them
             return
         assert self.own and self._changes(index), f"word {index} is not one that {self.member} was expected to write"
         TAPE("store", (self.member, index), value)

@@ -578,7 +578,7 @@ def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
 @pytest.mark.nightly
 @pytest.mark.parametrize(
     ("method", "subjects"),
-    [("gosgd, rho: 0, trace: events", ["last weights"]), ("downpour", ["central weights", "last updates"])],
+    [("gosgd, rho: 0, trace: events", ["last weights"]), ("downpour", ["last updates"])],
 )
 def test_a_finish_without_the_chain_shows_progress(job, cluster, method, subjects):
     output, _ = train_wide_model(job, cluster, f"{{method: {method}}}", mbits=2)
@@ -605,7 +605,7 @@ def test_a_preempted_job_uses_its_grace_period_for_the_final_average(job, cluste
             process.send_signal(signal.SIGTERM)
         hosts.ended()
     output = hosts.errors(0) + hosts.errors(1)
-    assert not re.search("last messages|lacks the last weights|not received its last updates", output), output
+    assert not re.search("did not fit|last messages|lacks the last weights|not received its last", output), output
     assert all("continue with --resume auto" in hosts.errors(host) for host in range(2))
     summary = json.loads((job / "run/final/summary.json").read_text())
     assert (summary["workers"], summary["interrupted"]) == (2, True)

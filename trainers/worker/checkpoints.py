@@ -77,6 +77,7 @@ class WorkerCheckpoints:
                 so that a resume can tell a straggler's stale checkpoint from a fresh one.
         """
         exchange = self._exchange
+        method_state = exchange.state_dict()  # first, because it may bring the global step up to date
         global_step = exchange.job_step
         trainer = self._trainer
         full_vector = exchange.flat.whole(exchange.flat.vector)
@@ -98,7 +99,7 @@ class WorkerCheckpoints:
             "vector": full_vector,
             "model": unexchanged_state(trainer.bare_model, exchange.flat),
             "local": trainer.state_dict(),
-            "exchange": self._map_vectors(exchange.flat.whole, exchange.state_dict(), exchange.flat.dimension),
+            "exchange": self._map_vectors(exchange.flat.whole, method_state, exchange.flat.dimension),
             "sent_bytes": self._sent_bytes.worker_total(),
         }
         if self.consensus_error is not None and math.isfinite(self.consensus_error):
@@ -230,12 +231,13 @@ class WorkerCheckpoints:
         _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, newer_metadata.worker)
         method_state = state["exchange"]
         if "job_step" in method_state:
-            # Keep the newer copy of the parameter server's weights. Drop this worker's unsent updates, because they
-            # were computed for the weights being replaced.
+            # Keep the newer copy of the parameter server's weights. Unsent updates fit any weights.
             if _server_state(state) or _server_state(newer_state):
                 method_state = max(
                     _server_state(state), _server_state(newer_state), key=lambda center: center.get("version", -1)
                 )
+                if "updates_version" in state["exchange"]:
+                    method_state |= {name: state["exchange"][name] for name in ("updates", "updates_version")}
             method_state = method_state | {"job_step": max(metadata.job_step, newer_metadata.job_step)}
         return metadata, state | {
             "vector": newer_state["vector"],

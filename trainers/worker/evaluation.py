@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
@@ -38,8 +39,6 @@ from gosgd.trainers.worker.training_state import TrainingState
 _log = logging.getLogger("gosgd")
 _MASS_AUDIT_TIMEOUT_S = 0.1
 """Time limit for the diagnostic check that the push-sum weights sum to 1. On a timeout, the result is not logged."""
-_EVAL_GRACE_FRACTION = 1 / 6
-"""Fraction of the shutdown grace period in which a running evaluation may finish. The rest is for checkpointing."""
 
 
 class ConsensusEvaluation:
@@ -94,7 +93,8 @@ class ConsensusEvaluation:
         self._evaluates_at_start = False
         self._initial_weights: Tensor | None = None
         self._error_before_exchange: float | None = None
-        self._deadline = math.inf  # monotonic time at which a shutdown aborts the running evaluation
+        self._deadline = exchange.transport.deadline
+        self._is_training_over = False
         self._is_aborted = False
 
     def snapshot_initial_weights(self, steps: int) -> None:
@@ -379,23 +379,24 @@ class ConsensusEvaluation:
         restore_rng = snapshot_rng(self._exchange.flat.vector.device)
         try:
             return self._evaluator.measure(self._interruptible_batches(batches))
-        except InterruptedError:
+        except Cancelled:
             self._is_aborted = True
             return None
         finally:
+            self._deadline.interrupts_python = False
             restore_rng()  # a stochastic model or a custom DataLoader would otherwise change the rest of the training
 
-    def _must_abort_for_shutdown(self) -> bool:
-        if not self._stopping.requested():
-            return False
-        self._deadline = min(self._deadline, time.monotonic() + _EVAL_GRACE_FRACTION * self._options.run.grace_s)
-        return self._shard.any(time.monotonic() > self._deadline)
-
     def _interruptible_batches(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Raise `Cancelled` at the deadline, also within a batch, which may be a user's whole evaluation function."""
+        deadline = self._deadline
         for batch in batches:
-            if self._must_abort_for_shutdown():
-                raise InterruptedError
+            if self._stopping.requested() and self._shard.any(self._is_training_over or deadline.has_passed):
+                raise Cancelled
+            deadline.interrupts_python = self._shard.count == 1  # shards must leave their collectives together
             yield batch
+            if deadline.interrupts_python:
+                deadline.interrupts_python = False
+                deadline.check()  # the function may have caught the exception, and returned a partial result
 
     def _batches_during_training(self, local_weights: Tensor) -> Iterator[Any]:
         """Yield test batches, and serve peers between batches so that a long evaluation does not block them."""
@@ -430,7 +431,7 @@ class ConsensusEvaluation:
 
     def end_training(self) -> None:
         """Let a stop signal abort evaluation without a grace period. Resuming the run repeats the final evaluation."""
-        self._deadline = -math.inf
+        self._is_training_over = True
 
     def publish_last_weights(self) -> None:
         """Provide the weights for the final consensus error. Whole models do not cross the network for this."""

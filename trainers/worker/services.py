@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
-import os
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from types import FrameType
 from typing import Any
 
 from gosgd import gossip
+from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.gossip.runtime.health.recovery import DivergedError
-from gosgd.gossip.runtime.lifecycle.shutdown_timeout import MIN_WAIT_S
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -23,17 +21,14 @@ from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 from gosgd.trainers.worker.evaluator import Evaluator
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.shutdown import Shutdown
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.simultaneous_evaluation import SimultaneousEvaluation
+from gosgd.trainers.worker.stop_request import StopRequest
 from gosgd.trainers.worker.training_log import TrainingLog
 from gosgd.trainers.worker.training_state import TrainingState
-from gosgd.utils.stop_signals import handle_stop_signals
 
 _log = logging.getLogger("gosgd")
-_LEAVE_TIMEOUT_STEPS = 4
-"""On shutdown, a worker has this many step durations to hand its weights to a peer on its host."""
-_LEAVE_GRACE_FRACTION = 1 / 3
-"""Between hosts, it has this part of the remaining grace period. The rest is for writing the final model and logs."""
 
 
 class WorkerServices:
@@ -66,25 +61,24 @@ class WorkerServices:
         self.final_checkpoint_failed = False
         self._shard = writers.shard
         self._is_training = False
-        self._interrupted = False
-        self._signal_time = math.inf
         self._first_step = 0
         self._global_step = 0
         self._previous_global_step = 0
         self._position = 0  # step that drives the learning rate schedule and ends training
-        self._start_time = 0.0
         self._job_start_time = 0.0
 
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
         self._simulation = SimulatedTimeRecorder(exchange, directory)
         self._worker_hooks = exchange.coordination
-        self._stopping = self._worker_hooks.stopping(lambda: self._interrupted, options.run.grace_s)
+        self._stop = StopRequest(exchange, options.run.grace_s)
+        self._stopping = self._stop.policy
         self._sent_bytes = SentBytesCounter(exchange)
         self._checkpoints = WorkerCheckpoints(options, directory, exchange, local, writers, self._sent_bytes)
         self._evaluation = ConsensusEvaluation(
             options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
         )
+        self._shutdown = Shutdown(exchange, self._stop, self._checkpoints, self._evaluation, self._sent_bytes)
         self._simultaneous_evaluation: SimultaneousEvaluation | None = None
         self._monitor = self._evaluation.monitor
         self._training_log = TrainingLog(options, directory, exchange, local, self._sent_bytes, self._checkpoints.files)
@@ -93,19 +87,15 @@ class WorkerServices:
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
-        self._interrupted = True
-        self._signal_time = min(self._signal_time, time.monotonic())
-        for pid in self._shard.others:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
+        self._stop.interrupt(number, frame)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Handle stop signals, and the errors that a stopping peer causes in the body of the loop."""
-        handle_stop_signals(self.interrupt)
         try:
             try:
-                yield
+                with self._stop.watching():
+                    yield
             except RuntimeError as error:
                 if not self._is_training:
                     raise
@@ -125,20 +115,28 @@ class WorkerServices:
 
     def steps(self) -> Iterator[int]:
         """Yield positions in the learning rate schedule until the last step, early stopping or a signal. Then leave."""
+        try:
+            is_complete = yield from self._train()
+        except Cancelled:  # all synchronous workers have given up a transfer for the start or for an evaluation
+            is_complete = False
+            if not self._is_training:
+                self._first_step = self.exchange.steps
+        self._finish(is_complete=is_complete)
+
+    def _train(self) -> Generator[int, None, bool]:
         self._start()
         self._job_start_time = self.job.started_at()  # unaffected by worker restarts
         self._is_training = True
         while self._position < self.local.steps and not (self._monitor is not None and self._monitor.stops):
             if self._stopping.stops_before(self.exchange.steps + 1):
-                self._finish(is_complete=False)
-                return
+                return False
             self._begin_step()
             yield self._position
             self._end_step()
         # The last step normally evaluates this worker's model. Do it here if training stopped early or took no steps.
         if local_metrics := self._evaluate_final_local_model():
             self._training_log.write(self._global_step, local_metrics)
-        self._finish(is_complete=True)
+        return True
 
     def _finish(self, is_complete: bool, step_failed: bool = False) -> None:
         self._is_training = False
@@ -146,32 +144,30 @@ class WorkerServices:
         if not is_complete:
             self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
         self._evaluation.end_training()
-        self._save_final_state(step_failed)
+        self.local.profile.end()
+        self._simulation.write_timeline()
+        if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
+            self._training_log.write(self._global_step, {})
         if not step_failed:
+            self.final_checkpoint_failed = not self._shutdown.save(self._first_step, self._previous_global_step)
             self.local.end()
-        if self._worker_hooks.can_leave(is_complete):
-            self._leave()
-        else:
-            self.exchange.abandon()
+        stops_together = self._monitor is not None and self._monitor.stops_together
+        self._shutdown.leave(is_complete, self._position >= self.local.steps or stops_together, self._job_start_time)
         self.job.clock.close()
         self._stopping.close()
-        self._close_files(60.0 if is_complete and not self._interrupted else self.options.run.grace_s / 4)
+        self._close_files(60.0 if is_complete and not self._stop.interrupted else self.options.run.grace_s / 4)
 
     def _close_files(self, timeout_s: float) -> None:
         self.local.close()
         self._training_log.close(timeout_s)
         self._evaluation.close(timeout_s)
 
-    def _can_save_weights(self) -> bool:
-        """Return whether the weights are safe to checkpoint. If they have diverged, first try to fetch healthy ones."""
-        return not self._shard.any(not self.exchange.check_weights())
-
     def _start(self) -> None:
         """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
         exchange = self.exchange
         restored_step = self._checkpoints.restore(self._should_resume)
         self._evaluation.snapshot_initial_weights(restored_step)
-        exchange.start(restored_step, lambda: self._interrupted)
+        exchange.start(restored_step, lambda: self._stop.interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
         self._sent_bytes.start()
@@ -207,7 +203,6 @@ class WorkerServices:
                 eval_steps,
                 lambda local_metrics: self._training_log.write_during_step(self._global_step, local_metrics),
             )
-        self._start_time = time.monotonic()
         self._training_log.start(self._first_step)
         if lacks_evaluation:
             self._evaluation.check_early_stopping_locally(self._global_step)
@@ -216,24 +211,10 @@ class WorkerServices:
     def _stop_if_evaluation_aborted(self) -> None:
         """Stop at this step if a shutdown aborted any worker's evaluation, so that resuming repeats the evaluation."""
         if self._evaluation.is_aborted_on_any_worker():
-            self._interrupted = True
+            self._stop.interrupted = True
 
     def _evaluate_final_local_model(self) -> dict[str, Any]:
         return self._evaluation.evaluate_local_model(min(self._position, self.local.steps), is_final=True)
-
-    def _save_final_state(self, step_failed: bool) -> None:
-        """Write the metrics and the checkpoint of the last step. The weights after a failed step are not saved."""
-        steps = self.exchange.steps
-        checkpoint_files = self._checkpoints.files
-        self.local.profile.end()
-        self._simulation.write_timeline()
-        if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
-            self._training_log.write(self._global_step, {})
-        checkpoint_files.finish()
-        (needs_checkpoint,) = self._shard.agree(steps not in (self._first_step, checkpoint_files.saved))
-        if needs_checkpoint and not step_failed and self._can_save_weights():
-            self._checkpoints.save(self._previous_global_step, wait=True)
-            self.final_checkpoint_failed = checkpoint_files.saved != steps
 
     def _read_global_step(self) -> int:
         """Return the global step (the workers' mean step count), which schedules evaluations and checkpoints.
@@ -249,9 +230,11 @@ class WorkerServices:
         if self._simultaneous_evaluation is not None:
             self._simultaneous_evaluation.before_step()
         self.job.clock.begin_step(self.exchange.steps)
+        if self.exchange.steps > self._first_step:  # the first step may compile, and has nothing to lose
+            self._stop.step_begins()
 
     def _end_step(self) -> None:
-        """Exchange weights. Then log, evaluate and checkpoint if they are due."""
+        """Exchange weights. Then log, checkpoint and evaluate if they are due."""
         exchange = self.exchange
         run_options = self.options.run
         self.local.averaged_steps += 1
@@ -275,72 +258,29 @@ class WorkerServices:
             should_evaluate = False
             if local_metrics := self._simultaneous_evaluation.after_step(self._global_step):
                 self._training_log.write(self._global_step, local_metrics)
-        self._evaluate_and_log(should_evaluate)
-        if is_due(run_options.checkpoint_every) and self._can_save_weights():
-            self._worker_hooks.checkpoint_is_due(self._global_step)
-            self._checkpoints.save(self._previous_global_step)
+        self._evaluate_and_log(should_evaluate, should_save=is_due(run_options.checkpoint_every))
 
-    def _evaluate_and_log(self, should_evaluate: bool) -> None:
+    def _evaluate_and_log(self, should_evaluate: bool, should_save: bool = False) -> None:
         run_options = self.options.run
         eval_step = self._global_step - self._global_step % (run_options.eval_every or 1)
         local_metrics = {}
+        if should_evaluate or self._position >= self.local.steps:
+            self._stop.step_ends()
         if self._position >= self.local.steps:
             local_metrics = self._evaluate_final_local_model()
         elif should_evaluate:
             local_metrics = self._evaluation.evaluate_local_model(eval_step, is_final=False)
         if local_metrics or self.exchange.steps % run_options.log_every == 0:
             self._training_log.write(self._global_step, local_metrics)
+        self._stop.step_ends()  # on a GPU, only reading the metrics has waited for the exchange
+        should_save = should_save and not self._shard.any(not self.exchange.check_weights())
+        if should_save:  # before the evaluation, which may transfer whole weights
+            self._checkpoints.save(self._previous_global_step)
         if should_evaluate:  # never true at the last step: the final model is evaluated separately
             self._evaluation.begin(eval_step)
             self._stop_if_evaluation_aborted()
         self._evaluation.poll()
         if self._monitor is not None:
             self._monitor.update(all_workers=should_evaluate)
-
-    def _timeout_after_signal_s(self) -> float:
-        now, grace_s = time.monotonic(), self.options.run.grace_s
-        step_s = (now - self._start_time) / max(1, self.exchange.steps - self._first_step)
-        timeout_s = min(grace_s / 2, max(MIN_WAIT_S, _LEAVE_TIMEOUT_STEPS * step_s))
-        if self.job.hosts is None:
-            return timeout_s
-        # Step times say nothing about the link, and another host cannot read a message after its sender has exited.
-        remaining_s = grace_s - max(0.0, now - self._signal_time)
-        return max(timeout_s, _LEAVE_GRACE_FRACTION * remaining_s)
-
-    def _leave(self) -> None:
-        """Take part in the final weight averaging and leave the job. The last worker to leave saves the final model."""
-        exchange = self.exchange
-        (interrupted,) = self._shard.agree(self._interrupted)
-        timeout_s = self._timeout_after_signal_s() if interrupted else 60.0
-        personal_layers = self._checkpoints.personal
-        if personal_layers is not None:
-            personal_layers.save_final()
-        self._sent_bytes.share()
-        self._evaluation.publish_last_weights()
-        all_finished = self._position >= self.local.steps or (
-            self._monitor is not None and self._monitor.stops_together
-        )
-        self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
-        if not interrupted:
-            self._evaluation.request_final_snapshots(lambda: self._interrupted)
-        is_last_worker = exchange.evaluate_and_leave(
-            self._evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted
-        )
-        if is_last_worker:
-            if personal_layers is not None:
-                personal_layers.load_from_worker_0()
-            try:
-                self._evaluation.finish(self._job_start_time, bool(interrupted))
-            except OSError as error:  # a full disk, or held-out data that cannot be read
-                _log.error(
-                    "the folder final/ is incomplete; the checkpoint of step %d is saved: %s",
-                    self._checkpoints.files.saved,
-                    error,
-                )
-            except Exception:  # an error in the user's task or test data, or out of memory
-                self._worker_hooks.final_model_failed()
-                raise
-        else:
-            self._evaluation.serve_final_snapshot()
-        self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
-        exchange.release(is_last_worker)
+        if should_save:
+            self._worker_hooks.checkpoint_is_due(self._global_step)

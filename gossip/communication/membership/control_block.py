@@ -72,13 +72,14 @@ PLANNED_PUSHES = 32  # running sum over steps of the push rate to the whole job,
 PLANNED_HOST_PUSHES = 33  # the same for the additional pushes within the worker's host
 PERIOD_NS = 34  # mean time from one step to the next, including communication and pauses
 WANTS_SNAPSHOTS = 35  # 1 while remote workers should delay their exit, so that this worker can read their last weights
-TRANSFERRED_BYTES = 36  # grows while the worker waits for a transfer that makes progress (see transfer_progress.py)
+TRANSFERRED_BYTES = 36  # bytes that the worker has read from other hosts; written by its network thread
 CHAIN_ID = 37  # hash of the members of the final average (see chain_average.py), or `UINT64_MASK` after withdrawing
 AVERAGED_ELEMENTS = 38  # number of leading weights that the worker has added to the final average
 IN_FINAL_AVERAGE = 39  # 1 once that average is committed
 RANGE_REQUESTS = 40  # a `RangeRequest` of two bits for each block
 RELAYED_ELEMENTS = 41  # number of leading weights of the final model that the worker has downloaded
-SNAPSHOT_METADATA = 42  # start of the metadata of each entry in the ring buffer of published weights
+HANDED_OVER = 42  # 1 once a peer has received all the last weights of this leaving worker
+SNAPSHOT_METADATA = 43  # start of the metadata of each entry in the ring buffer of published weights
 SNAPSHOT_METADATA_SIZE = 6
 HEADER_SIZE = (SNAPSHOT_METADATA + SNAPSHOT_METADATA_SIZE * (MAX_BLOCKS + 1) + 7) // 8 * 8  # whole cache lines
 

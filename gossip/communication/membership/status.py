@@ -128,7 +128,7 @@ class WorkerStatus:
 
     @property
     def transferred_bytes(self) -> int:
-        """A counter that grows while the worker waits for a transfer that makes progress."""
+        """The bytes that the worker has read from other hosts, over TCP or RDMA."""
         return self._control_block[control_block.TRANSFERRED_BYTES]
 
     @property
@@ -152,6 +152,10 @@ class WorkerStatus:
     def is_in_final_average(self) -> bool:
         """Whether the final model includes the worker's weights and mass, although no message has carried them."""
         return bool(self._control_block[control_block.IN_FINAL_AVERAGE])
+
+    @property
+    def has_handed_over(self) -> bool:
+        return bool(self._control_block[control_block.HANDED_OVER]) or self.is_in_final_average
 
     # ---- steps
 
@@ -442,9 +446,6 @@ class OwnStatus(WorkerStatus):
     def set_sent_bytes(self, nbytes: int | None) -> None:
         self._control_block[control_block.SENT_BYTES] = 0 if nbytes is None else nbytes + 1
 
-    def set_transferred_bytes(self, nbytes: int) -> None:
-        self._control_block[control_block.TRANSFERRED_BYTES] = nbytes
-
     def set_chain_id(self, chain_id: int) -> None:
         self._control_block[control_block.CHAIN_ID] = chain_id
 
@@ -459,6 +460,9 @@ class OwnStatus(WorkerStatus):
 
     def commit_final_average(self) -> None:
         self._control_block[control_block.IN_FINAL_AVERAGE] = 1
+
+    def confirm_hand_over(self) -> None:
+        self._control_block[control_block.HANDED_OVER] = 1
 
     def set_wants_snapshots(self, wanted: bool) -> None:
         self._control_block[control_block.WANTS_SNAPSHOTS] = wanted

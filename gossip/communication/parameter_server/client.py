@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tensor
 from torch.distributed import DistError
 
+from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, map_vector
@@ -31,6 +32,7 @@ _LOG_INTERVAL_S = 5.0
 _CONNECT_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 10.0
 _SERVER_BYTES_PER_S = 4e8  # assumed server throughput; a stopping worker waits longer for a larger response
+_TRANSFER_OPS = ("elastic", "flush", "fetch", "peek", "publish")
 _GENERATION_SHIFT = 40  # request ids start at restart count << 40, so they stay unique across restarts
 
 
@@ -103,10 +105,6 @@ class RemoteAddress:
         return str(address), int(port)
 
 
-class _InterruptedError(Exception):
-    """The worker was interrupted during a wait."""
-
-
 class _InterruptibleWait:
     """Tracks an interruptible wait, and periodically logs what the worker is waiting for.
 
@@ -124,7 +122,7 @@ class _InterruptibleWait:
         self._deadline = math.inf
 
     def check(self) -> None:
-        """Call this on every poll. Raises `_InterruptedError` once the grace period after an interruption expires."""
+        """Call this on every poll. Raises `Cancelled` once the grace period after an interruption expires."""
         now = time.monotonic()
         if now - self._logged_at >= _LOG_INTERVAL_S:
             self._logged_at = now
@@ -132,7 +130,7 @@ class _InterruptibleWait:
         if self._interrupted():
             self._deadline = min(self._deadline, now + self._grace_s)
             if now >= self._deadline:
-                raise _InterruptedError
+                raise Cancelled
 
 
 class CentralClient:
@@ -269,8 +267,15 @@ class CentralClient:
         if as_sample:
             vector = vector[sample_indices(self._num_parameters).to(vector.device)]
             message |= {"sample_of": self._num_parameters, "elements": len(vector)}
-        with contextlib.suppress(OSError):  # the next request will detect the lost connection
-            self._send(message, self.buffer[: len(vector)].copy_(vector))
+        try:
+            with contextlib.suppress(OSError):  # the next request will detect the lost connection
+                self._send(message, self.buffer[: len(vector)].copy_(vector))
+        except Cancelled:
+            self._cancel_request("publish")
+
+    def refresh(self) -> None:
+        """Update `version` and the other workers' steps, without a transfer of weights."""
+        self._call_server("status")
 
     def total_steps(self, earlier: bool) -> int:
         """Return all workers' local steps as of the last request. `earlier` includes the steps before a resume."""
@@ -286,6 +291,26 @@ class CentralClient:
 
     # ---- requests
 
+    def _is_out_of_time(self) -> bool:
+        return isinstance(self._address, RemoteAddress) and self._transport.deadline.has_passed
+
+    def _cancel_request(self, op: str) -> dict[str, Any] | None:
+        """Drop the connection. Return a response if the request was a push, and has arrived after all.
+
+        If the link was only too slow, connect again, so that this worker can still leave the job.
+        """
+        if self._channel is not None:
+            self._channel.discard_unsent()
+        self._disconnect()
+        if op in _TRANSFER_OPS and self._is_out_of_time():
+            self._request_id += 1  # or the server would repeat its response
+            with contextlib.suppress(Cancelled, ServerLostError):
+                last_applied = self._connect(grace_s=_CONNECT_TIMEOUT_S)
+                return last_applied if op == "flush" and last_applied["request"] == self._request_id - 1 else None
+            self._disconnect()
+        self._request_cancelled = True
+        return None
+
     def _move(self, op: str, vector: Tensor | None = None, **fields: float) -> int | None:
         clock = self._transport.clock
         clock.send_to_server(0 if vector is None else vector.nbytes)
@@ -295,17 +320,18 @@ class CentralClient:
 
     def _call_server(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
         """Send a request and return the response, or None if this or an earlier request was interrupted."""
-        if self._request_cancelled:
+        if self._request_cancelled or (op in _TRANSFER_OPS and self._is_out_of_time()):
             return None
         start_time = time.monotonic()
         self._request_id += 1
         try:
             response = self._answer({"do": op, "request": self._request_id, **fields}, vector)
-        except BaseException as error:
-            self._disconnect()
-            self._request_cancelled = isinstance(error, _InterruptedError)
-            if self._request_cancelled:
+        except Cancelled:
+            if (last_applied := self._cancel_request(op)) is None:
                 return None
+            response = last_applied
+        except BaseException:
+            self._disconnect()
             raise
         self.version = response["version"]
         self._peer_steps = response.get("others", self._peer_steps)
@@ -320,8 +346,11 @@ class CentralClient:
         op, disconnected_at = message["do"], 0.0
         description = f"the server to answer a {op!r} request"
         grace_s = self._address.grace_s + self.buffer.nbytes / _SERVER_BYTES_PER_S
+        interrupted = self._interrupted
         if op == "join":
             description, grace_s = "the other workers to start", 0.0
+        elif self._transport.deadline.has_checkpoints and isinstance(self._address, RemoteAddress):
+            interrupted, grace_s = self._is_out_of_time, 0.0 if op in _TRANSFER_OPS else _CONNECT_TIMEOUT_S
         while True:
             try:
                 if self._channel is None:
@@ -336,7 +365,7 @@ class CentralClient:
                 if vector is not None:
                     self.buffer.copy_(vector)
                 self._send(message, None if vector is None else self.buffer)
-                return self._receive(_InterruptibleWait(self._warn, description, self._interrupted, grace_s))
+                return self._receive(_InterruptibleWait(self._warn, description, interrupted, grace_s))
             except (EOFError, OSError):
                 self._disconnect()
             if not self._wait_for_restart:
@@ -347,9 +376,9 @@ class CentralClient:
             disconnected_at = disconnected_at or time.monotonic()
             self._warn("lost the connection to the parameter server during a %r request; reconnecting", op)
 
-    def _connect(self) -> dict[str, Any]:
+    def _connect(self, grace_s: float = 0.0) -> dict[str, Any]:
         """Wait for the server and connect. Returns the server's record of this worker's last applied request."""
-        transport, wait = self._transport, _InterruptibleWait(self._warn, "the server", self._interrupted)
+        transport, wait = self._transport, _InterruptibleWait(self._warn, "the server", self._interrupted, grace_s)
         handshake = {
             "member": transport.me,
             "dimension": transport.spec.dimension,
@@ -362,7 +391,7 @@ class CentralClient:
             wait.check()
             with contextlib.suppress(EOFError, OSError):
                 sock, key = self._address.connect()
-                self._channel = SocketChannel(sock)
+                self._channel = SocketChannel(sock, transport.deadline)
                 while not self._channel.poll(_POLL_S):  # the server process may be suspended
                     wait.check()
                 self._channel.authenticate(key, handshake)

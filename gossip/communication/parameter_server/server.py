@@ -376,6 +376,8 @@ class Server:
                 response["last"] = all(map(self._gone, self._expected_ranks() - {rank}))
                 if not (response["last"] or message["only_last"]):  # the last worker may still fetch the weights
                     variable.has_left[rank] = 1
+            case "status":
+                pass
             case "bye":
                 variable.has_left[rank] = 1
                 return {}

@@ -11,7 +11,9 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import socket
+import struct
 import threading
 from collections.abc import Mapping
 from multiprocessing import AuthenticationError
@@ -22,6 +24,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gosgd.gossip.communication.deadline import Deadline
+from gosgd.gossip.communication.transports.transfer_progress import own_sockets
 from gosgd.utils.errors import UserError
 
 SOCKET_FILE, KEY_FILE, WEIGHTS_FILE, FINISHED_FILE = (
@@ -35,6 +39,7 @@ ADDRESS_KEY = "central"
 OPS_RETURNING_WEIGHTS = ("join", "elastic", "fetch", "peek")
 _MAX_SOCKET_PATH = 107  # maximum length of a Unix socket path, in bytes
 _MAX_MESSAGE_BYTES = 1 << 16
+_POLL_MS = 100
 HANDSHAKE_S = 10.0  # timeout for authenticating a new connection
 _SAMPLE_DIRECTORY_NAME = "gosgd-" + "0" * 24
 # Keepalive probes detect a broken connection within 10 s.
@@ -55,12 +60,15 @@ class ServerLostError(RuntimeError):
 class SocketChannel:
     """One end of a worker-server connection. Takes ownership of the socket, and is used by one thread at a time."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, deadline: Deadline | None = None) -> None:
+        self._deadline = deadline or Deadline()
         sock.settimeout(None)
         self.remote = sock.family != socket.AF_UNIX
         for option in _SOCKET_OPTIONS if self.remote else ():
             sock.setsockopt(*option)
-        self._connection = Connection(sock.detach())
+        self._descriptor = sock.detach()
+        self._connection = Connection(self._descriptor)
+        own_sockets.add(self._descriptor)
 
     def authenticate_worker(self, key: bytes) -> dict[str, Any]:
         """Perform the server side of mutual authentication, and return the worker's first message.
@@ -94,8 +102,7 @@ class SocketChannel:
         """Send a message. `vector` is sent only to a remote peer, because a local peer reads it from shared memory."""
         unsent_bytes = _as_bytes(vector) if vector is not None and self.remote else memoryview(b"")
         self._connection.send_bytes(json.dumps({**message, "bytes": len(unsent_bytes)}).encode())
-        while unsent_bytes:
-            unsent_bytes = unsent_bytes[os.write(self._connection.fileno(), unsent_bytes) :]
+        self._transfer(unsent_bytes, select.POLLOUT)
 
     def receive(self, vector: Tensor | None = None) -> dict[str, Any]:
         """Receive a message, and read its tensor payload, if any, into `vector` or its first "elements".
@@ -114,13 +121,25 @@ class SocketChannel:
                 f"invalid parameter server message {str(message)[:100]}: expected either no vector or a vector of"
                 f" {len(destination):,} bytes"
             )
-        unfilled_bytes = destination[: message.pop("bytes")]
-        while unfilled_bytes:
-            bytes_read = os.readv(self._connection.fileno(), [unfilled_bytes])
-            if not bytes_read:
-                raise EOFError("the connection was closed in the middle of a vector")
-            unfilled_bytes = unfilled_bytes[bytes_read:]
+        self._transfer(destination[: message.pop("bytes")], select.POLLIN)
         return message
+
+    def _transfer(self, data: memoryview, direction: int) -> None:
+        """Send or fill `data`. Raises `Cancelled` at the deadline."""
+        if not data:
+            return
+        with socket.socket(fileno=os.dup(self._connection.fileno())) as sock:
+            sock.settimeout(None)
+            poller = select.poll()
+            poller.register(sock, direction)
+            while data:
+                self._deadline.check()
+                if not poller.poll(_POLL_MS):
+                    continue
+                nbytes = sock.send(data, socket.MSG_DONTWAIT) if direction == select.POLLOUT else sock.recv_into(data)
+                if not nbytes:
+                    raise EOFError("the connection was closed in the middle of a vector")
+                data = data[nbytes:]
 
     def poll(self, timeout_s: float = 0.0) -> bool:
         """Return whether a message or EOF arrives within the timeout."""
@@ -134,7 +153,13 @@ class SocketChannel:
         ):
             sock.shutdown(socket.SHUT_RDWR)
 
+    def discard_unsent(self) -> None:
+        """Let `close` drop the kernel's send buffer, which would otherwise complete a cancelled request later."""
+        with socket.socket(fileno=os.dup(self._connection.fileno())) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
     def close(self) -> None:
+        own_sockets.discard(self._descriptor)
         self._connection.close()
 
 

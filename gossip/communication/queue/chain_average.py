@@ -4,8 +4,7 @@ The running mean passes from the highest rank to the lowest, the *root*, in piec
 one shared buffer, so each link carries one copy of the model, and all links work at the same time.
 
 No weights or masses change until the root has the whole result and commits it. After a failure, the survivors can
-therefore still finish with their method's own protocol, the *hand-over*. The root then restores the pieces that it had
-completed, because these include the failed worker.
+therefore still finish with their method's own protocol, the *hand-over*.
 """
 
 from __future__ import annotations
@@ -28,6 +27,7 @@ from gosgd.gossip.communication.transports.remote.relayed_download import piece_
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -48,6 +48,9 @@ class ChainAverage:
         masses: this worker's averaging weight for each block of the model. It is read after the last call of `drain`.
             The commit moves all masses to the root's list.
         timeout_s: how long to wait while no data moves.
+
+    Attributes:
+        included: on the root, the workers of a committed average. It includes those that failed after their part.
     """
 
     def __init__(self, peers: Peers[Any], flat: FlatParameters, masses: list[int], timeout_s: float) -> None:
@@ -59,7 +62,8 @@ class ChainAverage:
         self._masses = masses
         self._timeout = TransferTimeout(self._transport, timeout_s)
         self._fence = load_fence()
-        self._completed = torch.empty(0, device="cpu")  # on the root, the leading elements of the result
+        self._dtype = summation_dtype(flat.vector.dtype)
+        self.included: list[WorkerId] = []
 
     def run(self, drain: Callable[[], bool], hand_over: Callable[[], bool]) -> bool:
         """Return whether this worker now holds the average.
@@ -73,19 +77,21 @@ class ChainAverage:
         try:
             chain = self._agree_on_chain(drain)
             root = chain[-1]
-            root_status, vector = transport.status_of(root), self._flat.vector
+            root_status = transport.status_of(root)
             with show_progress(
                 "the final average",
-                vector.nbytes,
+                len(self._flat.vector) * self._dtype.itemsize,
                 enabled=transport.me == min(filter(transport.is_local, chain)),
-                done_bytes=lambda: root_status.averaged_elements * vector.itemsize,
+                done_bytes=lambda: root_status.averaged_elements * self._dtype.itemsize,
             ):
-                total_masses = self._reduce(chain)
+                mean, total_masses = self._reduce(chain)
                 if transport.me != root:
                     self._wait_until(lambda: root_status.is_in_final_average, root)
         except _BrokenChainError as error:
             _log.info("worker %d: the final average is not pipelined, because %s", transport.me.rank, error)
-            return self._finish_without_chain(hand_over)
+            transport.cancel_fetch()
+            self._status.withdraw_from_chain()
+            return hand_over()
         self._status.commit_final_average()
         if transport.me != root:
             self._masses[:] = [0] * len(self._masses)
@@ -96,22 +102,9 @@ class ChainAverage:
         if any(transport.status_of(worker_id).has_left_chain for worker_id in chain[:-1]):
             hand_over()  # a worker that has missed the commit would otherwise consider itself the last one
         self._masses[:] = total_masses.tolist()
-        self._flat.load(self._completed)
+        self._flat.load(mean)
+        self.included = chain
         return True
-
-    def _finish_without_chain(self, hand_over: Callable[[], bool]) -> bool:
-        self._transport.cancel_fetch()
-        self._status.withdraw_from_chain()
-        is_last = hand_over()
-        if is_last and (count := len(self._completed)):
-            self._flat.vector[:count].copy_(self._completed)
-            self._flat.write_back(slice(0, count))
-            _log.warning(
-                "the final average was interrupted: %d%% of the final model is the average of all workers, and the rest"
-                " is that of the remaining ones",
-                100 * count // len(self._flat.vector),
-            )
-        return is_last
 
     def _agree_on_chain(self, drain: Callable[[], bool]) -> list[WorkerId]:
         """Wait until no message is in flight and all workers see the same members. Return these, with the root last."""
@@ -129,19 +122,19 @@ class ChainAverage:
                 if all(peer.status.chain_id == self._status.chain_id for peer in peers):
                     return chain
             time.sleep(_POLL_S)
-        raise _BrokenChainError("a worker is unresponsive")
+        raise _BrokenChainError("the workers were not ready in time")
 
-    def _reduce(self, chain: list[WorkerId]) -> Tensor:
-        """Add this worker's weights to the running mean piece by piece, and return the masses of its blocks."""
+    def _reduce(self, chain: list[WorkerId]) -> tuple[Tensor, Tensor]:
+        """Add this worker's weights to the running mean piece by piece. Return it and the masses of its blocks."""
         transport, vector = self._transport, self._flat.vector
         position = chain.index(transport.me)
         buffer = self._open_buffer(chain)
         total_masses = buffer[:_HEADER_BYTES].view(torch.int64)[: len(self._masses)]
-        mean = buffer[_HEADER_BYTES:].view(vector.dtype)
+        mean = buffer[_HEADER_BYTES:].view(self._dtype)
         successor = chain[min(position + 1, len(chain) - 1)]
         if not transport.is_local(successor):
             transport.offer(_BUFFER_NAME, buffer)
-        length = piece_length(vector, hops=len(chain) - 1)
+        length = piece_length(mean, hops=len(chain) - 1)
         fractions: list[float] = []
         for start in range(0, len(vector), length):
             stop = min(start + length, len(vector))
@@ -153,21 +146,20 @@ class ChainAverage:
             for block, fraction in enumerate(fractions):
                 part = transport.spec.part(block)
                 if (span := slice(max(start, part.start), min(stop, part.stop))).start < span.stop:
-                    mean[span].lerp_(vector[span].cpu(), fraction)
-            if transport.me == chain[-1]:
-                self._completed = mean[:stop]
+                    mean[span].lerp_(vector[span].to("cpu", self._dtype), fraction)
             self._fence()
             self._status.set_averaged_elements(stop)
             transport.send_status(successor)
             self._timeout.restart()
-        return total_masses
+        return mean, total_masses
 
     def _open_buffer(self, chain: list[WorkerId]) -> Tensor:
         transport = self._transport
         creator = next(filter(transport.is_local, chain))
         if creator != transport.me:
             self._wait_until(lambda: transport.status_of(creator).averaged_elements > 0, creator, chain[-1])
-        path, nbytes = transport.directory.tensors / _BUFFER_NAME, _HEADER_BYTES + self._flat.vector.nbytes
+        path = transport.directory.tensors / _BUFFER_NAME
+        nbytes = _HEADER_BYTES + len(self._flat.vector) * self._dtype.itemsize
         try:
             return map_tensor(path, nbytes, torch.uint8, create=creator == transport.me)
         except (UserError, OSError) as error:
@@ -181,7 +173,7 @@ class ChainAverage:
         self._wait_until(lambda: status.averaged_elements >= stop and status.chain_id == chain_id, sender, root)
         self._fence()
         if not transport.is_local(sender):
-            itemsize = self._flat.vector.itemsize
+            itemsize = self._dtype.itemsize
             span = slice(_HEADER_BYTES + start * itemsize if start else 0, _HEADER_BYTES + stop * itemsize)
             self._wait_until(transport.fetch(_BUFFER_NAME, buffer, sender, span).is_set, sender, root)
 
@@ -198,7 +190,7 @@ class ChainAverage:
             if failed_ranks:
                 raise _BrokenChainError(f"worker {failed_ranks[0]} has failed or withdrawn")
             if self._timeout.has_expired():
-                raise _BrokenChainError("a worker is unresponsive")
+                raise _BrokenChainError("a piece did not arrive in time")
             time.sleep(_POLL_S)
 
     def _takes_part(self, worker_id: WorkerId) -> bool:

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
+from gosgd.gossip.communication.deadline import Deadline
 from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
@@ -51,6 +52,10 @@ class Transport(MemberTable):
     @cached_property
     def status(self) -> OwnStatus:
         return OwnStatus(self.words, self.blocks)
+
+    @cached_property
+    def deadline(self) -> Deadline:
+        return Deadline()
 
     @abstractmethod
     def appear(self) -> None:

@@ -1,8 +1,4 @@
-"""Observes long network transfers, to show their progress and to tell a slow link from a hang.
-
-gloo, NCCL and UCX report only that a transfer has ended, so the bytes come from the kernel's TCP counters. RDMA
-bypasses these counters.
-"""
+"""Observes long network transfers, to show their progress and to tell a slow link from a hang."""
 
 from __future__ import annotations
 
@@ -14,10 +10,11 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from pathlib import Path
 
+from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.utils.byte_sizes import size
 
@@ -28,11 +25,19 @@ _TCP_INFO = struct.Struct("=120xQQ16xII")
 """The fields `bytes_acked`, `bytes_received`, `data_segs_in` and `data_segs_out` of Linux's `struct tcp_info`."""
 _MIN_BYTES_PER_S, _MIN_SEGMENT_BYTES = 16_000, 700
 """A connection carries bulk data above both limits. Heartbeats are slower, and polls of a store are shorter."""
+_MIN_WAIT_S = 1.0
+"""Enough for a responsive peer on the same host to take over weights that no checkpoint has."""
 _libc = ctypes.CDLL(None)
+own_sockets: set[int] = set()
+"""The descriptors of Python sockets that carry weights."""
 
 
 def _tcp_counters() -> dict[int, tuple[int, ...]]:
-    """Return the `_TCP_INFO` fields of this process's TCP sockets, by inode."""
+    """Return the `_TCP_INFO` fields of the sockets between workers, by inode.
+
+    gloo, NCCL and UCX do not reveal their sockets, but leave them inheritable. Those of Python and Rust, and thus of
+    the usual downloads and loggers, are not.
+    """
     counters = {}
     for path in Path("/proc/self/fd").iterdir():
         descriptor = int(path.name)
@@ -40,12 +45,13 @@ def _tcp_counters() -> dict[int, tuple[int, ...]]:
         # A `socket` object would need a duplicate, and closing that of a lock file would release the lock.
         if _libc.getsockopt(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(length)) == 0:
             with contextlib.suppress(OSError):  # another thread has closed it
-                counters[os.fstat(descriptor).st_ino] = _TCP_INFO.unpack(info.raw)
+                if os.get_inheritable(descriptor) or descriptor in own_sockets:
+                    counters[os.fstat(descriptor).st_ino] = _TCP_INFO.unpack(info.raw)
     return counters
 
 
 class TrafficMeter:
-    """Counts the bulk data that this process has sent and received over TCP since the meter was created."""
+    """Counts this process's bulk data from the kernel's TCP counters, as a collective reports only its end."""
 
     def __init__(self) -> None:
         self._counters = _tcp_counters()
@@ -80,33 +86,27 @@ class TrafficMeter:
 
 
 class TransferTimeout:
-    """A timeout that restarts whenever data moves between hosts for any worker that waits with such a timeout.
+    """The limit of a wait for peers. It expires after `timeout_s` without progress, or at the worker's deadline."""
 
-    Args:
-        extends: False gives a fixed timeout, for a worker whose time is limited by a stop signal.
-    """
-
-    def __init__(self, transport: Transport, timeout_s: float, extends: bool = True) -> None:
+    def __init__(self, transport: Transport, timeout_s: float) -> None:
         self._transport = transport
         self._timeout_s = timeout_s
-        self._meter = TrafficMeter() if extends and not transport.reaches_all else None
-        self._earlier_bytes = transport.status.transferred_bytes
-        self._job_bytes = 0
+        self._progress: object = None
+        self._earliest_end = time.monotonic() + (0.0 if transport.deadline.has_checkpoints else _MIN_WAIT_S)
         self.restart()
 
     def restart(self) -> None:
-        self._deadline = time.monotonic() + self._timeout_s
+        self._end = time.monotonic() + self._timeout_s
 
-    def has_expired(self) -> bool:
-        """Call this regularly, because it also tells the peers that this worker's transfer continues."""
+    def has_expired(self, state: object = None, readers: Iterable[WorkerStatus] | None = None) -> bool:
+        """Progress is a change of `state`, or data that `readers` (default: all workers) get from other hosts."""
         transport = self._transport
-        if self._meter is not None:
-            transport.status.set_transferred_bytes(self._earlier_bytes + self._meter.total_bytes())
-            job_bytes = sum(status.transferred_bytes for status in transport.all_statuses())
-            if job_bytes != self._job_bytes:
-                self._job_bytes = job_bytes
-                self.restart()
-        return time.monotonic() > self._deadline
+        if readers is None:
+            readers = () if transport.reaches_all else transport.all_statuses()
+        if (progress := (state, sum(status.transferred_bytes for status in readers))) != self._progress:
+            self._progress = progress
+            self.restart()
+        return time.monotonic() > min(self._end, max(self._earliest_end, transport.deadline.at))
 
 
 @contextlib.contextmanager

@@ -312,6 +312,7 @@ class AsyncDiLoCo(PeerExchange):
             self.status.become_leaving()
             decision_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
             self._answer_while(lambda: not broadcast_work.is_completed(), float("inf"))
+            broadcast_work.wait()
             holds_final_model = shutdown.run(decided=bool(decision_tensor))
         self._base.reset_weights()
         return holds_final_model

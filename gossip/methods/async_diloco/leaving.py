@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable
 
 from gosgd.gossip.communication.membership.member import FinalModel, State, StopReason, WorkerId
-from gosgd.gossip.communication.queue.channels import Channel, seconds_per_byte
+from gosgd.gossip.communication.queue.channels import Channel
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
 from gosgd.gossip.methods.async_diloco.delivery import Delivery
 from gosgd.gossip.runtime.job import Job
 
@@ -33,8 +34,7 @@ class ShutdownProtocol:
         self._status = self._transport.status
         self._exchange = exchange
         self._timeout_s = timeout_s
-        self._deadline = time.monotonic() + timeout_s
-        self._last_traffic = 0, 0
+        self._timeout = TransferTimeout(self._transport, timeout_s)
         self._outdated_peers: set[WorkerId] = set()  # peers that missed updates and must not report the final model
         self._finished_all_steps = self._status.finish == StopReason.ALL_STEPS_DONE
         self._final_model_per_host = job.elastic and self._finished_all_steps
@@ -46,9 +46,13 @@ class ShutdownProtocol:
             decided: with a sharded model, the result from shard 0, which the other shards adopt without an election.
         """
         self._status.become_leaving()
-        if not self._wait_until(self._has_delivered_to_all):
+        has_delivered = self._wait_until(self._has_delivered_to_all)
+        if has_delivered or not self._transport.deadline.has_passed:  # only unresponsive peers lack the updates
+            self._status.confirm_hand_over()
+        if not has_delivered:
             outdated_peers = {peer.member for peer in self._peers() if not self._has_delivered_to(peer)}
-            _log.warning(
+            _log.log(
+                self._transport.deadline.log_level,
                 "worker %d: exiting after %.0f s, although workers %s have not received its last updates",
                 self._transport.me.rank,
                 self._timeout_s,
@@ -76,12 +80,7 @@ class ShutdownProtocol:
             if condition():
                 return True
             traffic = self._channels.received_bytes, sum(peer.fragments_sent for peer in self._channels.peers)
-            # Extend the deadline while a slow link makes progress, unless the worker was stopped by a signal.
-            if traffic != self._last_traffic and self._finished_all_steps:
-                self._last_traffic = traffic
-                fragment_transfer_s = self._transport.spec.slot_bytes * seconds_per_byte(self._channels.peers)
-                self._deadline = time.monotonic() + self._timeout_s + fragment_transfer_s
-            elif time.monotonic() > self._deadline:
+            if self._timeout.has_expired(traffic):
                 return False
             self._transport.clock.idle(min(_MAX_POLL_S, _MIN_POLL_S + (time.monotonic() - start_time) / 50))
 

@@ -31,6 +31,7 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
 from gosgd.gossip.methods.balanced_sync.group import ConnectError, GroupBrokenError, QuorumGroup
 from gosgd.gossip.methods.balanced_sync.quorum import Departure, Quorum, QuorumEntry, QuorumProtocol, QuorumState
 from gosgd.gossip.runtime.job import Job
@@ -343,8 +344,8 @@ class Membership:
         """
         quorum = self._protocol.note.confirmed
         self._protocol.change(departure=Departure(steps))
-        deadline = time.monotonic() + timeout_s
-        while (is_last := self._is_last_worker(quorum, steps, finished, time.monotonic() > deadline)) is None:
+        timeout = TransferTimeout(self._transport, timeout_s)
+        while (is_last := self._is_last_worker(quorum, steps, finished, timeout.has_expired(readers=()))) is None:
             time.sleep(_FAST_POLL_S)
         self._protocol.change(departure=Departure(steps, is_last))
         return is_last

@@ -26,7 +26,6 @@ from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.shutdown_timeout import ShutdownTimeout
 from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
 from gosgd.gossip.weights.optimizer_hooks import register_eager_pre_hook
@@ -257,10 +256,9 @@ class GoSGD(VectorGossip):
 
     def _leave(self, timeout_s: float) -> bool:
         self._join_new_groups()
-        timeout = ShutdownTimeout(timeout_s, self.status.finish)
         is_last = self._leave_and_share_final_model(super()._leave, timeout_s)
         for group in self._tensor_groups.exchanges:
-            group.leave_after_main_exchange(is_last, timeout.next_wait_s())
+            group.leave_after_main_exchange(is_last, timeout_s)
         self._tensor_groups.warn_about_unbound()
         return is_last
 

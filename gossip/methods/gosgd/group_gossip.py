@@ -33,6 +33,7 @@ class GroupGossip(VectorGossip):
         super().__init__(*arguments, **options)
         self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
         self._interrupted = leader._interrupted
+        self.transport.deadline = leader.transport.deadline
         self._push_policy.share_bandwidth_with(leader._push_policy)
         self._weights_last_seen = time.monotonic()
 

@@ -24,6 +24,7 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
     if not remaining_peers:
         return True
     if queue.mass == 0 and not any(peer.pending for peer in remaining_peers):
+        queue.status.confirm_hand_over()
         queue.status.become_gone()
         return False
     recipient = _choose_mass_recipient(queue, remaining_peers)

@@ -39,7 +39,6 @@ from gosgd.gossip.methods.gosgd.push_policy import (
 from gosgd.gossip.methods.gosgd.streaming import StreamingPushes
 from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
-from gosgd.gossip.runtime.lifecycle.shutdown_timeout import ShutdownTimeout
 from gosgd.gossip.runtime.trace import message_name
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.divergence import AsyncRms
@@ -372,10 +371,10 @@ class VectorGossip(PeerExchange):
             is_last = self._contribute(timeout_s)
             shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()
             return is_last
-        timeout = ShutdownTimeout(timeout_s, self.status.finish)
         is_last_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
         self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
-        self._contribute(timeout.next_wait_s(), must_be_last=bool(is_last_tensor))
+        broadcast_work.wait()
+        self._contribute(timeout_s, must_be_last=bool(is_last_tensor))
         return bool(is_last_tensor)
 
     def _contribute(self, timeout_s: float, must_be_last: bool | None = None) -> bool:
@@ -387,6 +386,7 @@ class VectorGossip(PeerExchange):
             chain = ChainAverage(self.queue, self.flat, self.queue.masses, timeout_s)
             is_last = chain.run(self._drain, lambda: self._contribute_in_messages(timeout_s, must_be_last))
             self.queue.mass = sum(self.queue.masses)
+            self._averaged_along_chain = chain.included
             return is_last
         self.status.withdraw_from_chain()
         return self._contribute_in_messages(timeout_s, must_be_last)
@@ -403,16 +403,11 @@ class VectorGossip(PeerExchange):
         return not any(peer.pending for peer in self.queue.expected())
 
     def _hand_over_mass(self, timeout_s: float) -> bool:
-        has_finished = self.status.finish == StopReason.ALL_STEPS_DONE
-        timeout = TransferTimeout(self.transport, timeout_s, extends=has_finished)
-        last_handover_state = None
+        timeout = TransferTimeout(self.transport, timeout_s)
         while (is_last := leaving.leave(self.queue, self.steps)) is None:
-            handover_state = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
-            if handover_state != last_handover_state and has_finished:
-                last_handover_state = handover_state
-                timeout.restart()
-            if timeout.has_expired():
-                log.warning(
+            if timeout.has_expired((self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers))):
+                log.log(
+                    self.transport.deadline.log_level,
                     "worker %d: exited after waiting %.0f s for its peers to read its last messages, so its latest"
                     " updates may be missing from the consensus model",
                     self.me.rank,

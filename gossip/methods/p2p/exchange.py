@@ -153,7 +153,7 @@ class PeerToPeer(PeerExchange):
             case Kind.RESET_DONE:
                 self._open_resets[peer] -= 1
             case Kind.FINAL_WEIGHTS if self._shutdown is not None:
-                self._shutdown.add_to_mean(peer, **fields)
+                self._shutdown.add_to_mean(**fields)
 
     def _call_rule(self, hook: str, *message: PeerMessage) -> None:
         runner = self._rule.prepare()
@@ -262,6 +262,7 @@ class PeerToPeer(PeerExchange):
     def _average_final_weights(self, timeout_s: float) -> bool:
         self._shutdown = Shutdown(self.queue, self.flat, self._communicate, timeout_s)
         holds_final_model = self._shutdown.run(self._interrupted)
+        self._averaged_along_chain = self._shutdown.averaged_along_chain
         if not holds_final_model:
             self.status.become_gone()
         return holds_final_model

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.member import FinalModel, State, StopReason
+from gosgd.gossip.communication.membership.member import FinalModel, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue.chain_average import ChainAverage
-from gosgd.gossip.communication.queue.channels import Channel, Channels, seconds_per_byte
+from gosgd.gossip.communication.queue.channels import Channel, Channels
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.communication.transports.transfer_progress import show_progress
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.p2p import records
-from gosgd.gossip.methods.p2p.options import HEADER_ROOM, MESSAGE_BUFFERS
-from gosgd.gossip.runtime.lifecycle.shutdown_timeout import ShutdownTimeout
+from gosgd.gossip.methods.p2p.options import HEADER_ROOM
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.weight_means import summation_dtype
 
 _DRAIN_ROUNDS = 3
 """Enough for a request, its reply and a confirmation. Without a limit, a rule that always replies would never end."""
@@ -43,10 +43,11 @@ class Shutdown:
         self._flat = flat
         self._communicate = communicate
         self._timeout_s = timeout_s
-        self._timeout = ShutdownTimeout(timeout_s, self._status.finish)
         self._has_finished = self._status.finish == StopReason.ALL_STEPS_DONE
         self._unresponsive: set[Channel] = set()
-        self._senders_by_start: defaultdict[int, set[Channel]] = defaultdict(set)
+        self._mean: Tensor  # on the collector, in at least float32
+        self._senders_by_start: Counter[int] = Counter()
+        self.averaged_along_chain: list[WorkerId] = []
 
     def run(self, interrupted: Callable[[], bool]) -> bool:
         """Return whether this worker now holds the final model."""
@@ -82,6 +83,7 @@ class Shutdown:
 
         chain = ChainAverage(self._channels, self._flat, [1] * self._transport.blocks, self._timeout_s)
         is_last = chain.run(drain, self._average)
+        self.averaged_along_chain = chain.included
         if is_last:
             self._status.set_final_model(FinalModel.HELD)
         return is_last
@@ -100,6 +102,7 @@ class Shutdown:
                 self._collect(peers)
                 return True
             if self._hand_over(min(candidates, key=lambda peer: peer.member)):
+                self._status.confirm_hand_over()
                 return False
 
     def _hand_over(self, collector: Channel) -> bool:
@@ -119,19 +122,18 @@ class Shutdown:
         return wait_until(lambda: collector.all_acknowledged)
 
     def _collect(self, peers: list[Channel]) -> None:
+        vector = self._flat.vector
+        dtype = summation_dtype(vector.dtype)
+        self._mean = vector if vector.dtype == dtype else vector.to("cpu", dtype)
         self._status.set_final_model(FinalModel.HELD)
         remote_peers = sum(not self._transport.same_host(self._transport.me, peer.member) for peer in peers)
-        with show_progress("the last weights", remote_peers * self._flat.vector.nbytes, enabled=remote_peers > 0):
+        with show_progress("the last weights", remote_peers * vector.nbytes, enabled=remote_peers > 0):
             self._wait_for(lambda: self._peers(State.LEAVING))
-        senders = min(self._senders_by_start.values(), key=len, default=set[Channel]())
-        if missing := sorted(peer.member.rank for peer in {*peers, *self._unresponsive} - senders):
-            log.warning("the final model lacks the last weights of workers %s, which did not send them", missing)
+        self._flat.load(self._mean)
 
-    def add_to_mean(self, sender: Channel, start: int, values: Tensor) -> None:
-        senders, span = self._senders_by_start[start], slice(start, start + len(values))
-        senders.add(sender)
-        self._flat.vector[span].lerp_(values, 1 / (len(senders) + 1))
-        self._flat.write_back(span)
+    def add_to_mean(self, start: int, values: Tensor) -> None:
+        self._senders_by_start[start] += 1
+        self._mean[start : start + len(values)].lerp_(values.to(self._mean), 1 / (self._senders_by_start[start] + 1))
 
     def _peers(self, state: State) -> list[Channel]:
         peers = self._channels.expected()
@@ -144,19 +146,14 @@ class Shutdown:
 
     def _wait_for(self, awaited: Callable[[], list[Channel]]) -> None:
         """Communicate until no peer is awaited. After a timeout, continue without those that still are."""
-        channels = self._channels
-        last_traffic = None
-        deadline = time.monotonic() + self._timeout.next_wait_s()
+        transport = self._transport
+        timeout = TransferTimeout(transport, self._timeout_s)
         while peers := awaited():
-            traffic = [(peer.fragments_received, peer.bytes_read) for peer in peers]
-            if traffic != last_traffic and self._has_finished:  # after a stop signal, time is limited
-                last_traffic = traffic
-                # Other workers' transfers, which this one cannot see, may occupy a slow link first.
-                backlog_bytes = len(channels.peers) * MESSAGE_BUFFERS * self._transport.spec.slot_bytes
-                deadline = time.monotonic() + self._timeout_s + backlog_bytes * seconds_per_byte(channels.peers)
-            elif time.monotonic() > deadline:
-                ranks = sorted(peer.member.rank for peer in peers)
-                log.warning("worker %d: finishing without the unresponsive workers %s", self._transport.me.rank, ranks)
+            # Active workers may exchange messages forever, which says nothing about the awaited ones.
+            readers = [peer.status for peer in peers] if self._status.state == State.ACTIVE else None
+            if timeout.has_expired([(peer.fragments_received, peer.bytes_read) for peer in peers], readers):
+                text = "worker %d: finishing without the unresponsive workers %s"
+                log.log(transport.deadline.log_level, text, transport.me.rank, sorted(one.member.rank for one in peers))
                 self._unresponsive.update(peers)
                 return
             self._poll()

@@ -14,7 +14,7 @@ _log = logging.getLogger("gosgd")
 class StopPolicy:
     """Stops a worker before its next step, independently of the other workers.
 
-    The methods are collective over the processes of a sharded worker, and return the same result on all of them.
+    Most methods are collective over the processes of a sharded worker, and return the same result on all of them.
 
     Args:
         interrupted: returns whether this process has received a stop signal.
@@ -24,9 +24,13 @@ class StopPolicy:
         self._shard = shard
         self._interrupted = interrupted
 
+    def poll(self) -> bool:
+        """Return whether this process knows of a request to stop. Any thread may call this alone."""
+        return self._interrupted()
+
     def requested(self) -> bool:
         """Return whether this worker has been asked to stop."""
-        (requested,) = self._shard.agree(self._interrupted())
+        (requested,) = self._shard.agree(self.poll())
         return bool(requested)
 
     def stops_before(self, step: int) -> bool:
@@ -48,12 +52,11 @@ class SynchronizedStopPolicy(StopPolicy):
         super().__init__(shard, interrupted)
         self._barrier = barrier
 
-    def requested(self) -> bool:
+    def poll(self) -> bool:
         """Return whether any worker has been asked to stop."""
         if self._interrupted():
             self._barrier.request()
-        (requested,) = self._shard.agree(self._barrier.requested)
-        return bool(requested)
+        return self._barrier.requested
 
     def stops_before(self, step: int) -> bool:
         self.requested()  # propagates a local stop signal to the other workers

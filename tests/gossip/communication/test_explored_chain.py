@@ -1,5 +1,6 @@
 """The final average along a chain of hosts, in every interleaving, with a crash and with timeouts at every point.
 
+The deadline after a stop signal acts as such a timeout.
 A poll that finds nothing always times out, because waiting is the same as polling later.
 """
 
@@ -108,7 +109,7 @@ class Member:
     def finish(self):
         rank, self.status = self.transport.me.rank, self.transport.status
         self.vector, self.masses, self.hands_over = WEIGHTS[rank].clone(), [int(MASSES[rank])], False
-        flat = SimpleNamespace(vector=self.vector, load=self.vector.copy_, write_back=lambda span: None)
+        flat = SimpleNamespace(vector=self.vector, load=self.vector.copy_)
 
         def hand_over():
             assert self.vector.equal(WEIGHTS[rank]) and self.masses == [MASSES[rank]]
@@ -161,9 +162,11 @@ def test_the_chain_counts_every_survivor_exactly_once(monkeypatch, workers):
             assert end.outcome == "left" and is_included != hands_over
             assert has_committed if is_included else root_hands_over
         assert root.outcome == "holds" and (count == 2 or not has_committed)
-        assert weights[count:] == (HANDED_OVER,) * (2 - count)
         chains = [*range(workers)], [0, *(member.rank for member in ends)]
-        assert any(torch.allclose(torch.tensor(weights[:count]), means(ranks)[:count]) for ranks in chains)
+        if has_committed:
+            assert any(torch.allclose(torch.tensor(weights), means(ranks)) for ranks in chains)
+        else:
+            assert weights == (HANDED_OVER,) * 2
         return has_committed, root_hands_over, count
 
     scenario = Scenario({WorkerId(rank, 0): [Member.finish] for rank in range(workers)}, workers)

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import re
+import socket
 import threading
 import time
 from collections import Counter
@@ -27,6 +28,7 @@ from gosgd.gossip.communication.transports.remote.final_model_sharing import Fin
 from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 from gosgd.gossip.communication.transports.remote.nixl import Agent
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
+from gosgd.gossip.methods.p2p import leaving as p2p_leaving
 from gosgd.gossip.runtime.job import Job
 from gosgd.utils.deprecation import GosgdDeprecationWarning
 
@@ -59,7 +61,7 @@ def build(monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with contextlib.ExitStack() as stack:
 
-        def build_workers(layout, method="gosgd", **options):
+        def build_workers(layout, method="gosgd", dtype=None, **options):
             store, count, workers = HashStore(), sum(map(len, layout)), []
             for ranks in layout:
                 directory = ShmDirectory.create(count, count)
@@ -68,7 +70,8 @@ def build(monkeypatch):
                     hosts = Hosts(store, KEY, "job", layout, ranks)
                     job = Job(rank, count, local_rank, directory, supervised=True, hosts=hosts)
                     torch.manual_seed(0)
-                    workers.append(gosgd.build(method, nn.Linear(320, 320, bias=False), job=job, **options))
+                    model = nn.Linear(320, 320, bias=False, dtype=dtype)
+                    workers.append(gosgd.build(method, model, job=job, **options))
                     stack.callback(workers[-1].abandon)
                     workers[-1].publish_regularly(False)
             return workers
@@ -129,6 +132,64 @@ def test_the_final_average_takes_one_copy_per_link(build, downloads, method):
     assert together(workers, lambda worker: worker.leave()) == [True, False, False, False, False]
     torch.testing.assert_close(workers[0].flat.vector, expected)
     assert downloads(workers) == pytest.approx([1, 0, 1, 0, 0], abs=0.01)
+    assert not workers[0].missing_workers
+
+
+@pytest.mark.parametrize(("method", "stay"), [("gosgd", True), ("p2p", False)], ids=["chain", "collector"])
+def test_the_final_average_of_bfloat16_weights_is_rounded_once(build, monkeypatch, method, stay):
+    monkeypatch.setattr(p2p_leaving, "_JOINT_STOP_S", PATIENCE_S)
+    workers = build(((0, 1), (2, 3, 4)), method, dtype=torch.bfloat16)
+    start(workers)
+    until(lambda: [worker.receive() or len(worker.queue.peers) for worker in workers] == [4] * 5)
+    expected = randomize(workers).double().mean(0)
+    assert together(workers, lambda worker: worker.close(stay=stay)) == [True, False, False, False, False]
+    torch.testing.assert_close(workers[0].flat.vector.double(), expected, rtol=2**-8, atol=1e-6)
+    assert not workers[0].missing_workers
+
+
+@pytest.mark.parametrize("method", ["gosgd", "p2p", "async_diloco"])
+def test_the_deadline_cancels_the_final_average(build, monkeypatch, method):
+    workers = build(((0,), (1,)), method)
+    start(workers)
+    until(lambda: [worker.receive() or len(worker.queue.peers) for worker in workers] == [1, 1])
+    monkeypatch.setattr(workers[0].transport._fetcher, "fetch", lambda remote: False)  # no weights arrive
+    for worker in workers:
+        worker.transport.deadline.has_checkpoints = True
+    with ThreadPoolExecutor(2) as pool:
+        outcomes = [pool.submit(worker.close, 1e6) for worker in workers]
+        until(lambda: all(peer.status.finished for worker in workers for peer in worker.transport.remotes()))
+        for worker in workers:
+            worker.transport.deadline.limit(0.2)
+    for rank, outcome in enumerate(outcomes):
+        assert not outcome.result() or workers[rank].missing_workers == [1 - rank]
+
+
+def test_only_transfers_between_workers_count_as_progress(build, monkeypatch):
+    sender, receiver = workers = build(((0,), (1,)), rho=0.0)
+    start(workers)
+    monkeypatch.setattr(transfer_progress, "_SAMPLE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(transfer_progress, "_MIN_BYTES_PER_S", 0)
+    meter, timeout = transfer_progress.TrafficMeter(), TransferTimeout(sender.transport, 1e6)
+
+    def is_extended():
+        timeout._end = 0.0
+        return not timeout.has_expired()
+
+    is_extended()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as download,
+        server.accept()[0] as source,
+    ):
+        for _ in range(100):
+            source.sendall(bytes(10_000))
+            download.recv(10_000, socket.MSG_WAITALL)
+        assert meter.total_bytes() < 100_000
+        assert not is_extended()
+    sender.transport.offer("weights", torch.ones(250_000))
+    until(receiver.transport.fetch("weights", torch.zeros(250_000)).is_set)
+    until(is_extended)
+    assert meter.received_bytes() > 1e6
 
 
 def test_the_final_average_respects_masses_and_messages_in_flight(build):
@@ -148,7 +209,7 @@ def test_the_final_average_respects_masses_and_messages_in_flight(build):
 @pytest.mark.parametrize("victim", range(3))
 @pytest.mark.parametrize("method", ["gosgd", "p2p"])
 @pytest.mark.in_ci("gosgd-0", "gosgd-1", "p2p-2")
-def test_a_failure_during_the_final_average_loses_only_unsent_weights(build, monkeypatch, caplog, method, victim):
+def test_a_failure_during_the_final_average_gives_the_survivors_mean(build, monkeypatch, caplog, method, victim):
     workers = build(THREE_HOSTS, method)
     start(workers)
     weights = randomize(workers)
@@ -161,10 +222,8 @@ def test_a_failure_during_the_final_average_loses_only_unsent_weights(build, mon
     monkeypatch.setattr(workers[victim].transport, "send_status", fail_halfway)
     (holder,) = (worker for worker, is_last in zip(workers, together(workers, close), strict=True) if is_last)
     expected = weights[[rank for rank in range(3) if rank != victim]].mean(0)
-    if victim:
-        sent = slice(workers[victim].status.averaged_elements)
-        expected[sent] = weights.mean(0)[sent]
-        assert "64% of the final model is the average of all workers" in caplog.text
+    assert holder.missing_workers == [victim]
+    assert f"lacks the last weights of workers [{victim}]" in caplog.text
     torch.testing.assert_close(holder.flat.vector, expected)
 
 
@@ -174,7 +233,7 @@ def test_a_worker_that_gives_up_just_before_the_commit_holds_no_second_final_mod
     start(workers)
     expected = randomize(workers).mean(0)
 
-    def has_expired(timeout):
+    def has_expired(timeout, *progress, **readers):
         is_waiting = timeout._transport is impatient.transport and not impatient.status.has_left_chain
         return is_waiting and root.status.averaged_elements == len(expected)
 

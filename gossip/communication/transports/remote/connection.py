@@ -79,6 +79,7 @@ class Connection:
         self.name = ""  # the remote agent's name, or empty while disconnected
         self.is_usable = False  # whether the connection is open and has not failed
         self.changed_at = self._retry_at = 0.0  # `changed_at` is the time of the last attempt or failure
+        self.received_bytes = 0
         self._reads: deque[_Read] = deque()  # those with bytes that have not been requested yet
         self._requests: deque[_Request] = deque()
         self._in_flight: deque[_Request] = deque()  # the requests whose data have not arrived
@@ -213,4 +214,5 @@ class Connection:
 
     def _record_arrival(self) -> None:
         request = self._in_flight.popleft()
+        self.received_bytes += request.nbytes
         self._window.observe(request.nbytes, request.bytes_ahead, time.monotonic() - request.sent_at)

@@ -25,13 +25,8 @@ _log = logging.getLogger("gosgd")
 _POLL_INTERVAL_S = 0.005
 _FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
-_SERVE_TIMEOUT_S = 60.0
-_MIN_BYTES_PER_S = 1e5
-"""Worst-case bandwidth. Other hosts get `_SERVE_TIMEOUT_S` + model size / this rate to download the final model."""
-
-
-def download_timeout_s(nbytes: int) -> float:
-    return _SERVE_TIMEOUT_S + nbytes / _MIN_BYTES_PER_S
+SERVE_TIMEOUT_S = 120.0
+"""How long a worker that has left serves its data while none moves. Its peer may first wait for an unresponsive one."""
 
 
 class FinalModelSharing:
@@ -73,7 +68,6 @@ class FinalModelSharing:
 
     def _wait_for_model(self, timeout_s: float) -> bool:
         transport = self._transport
-        last_progress = None
         timeout = TransferTimeout(transport, 2 * timeout_s)  # the model's sender may itself wait for `timeout_s`
         while not self._interrupted() and not self._held_on_this_host():
             if self._download is not None and self._download.poll():
@@ -85,10 +79,7 @@ class FinalModelSharing:
                 worker_id: status for worker_id, status in peers.items() if status.final_model == FinalModel.WANTED
             }
             peer_states = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
-            if (peer_states, model_available) != last_progress:
-                last_progress = peer_states, model_available
-                timeout.restart()
-            timed_out = timeout.has_expired()
+            timed_out = timeout.has_expired((peer_states, model_available))
             if model_available:
                 lower_ranked_peers = [
                     peer for peer in waiting_peers if peer < transport.me and transport.same_host(peer, transport.me)
@@ -148,6 +139,6 @@ class FinalModelSharing:
         """Wait until no other host needs this worker's copy of the final model."""
         if self._status.final_model != FinalModel.HELD:
             return
-        deadline = time.monotonic() + download_timeout_s(self._weights.nbytes)
-        while self._requested_by_other_host() and not self._interrupted() and time.monotonic() < deadline:
+        timeout = TransferTimeout(self._transport, SERVE_TIMEOUT_S)
+        while self._requested_by_other_host() and not self._interrupted() and not timeout.has_expired():
             time.sleep(_POLL_INTERVAL_S)

@@ -14,10 +14,11 @@ from collections.abc import Callable, Sequence
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import State, WorkerId
-from gosgd.gossip.communication.transports.remote.final_model_sharing import download_timeout_s
+from gosgd.gossip.communication.transports.remote.final_model_sharing import SERVE_TIMEOUT_S
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.remote.nixl import page_aligned_tensor
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
+from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
 from gosgd.gossip.weights.consensus_error import consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.weight_sample import sample_stride, sample_weights
@@ -75,9 +76,6 @@ class FinalSamples:
         return sample if has_arrived.is_set() else None
 
     def _wait_while(self, condition: Callable[[], bool]) -> None:
-        spec = self._transport.spec
-        # The last worker may first have to receive the weights of all others.
-        nbytes = len(self._transport.members()) * spec.dimension * spec.dtype.itemsize
-        deadline = time.monotonic() + download_timeout_s(nbytes)
-        while condition() and not self._interrupted() and time.monotonic() < deadline:
+        timeout = TransferTimeout(self._transport, SERVE_TIMEOUT_S)
+        while condition() and not self._interrupted() and not timeout.has_expired():
             time.sleep(_POLL_INTERVAL_S)

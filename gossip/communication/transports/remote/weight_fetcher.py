@@ -95,8 +95,10 @@ class WeightFetcher:
             LinkError: the connection has failed.
         """
         address = remote.address
+        earlier_bytes = remote.connection.received_bytes
         if remote.connection.poll_idle():
             remote.downloading.clear()  # repeats the downloads that a failed connection has interrupted
+        self.words[control_block.TRANSFERRED_BYTES] += remote.connection.received_bytes - earlier_bytes
         for block in [block for block in remote.announcements if block not in remote.downloading]:
             if address is not None and self._may_add_download(remote):
                 self._fetch_message(remote, block, address.slots, address.device)

@@ -1,0 +1,108 @@
+"""The end of a job: checkpoint, drain, reduce, distribute, release.
+
+The checkpoint comes first and needs no transfer of whole weights. The method's `leave` drains its messages, reduces the
+weights and distributes the result. After a stop signal, all this ends at the deadline that `StopRequest` sets, and the
+checkpoints take the place of the final model.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from gosgd.gossip.communication.deadline import Cancelled
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
+from gosgd.trainers.worker.evaluation import ConsensusEvaluation
+from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.stop_request import StopRequest
+
+_log = logging.getLogger("gosgd")
+_TIMEOUT_S = 60.0
+"""Without a stop signal, a worker waits this long for peers that make no progress."""
+
+
+class Shutdown:
+    """Takes one worker through the end of its job. Call `save`, and then `leave`."""
+
+    def __init__(
+        self,
+        exchange: Exchange,
+        stop: StopRequest,
+        checkpoints: WorkerCheckpoints,
+        evaluation: ConsensusEvaluation,
+        sent_bytes: SentBytesCounter,
+    ) -> None:
+        self._exchange = exchange
+        self._stop = stop
+        self._checkpoints = checkpoints
+        self._evaluation = evaluation
+        self._sent_bytes = sent_bytes
+        self._shard = exchange.job.shard or Shard()
+        self._deadline = exchange.transport.deadline
+
+    def save(self, first_step: int, start_global_step: int) -> bool:
+        """Checkpoint the last step, unless it is saved or its weights have diverged. Return False if writing fails."""
+        steps, files = self._exchange.steps, self._checkpoints.files
+        files.finish()
+        (is_needed,) = self._shard.agree(steps not in (first_step, files.saved))
+        if not is_needed or self._shard.any(not self._exchange.check_weights()):
+            return True
+        self._checkpoints.save(start_global_step, wait=True)
+        return files.saved == steps
+
+    def leave(self, is_complete: bool, all_finished: bool, job_start_time: float) -> None:
+        """Take part in the final average and leave the job. The last worker to leave saves the final model."""
+        exchange = self._exchange
+        self._stop.checkpoint_is_saved()
+        if not exchange.coordination.can_leave(is_complete):
+            exchange.abandon()
+            return
+        (interrupted,) = self._shard.agree(self._stop.interrupted)
+        try:
+            is_last_worker = self._reduce(all_finished, bool(interrupted))
+        except Cancelled:
+            self._report_cancellation()
+            exchange.abandon()
+            return
+        if not is_last_worker:
+            if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
+                self._report_cancellation()
+            self._evaluation.serve_final_snapshot()
+        elif getattr(exchange, "missing_workers", ()) and self._shard.any(self._stop.interrupted):
+            self._report_cancellation()
+        else:
+            self._write_final_model(job_start_time, bool(interrupted))
+        self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
+        exchange.release(is_last_worker)
+
+    def _reduce(self, all_finished: bool, interrupted: bool) -> bool:
+        exchange, evaluation = self._exchange, self._evaluation
+        if self._checkpoints.personal is not None:
+            self._checkpoints.personal.save_final()
+        self._sent_bytes.share()
+        evaluation.publish_last_weights()
+        self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
+        if not interrupted:
+            evaluation.request_final_snapshots(lambda: self._stop.interrupted)
+        timeout_s = self._stop.grace_s if interrupted else _TIMEOUT_S
+        return exchange.evaluate_and_leave(evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted)
+
+    def _report_cancellation(self) -> None:
+        if self._shard.index == 0:
+            _log.warning(
+                "worker %d: the final average did not fit into run.grace_s; the checkpoints hold the model",
+                self._exchange.me.rank,
+            )
+
+    def _write_final_model(self, job_start_time: float, interrupted: bool) -> None:
+        if self._checkpoints.personal is not None:
+            self._checkpoints.personal.load_from_worker_0()
+        try:
+            self._evaluation.finish(job_start_time, interrupted)
+        except OSError as error:  # a full disk, or held-out data that cannot be read
+            saved_step = self._checkpoints.files.saved
+            _log.error("the folder final/ is incomplete; the checkpoint of step %d is saved: %s", saved_step, error)
+        except Exception:  # an error in the user's task or test data, or out of memory
+            self._exchange.coordination.final_model_failed()
+            raise
