@@ -117,6 +117,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     holds_consensus = False
     """Whether this worker's model is the job's final averaged (consensus) model. After `close` this is true on exactly
     one worker, or on one worker of every host if hosts can join the job (`--listen`)."""
+    missing_workers: Sequence[int] = ()
+    """On the worker that holds the final model, the ranks whose last weights did not arrive completely."""
 
     # ---- Abstract methods
 

@@ -113,9 +113,6 @@ class Collective(Exchange):
                 for piece in self._cancellable_pieces(self.flat.vector):
                     dist.broadcast(piece, group=self.group, group_src=source)
 
-    def _sum_weights(self, weights: Tensor, subject: str) -> Tensor:
-        return self._average_weights(weights, subject).mul_(self.job.workers)
-
     def _average_weights(self, weights: Tensor, subject: str) -> Tensor:
         """Average this worker's weights, or a copy of them, over all workers in place. Equal weights are not sent."""
         return weights if self._hosts_have_equal_weights() else self._all_reduce_mean(weights, subject)

@@ -176,7 +176,7 @@ class EASGDSync(EASGD, Collective):
         if self.steps == 0 or not self._center_restored:
             self._center.copy_(self.flat.vector)
             if self.job.workers > 1:
-                self._sum_weights(self._center, "the initial weights").div_(self.job.workers)
+                self._average_weights(self._center, "the initial weights")
                 self.job.clock.all_reduce(self._center.nbytes)
         self._record_center(self._center)
 

@@ -254,7 +254,7 @@ class Overlapping(Collective):
             )
 
     def _mean_of(self, vector: Tensor) -> Tensor:
-        return self._all_reduce(vector.to(summation_dtype(vector.dtype))).div_(self.job.workers).to(vector.dtype)
+        return self._all_reduce_mean(vector.to(summation_dtype(vector.dtype)), "the initial weights").to(vector.dtype)
 
     @property
     def _state_owner_key(self) -> list[int]:

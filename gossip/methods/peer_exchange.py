@@ -43,7 +43,6 @@ class PeerExchange(Exchange):
     queue: Peers[Any]
     after_late_answer: Callable[[], None] | None = None
     _final_model_sharing: FinalModelSharing | None = None
-    missing_workers: Sequence[int] = ()
     _averaged_along_chain: Sequence[WorkerId] = ()
 
     @abstractmethod

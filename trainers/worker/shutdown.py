@@ -69,7 +69,7 @@ class Shutdown:
             if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
                 self._report_cancellation()
             self._evaluation.serve_final_snapshot()
-        elif getattr(exchange, "missing_workers", ()) and self._shard.any(self._stop.interrupted):
+        elif exchange.missing_workers and self._shard.any(self._stop.interrupted):
             self._report_cancellation()
         else:
             self._write_final_model(job_start_time, bool(interrupted))

@@ -336,7 +336,7 @@ class MatrixExchange(Overlapping):
         self._consensus.masses = [mass_units] * self.transport.blocks
 
     def _mass_weighted_mean(self, weights: Tensor) -> Tensor:
-        return self._all_reduce(weights.mul_(self._local_mass)).div_(self.job.workers)
+        return self._all_reduce_mean(weights.mul_(self._local_mass), "the weighted average")
 
     def publish(self) -> None:
         super().publish()
