@@ -6,6 +6,7 @@ Otherwise, the timing of two threads would decide which numbers go to a rule's s
 from __future__ import annotations
 
 import contextlib
+import sys
 import zlib
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -35,14 +36,19 @@ class _PrivateGenerators(TorchFunctionMode):
     def __init__(self, seed: object) -> None:
         super().__init__()
         self._seed = zlib.crc32(repr(seed).encode())
-        self._global_seed = torch.initial_seed()
+        self._was_reseeded = False
         self._generators: dict[torch.device, torch.Generator] = {}
+
+    def notice_reseeding(self, frame: object, event: str, function: Any) -> None:
+        """A profile function, which sees only its thread. The seed itself would not tell which thread changed it."""
+        if event == "c_call" and function.__name__ == "manual_seed" and function.__self__ is torch.default_generator:
+            self._was_reseeded = True
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, options = getattr(func, "__name__", ""), dict(kwargs or {})
         if (name not in _RANDOM_FUNCTIONS and name not in _LIKE_FUNCTIONS) or options.get("generator") is not None:
             return func(*args, **options)
-        if torch.initial_seed() != self._global_seed:
+        if self._was_reseeded:
             raise ConfigError(
                 f"got torch.manual_seed and then {name} in an overlapped exchange, expected no use of the global seed,"
                 " which the training step shares; pass generator=torch.Generator(device).manual_seed(seed)"
@@ -59,13 +65,18 @@ class _PrivateGenerators(TorchFunctionMode):
 
 
 @contextlib.contextmanager
-def private_random(seed: object) -> Iterator[None]:
+def private_random(seed: object, rejects_reseeding: bool = False) -> Iterator[None]:
     """Give a generator with this seed to the calling thread's random functions, unless they have one."""
+    generators = _PrivateGenerators(seed)
     token = _is_private.set(True)
+    if rejects_reseeding and sys.getprofile() is None:  # do not displace a profiler
+        sys.setprofile(generators.notice_reseeding)
     try:
-        with _PrivateGenerators(seed):
+        with generators:
             yield
     finally:
+        if sys.getprofile() == generators.notice_reseeding:
+            sys.setprofile(None)
         _is_private.reset(token)
 
 

@@ -125,7 +125,9 @@ class BlockRunner(RuleRunner):
         seed, compression = f"{self._seed} {self._rule.step}", self._compression
         if compression is not None:
             compression.begin_exchange(seed)
-        with contextlib.nullcontext() if self.queue is None else private_random((seed, self._rule.rank)):
+        is_custom = not is_built_in(self._rule) or (compression is not None and not compression.compression.is_built_in)
+        generators = private_random((seed, self._rule.rank), rejects_reseeding=is_custom)
+        with contextlib.nullcontext() if self.queue is None else generators:
             mix = self._mixer("exchange", op)
             result = self._call("exchange", weights, self._state, mix)
         if compression is not None and not compression.was_used and isinstance(mix, Mixer) and mix.sent_as_given:
