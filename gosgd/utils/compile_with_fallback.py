@@ -70,6 +70,18 @@ class CompiledWithFallback:
             return self._eager(largest, *others)
 
 
+class CompiledKernel(CompiledWithFallback):
+    """A function that needs neither gradients nor autocast, so a change of the caller's modes does not recompile it."""
+
+    def __call__(self, largest: Tensor, *others: Any) -> Any:
+        if self._numel_until_compile > 0:
+            return super().__call__(largest, *others)
+        # The compiler's guards include autocast's dtype and cache, even while it is disabled.
+        no_autocast = torch.autocast(largest.device.type, torch.float16, enabled=False, cache_enabled=True)
+        with torch.no_grad(), no_autocast:
+            return super().__call__(largest, *others)
+
+
 def log_compilation_start(subject: str) -> None:
     """Log the start of a compilation. Uses a warning if logging is not configured, because INFO is hidden then."""
     level = logging.INFO if _log.hasHandlers() else logging.WARNING

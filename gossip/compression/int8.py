@@ -19,7 +19,7 @@ from gosgd.gossip.compression.base import Placement, RoundingCompressor, Tensors
 from gosgd.gossip.compression.message_format import PackedTensors
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.vector_copies import conversion_chunk_size
-from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
+from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledKernel
 
 QUANT_GROUP_SIZE = 64
 """Number of weights that share one quantization scale."""
@@ -201,10 +201,10 @@ class Int8Quantizer:
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
         self._groups = max(1, conversion_chunk_size(vector) // QUANT_GROUP_SIZE)
         self._generator = random.Random(seed)
-        self._quantize: Callable[..., Tensor] = CompiledWithFallback(
+        self._quantize: Callable[..., Tensor] = CompiledKernel(
             _fused_quantize, self._quantize_in_chunks, _SMALL, compile_after
         )
-        self._merge = CompiledWithFallback(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
+        self._merge = CompiledKernel(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
 
     @cached_property
     def _scratch(self) -> Tensor:

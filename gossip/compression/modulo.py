@@ -29,7 +29,7 @@ from gosgd.gossip.compression.base import InPlaceCompressor, Placement, Tensors,
 from gosgd.gossip.compression.padded_groups import Chunk, group_counts, split_into_chunks
 from gosgd.gossip.compression.rotated_sign import hadamard
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
-from gosgd.utils.compile_with_fallback import CompiledWithFallback
+from gosgd.utils.compile_with_fallback import CompiledKernel
 
 _ROWS, _COLUMNS = 8, 16
 GROUP_SIZE = _ROWS * _COLUMNS
@@ -234,7 +234,7 @@ class _Kernels:
         zeros = vector.new_zeros(GROUP_SIZE)
         self.zeros = [zeros[:length] for length in range(GROUP_SIZE)]
         self.sketch, self.encode, self.merge = (
-            CompiledWithFallback(function, small=_MIN_COMPILE_NUMEL, after=compile_after // 4, options=_FUSE_ROWS)
+            CompiledKernel(function, small=_MIN_COMPILE_NUMEL, after=compile_after // 4, options=_FUSE_ROWS)
             for function in (_sketch, _encode, _merge)
         )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from gosgd.utils.compile_with_fallback import CompiledWithFallback
+from gosgd.utils.compile_with_fallback import CompiledKernel
 
 _CPU_CHUNK_SIZE = 1 << 16
 """CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
@@ -49,7 +49,7 @@ class MeasuringCopy:
     """Copies a vector and returns its sum of squares. It is compiled after `compile_after` elements."""
 
     def __init__(self, compile_after: int) -> None:
-        self._copy_rows = CompiledWithFallback(
+        self._copy_rows = CompiledKernel(
             _fused_copy_and_square, _copy_and_sum_squares, _MIN_COMPILE_NUMEL, compile_after
         )
 

@@ -202,3 +202,8 @@ def test_compiled_modulo_equals_eager(bits, caplog):
     assert [record.message.split()[0] for record in caplog.records if record.name == "gosgd"] == ["compiling"] * 4
     assert (eager[2] == compiled[2]).float().mean() > 0.995
     assert ((decoded[0] - decoded[1]).abs() < 1e-5).float().mean() > 0.995
+    for mode in torch.no_grad(), torch.autocast("cpu", torch.bfloat16), torch.autocast("cpu", torch.float16):
+        with mode, torch.compiler.set_stance("fail_on_recompile"):
+            bound(option, own, compile_after=0).encode(sent)
+            assert torch.equal(bound(option, own, compile_after=0).decode(eager, own), decoded[1])
+    assert "could not be compiled" not in caplog.text
