@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import re
 import types
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.error_messages import child_annotation, is_section
 from gosgd.configs.overrides import options_class
+from gosgd.utils.errors import describe
 
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
@@ -26,6 +27,17 @@ def unquote_numbers(value: Any, annotation: Any, registry: Registry[Any] | None 
         if isinstance(value, list) and get_origin(container) in (list, tuple):
             return [unquote_numbers(item, *child_annotation(container, 0)) for item in value]
     return value
+
+
+def unquote_arguments(component: type[Any], options: dict[str, Any]) -> dict[str, Any]:
+    """Convert the arguments of a built-in class. Raise `ValueError` if one that must be a number is not."""
+    annotations = get_type_hints(component.__init__)
+    converted = {key: unquote_numbers(value, annotations.get(key)) for key, value in options.items()}
+    for key, value in converted.items():
+        accepted = _accepted_types(annotations.get(key))
+        if float in accepted and type(value) not in accepted and not hasattr(value, "__float__"):
+            raise ValueError(f"got {key}={describe(value)}, expected a number")
+    return converted
 
 
 def _accepted_types(annotation: Any) -> list[Any]:

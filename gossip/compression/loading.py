@@ -7,6 +7,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+from gosgd.configs.quoted_numbers import unquote_arguments
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object
 from gosgd.gossip.compression.base import Compressor, InPlaceCompressor
@@ -63,7 +64,7 @@ class Compression:
             )
         self.name = _NAMES.get(self._class, self._class.__name__)
         self.is_built_in = self._class in _NAMES
-        self.suits_weights = self._class not in _ONLY_FOR_UPDATES
+        self.suits_weights = not issubclass(self._class, _ONLY_FOR_UPDATES)
         if not isinstance(target, Compressor):
             check_call("compressor", self.name, target, **self._options)
         elif self._options:
@@ -76,7 +77,8 @@ class Compression:
         if isinstance(self._target, Compressor):
             return copy.deepcopy(self._target)
         try:
-            compressor: Compressor = self._target(**self._options)
+            options = unquote_arguments(self._class, self._options) if self.is_built_in else self._options
+            compressor: Compressor = self._target(**options)
         except (TypeError, ValueError) as error:
             reason = str(error) if self.is_built_in else format_user_error(error)
             raise UserError(f"{self.name}: {reason}") from error

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from gosgd.configs.quoted_numbers import unquote_arguments
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object, signature
 from gosgd.gossip import rules
@@ -70,6 +71,8 @@ def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
         name = getattr(target, "func", target).__name__
         check_call("rule", name, target, **options)
         try:
+            if isinstance(target, type) and target.__module__.startswith("gosgd.gossip."):
+                options = unquote_arguments(target, options)
             rule = target(**options)
         except (TypeError, ValueError) as error:
             raise UserError(f"rule {name} with {options}: {format_user_error(error)}") from error

@@ -10,6 +10,7 @@ import gosgd
 from gosgd.gossip.compression.int2 import Int2
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.shards import shard_layout
+from gosgd.gossip.compression.topk import TopK
 from gosgd.launch.cli.main import main
 
 M = 4
@@ -172,6 +173,8 @@ def test_int2_keeps_most_of_any_update(shape):
         ("method: matrix, schedule: ring, compress: sign, rule: {name: 'gosgd:ChocoTopK', fraction: 1}", "replaces"),
         ("method: matrix, schedule: ring, overlap_steps: 1, rule: 'gosgd:GradientTracking'", "every step needs its"),
         ("method: diloco, compress: {fraction: 0.1}", "expected also a name"),
+        ("method: diloco, compress: {name: topk, fraction: 5%}", "got fraction='5%', expected a number"),
+        ("method: matrix, schedule: ring, rule: {name: 'gosgd:ChocoTopK', gamma: null}", "expected a number"),
         ("method: diloco, tau: 2, overlap_steps: 3", "expected at most 2"),
         ("method: diloco, schedule: ring", "schedule is an option of matrix"),
         ("method: easgd, compress: int8", "compress is an option of diloco, gosgd, matrix, persyn"),
@@ -190,3 +193,17 @@ def test_a_topology_function_still_receives_its_own_compress():
     assert config.matrix(0, 2)[1, 2] == 0.5
     assert config.message_compression() is None
     assert "`compress` is passed to the function" in config.option_warnings()[0]
+
+
+def test_options_of_built_in_compressors_and_rules_may_be_quoted():
+    assert len(Compression({"name": "topk", "fraction": "0.05"}).create().encode(torch.ones(100))[0]) == 5
+    config = gosgd.MatrixExchange.Options.of(schedule="ring", rule={"name": "gosgd:ChocoTopK", "fraction": "0.05"})
+    assert config.update_rule().fraction == 0.05
+
+
+def test_a_subclass_of_a_coarse_compressor_may_not_compress_weights():
+    class Sparser(TopK):
+        pass
+
+    with pytest.raises(ValueError, match="got Sparser, which would destroy the weights"):
+        gosgd.MatrixExchange.Options.of(schedule="ring", compress=Sparser).check(3)
