@@ -33,6 +33,7 @@ COMPRESSORS: dict[str, type[Compressor]] = {
 }
 _NAMES = {compressor: name for name, compressor in COMPRESSORS.items()}
 _ONLY_FOR_UPDATES = Int4, Int2, Sign, TopK
+_DENSE_FRACTION = 0.25
 NO_COMPRESSION = None, "none", {"name": "none"}
 
 
@@ -89,6 +90,12 @@ class Compression:
         if self.is_built_in and isinstance(compressor := self._instantiate(), InPlaceCompressor):
             return compressor
         return (TrustedCompressor if self.is_built_in else CheckedCompressor)(self._instantiate)
+
+    @property
+    def delays_updates(self) -> bool:
+        """Whether error feedback needs many exchanges to deliver an update."""
+        compressor = self._instantiate()
+        return isinstance(compressor, Sign) or (isinstance(compressor, TopK) and compressor.fraction < _DENSE_FRACTION)
 
     def check_suits_weights(self, method: str) -> None:
         """Raise `UserError` if the compressor is too coarse for a method that sends weights rather than updates."""

@@ -13,6 +13,7 @@ from gosgd.gossip.rules.diloco import MeanUpdate
 from gosgd.gossip.rules.execution.loading import overrides
 from gosgd.utils.errors import UserError
 
+_MAX_DELAYED_MOMENTUM = 0.5
 _STATE_COPIES = {DiLoCo: 2, Choco: 2, MeanUpdate: 1, FedProx: 1, GradientTracking: 2, Scaffold: 3}
 
 
@@ -71,6 +72,16 @@ class OverlappingConfig(CollectiveConfig):
                 f"got compress={compression.name} with a sharded model, expected only one of them, because a checkpoint"
                 " holds the error feedback of only one shard; use train.replicate, or the method gosgd"
             )
+
+    def warnings(self, workers: int) -> list[str]:
+        compression, rule = self.message_compression(), self.update_rule()
+        momentum = getattr(rule, "outer_momentum", 0) if isinstance(rule, DiLoCo) else 0
+        if workers == 1 or compression is None or momentum <= _MAX_DELAYED_MOMENTUM or not compression.delays_updates:
+            return []
+        return [
+            f"outer_momentum={momentum} amplifies the updates that compress={compression.name} delays, so training may"
+            " converge poorly or diverge; set outer_momentum: 0 and outer_lr: 1, or use compress: int4"
+        ]
 
     def copies(self, dimension: int) -> float:
         if self.block_rule() is None:

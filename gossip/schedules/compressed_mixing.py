@@ -8,6 +8,7 @@ NCCL runs one round of messages after the other, and each pays the latency.
 from __future__ import annotations
 
 import math
+import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.shards import ShardCodec, message_layout, shard_layout, shard_placement
 from gosgd.gossip.runtime.devices.transfer_pipeline import Scratch
+from gosgd.gossip.runtime.health.error_feedback_monitor import ErrorFeedbackMonitor
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange
 from gosgd.gossip.weights.weight_means import summation_dtype
 
@@ -46,6 +48,7 @@ class CompressionContext:
     workers: int
     workspace: Callable[[Tensor], Workspace]
     on_range: Callable[[Tensor], None]
+    warn: Callable[[str], None] = warnings.warn
 
 
 class CompressedMixing(ABC):
@@ -212,6 +215,11 @@ class UpdateMean(_CompressedAllReduce):
     def __init__(self, context: CompressionContext, vector: Tensor, tensor_sizes: Sequence[int]) -> None:
         super().__init__(context, vector, tensor_sizes)
         self._error = torch.zeros_like(vector)
+        self._monitor = ErrorFeedbackMonitor(self._error, context.warn)
+
+    def mix(self, op: Mix, vector: Tensor, seed: str) -> None:
+        self._monitor.observe(vector)
+        super().mix(op, vector, seed)
 
     def _send_shard(self, codec: ShardCodec, vector: Tensor, seed: str) -> Tensor:
         values = vector[codec.span]

@@ -288,7 +288,7 @@ class MatrixConfig(OverlappingConfig):
         source, problems = self._load_matrix_source(workers), []
         self._check_first_matrices(source)
         if self.is_built_in or workers == 1:
-            return []
+            return super().warnings(workers)
         if isinstance(source, FixedMatrices) and any(mixing_op.uses_center for mixing_op in source.moves):
             problems.append(
                 f"the matrix has {workers + 1} rows for {workers} workers, so the first is the central variable"
@@ -310,7 +310,7 @@ class MatrixConfig(OverlappingConfig):
                 problems += mixing.convergence_warnings(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
-        return [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
+        return super().warnings(workers) + [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
         """Validate the first few mixing matrices, so that errors appear before the workers are launched."""

@@ -73,7 +73,8 @@ class RuleMixing(BlockMixing):
         self.rule, self.compression = rule, compression
         self._sent_messages: float = 0
         self._sent_bytes = 0
-        self._range_monitor = RangeMonitor(len(blocks), lambda text: show(f"warning: {text}"))
+        self._show, self._has_warned = show, False
+        self._range_monitor = RangeMonitor(len(blocks), self._warn_once)
         self._reads = CompletionQueue()
         self._job, self._flat, self._blocks = job, flat, blocks
         self._neighbours = NeighbourExchange(job.rank, flat.vector.device, self._on_traffic, all_reduce)
@@ -87,7 +88,7 @@ class RuleMixing(BlockMixing):
         context = None
         if compression is not None:
             context = CompressionContext(
-                compression, self._neighbours, job.rank, job.workers, self._workspace, self._on_range
+                compression, self._neighbours, job.rank, job.workers, self._workspace, self._on_range, self._warn_once
             )
         rules = [rule] if len(blocks) == 1 else [copy.deepcopy(rule) for _ in blocks]
         self.runners = {
@@ -191,6 +192,11 @@ class RuleMixing(BlockMixing):
 
     def _on_range(self, out_of_range: Tensor) -> None:
         self._running_tally.out_of_range.append(out_of_range)
+
+    def _warn_once(self, text: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._show(f"warning: {text}")
 
     def _count(self, tally: _Tally, lead: int) -> None:
         if not tally.is_counted:

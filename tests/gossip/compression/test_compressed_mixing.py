@@ -207,3 +207,37 @@ def test_a_subclass_of_a_coarse_compressor_may_not_compress_weights():
 
     with pytest.raises(ValueError, match="got Sparser, which would destroy the weights"):
         gosgd.MatrixExchange.Options.of(schedule="ring", compress=Sparser).check(3)
+
+
+@pytest.mark.parametrize(
+    ("options", "warns"),
+    [
+        ("method: diloco, compress: topk", True),
+        ("method: matrix, schedule: complete, rule: 'gosgd:DiLoCo', compress: sign", True),
+        ("method: diloco, compress: sign, outer_momentum: 0", False),
+        ("method: diloco, compress: {name: topk, fraction: 0.5}", False),
+        ("method: diloco, compress: int4", False),
+    ],
+)
+def test_outer_momentum_with_a_slow_compressor_gets_a_warning(options, warns, capsys):
+    assert main(["validate", "digits", "run.workers=2", f"exchange={{{options}}}"]) == 0
+    assert ("set outer_momentum: 0" in " ".join(" ".join(capsys.readouterr()).split())) == warns
+
+
+class SparseWorker(StreamedWorker):
+    def move_a_few_weights(self, steps):
+        self.start()
+        for _ in range(steps):
+            for parameter in self.model.parameters():
+                parameter.grad = torch.zeros_like(parameter)
+            self.model[4].weight.grad[::40, 0] = 1e-3
+            self.optimizer.step()
+        return self.lines
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("compress", "warnings"), [("sign", 1), ("int2", 0)])
+def test_growing_error_feedback_gets_a_warning(team, compress, warnings):
+    workers = team("persyn", 2, {"tau": 1, "compress": compress}, worker=SparseWorker)
+    for lines in workers.ask("move_a_few_weights", 130):
+        assert sum("error feedback keeps growing" in line for line in lines) == warnings
