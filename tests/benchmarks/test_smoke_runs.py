@@ -14,7 +14,7 @@ from benchmarks.progress import __main__ as progress
 from benchmarks.scripts import diagnosis_cost, hangs, overhead
 from benchmarks.scripts.public import __main__ as public
 from benchmarks.scripts.recovery import __main__ as recovery
-from benchmarks.speed import corpora, gossip_cost, hosts, peer_rules, scaling, tables
+from benchmarks.speed import checkpoint, corpora, gossip_cost, hosts, peer_rules, scaling, tables
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
 
@@ -42,6 +42,11 @@ def test_fine_tuning_lowers_the_loss_of_a_pretrained_model(quick, results, tmp_p
     pretrained.main([*quick, "--tasks=text", f"--text={text}", f"--text-model={model}"])
     before, gossip, synchronous = (row["loss"] for row in results())
     assert max(gossip, synchronous) < before
+
+
+def test_saving_is_compared_with_hashing_and_writing(quick, results):
+    checkpoint.main(quick)
+    assert min(results()["ratio to the slower baseline"]) > 0
 
 
 def test_peer_rules_are_compared_with_gosgd(quick, results):

@@ -8,9 +8,13 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -110,6 +114,7 @@ class TensorFile:
                 other_dtypes[name] = [str(tensor.dtype).removeprefix("torch."), shape]
                 shape, dtype_code = [end - start], "U8"
             header_entries[name] = {"dtype": dtype_code, "shape": shape, "data_offsets": [start, end]}
+        self.nbytes = end  # of all shards, without the header
         if copy:
             self._offset_tensors = [(start, part.detach().to("cpu", copy=True)) for start, part in self._offset_tensors]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
@@ -145,19 +150,21 @@ class TensorFile:
 
     def _write_as_leader(self, temp_path: Path) -> None:
         """On shard 0, write the header and the local tensors, wait for the other shards, then add the checksum."""
-        data_offset = 8 + len(self._header)
+        header = memoryview(len(self._header).to_bytes(8, "little") + self._header)
+        checksum = None
+        if self._writers.shard.count == 1 and sum(part.nbytes for _, part in self._offset_tensors) == self.nbytes:
+            checksum = _hash_in_background(chain([header], (chunk for _, chunk in self._local_chunks())))
         with temp_path.open("r+b", buffering=0) as file:
-            _write_at(file.fileno(), 0, memoryview(len(self._header).to_bytes(8, "little") + self._header))
-            self._writers.publish(f"{self._key}/draft", f"{data_offset} {temp_path.absolute()}")
-            self._write_local_tensors(file.fileno(), data_offset)
+            _write_at(file.fileno(), 0, header)
+            self._writers.publish(f"{self._key}/draft", f"{len(header)} {temp_path.absolute()}")
+            self._write_local_tensors(file.fileno(), len(header))
             for shard_index in range(1, self._writers.shard.count):
                 if error := self._writers.wait_for(f"{self._key}/written/{shard_index}"):
                     raise OSError(error)
-            digest = hashlib.sha256()
-            file.seek(0)
-            while chunk := file.read(_CHUNK_BYTES):
-                digest.update(chunk)
-            os.pwrite(file.fileno(), digest.hexdigest().encode(), 8 + CHECKSUM_SLICE.start)
+            if checksum is None:  # only the file has all shards
+                checksum = _hash_in_background(iter(partial(file.read, _CHUNK_BYTES), b""))
+            os.fsync(file.fileno())  # now, so that the disk works while the hash is computed
+            os.pwrite(file.fileno(), checksum.result().encode(), 8 + CHECKSUM_SLICE.start)
 
     def _write_as_follower(self) -> None:
         data_offset, _, temp_path = self._writers.wait_for(f"{self._key}/draft").partition(" ")
@@ -173,10 +180,31 @@ class TensorFile:
             self._writers.publish(f"{self._key}/written/{self._writers.shard.index}", error_message)
 
     def _write_local_tensors(self, fd: int, data_offset: int) -> None:
+        for offset, chunk in self._local_chunks():
+            _write_at(fd, data_offset + offset, chunk)
+
+    def _local_chunks(self) -> Iterator[tuple[int, memoryview]]:
         for offset, part in self._offset_tensors:
             for chunk in iter_chunks(part):
-                _write_at(fd, data_offset + offset, _tensor_bytes(chunk))
+                yield offset, _tensor_bytes(chunk)
                 offset += chunk.nbytes
+
+
+def _hash_in_background(chunks: Iterator[bytes | memoryview]) -> Future[str]:
+    checksum: Future[str] = Future()
+
+    def compute() -> None:
+        digest = hashlib.sha256()
+        try:
+            for chunk in chunks:
+                digest.update(chunk)
+            checksum.set_result(digest.hexdigest())
+        except Exception as error:
+            checksum.set_exception(error)
+
+    # Not an executor, which rejects work once the main thread has ended.
+    threading.Thread(target=compute, name="gosgd-checksum", daemon=False).start()
+    return checksum
 
 
 def _describe_error(error: BaseException) -> str:
