@@ -48,16 +48,23 @@ class DiLoCo(UpdateRule):
         self.bits = bits
 
     def init(self, weights: Tensor) -> State:
-        return {"x": weights, "momentum": torch.zeros_like(weights)}
+        return {"x": weights, "momentum": torch.zeros_like(weights)} if self._keeps_momentum else {"x": weights}
+
+    @property
+    def _keeps_momentum(self) -> bool:
+        return self.outer_momentum > 0 or type(self) is not DiLoCo  # a subclass may use the buffer
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
         check_neighbours(len(mix.peers), self.workers)
         update = weights.sub_(state["x"])
         average = getattr(mix, "in_place", mix)  # a subclass may wrap `mix` in a function
         mean = average(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
-        state["momentum"].mul_(self.outer_momentum).add_(mean)
+        momentum = state.pop("momentum", None)  # a resumed job may have had another outer_momentum
+        if self._keeps_momentum:
+            state["momentum"] = mean.clone() if momentum is None else momentum.mul_(self.outer_momentum).add_(mean)
+            mean.add_(state["momentum"], alpha=self.outer_momentum)
         global_weights: Tensor = state["x"]
-        return global_weights.add_(mean.add_(state["momentum"], alpha=self.outer_momentum), alpha=self.outer_lr)
+        return global_weights.add_(mean, alpha=self.outer_lr)
 
     def apply(self, weights: Tensor, snapshot: Tensor, result: Tensor, state: State) -> Tensor:
         if self.merge_alpha is None:

@@ -32,6 +32,20 @@ class OneUpdate:
         return self.exchange.stats()["sent_bytes"]
 
 
+def test_the_momentum_is_stored_only_while_it_is_used():
+    def mix(update):
+        return update
+
+    mix.peers = []
+    state = gosgd.DiLoCo(1, 0).init(torch.zeros(1))
+    assert state.keys() == {"x"}
+    for momentum, expected in [(0, 1), (0.5, 2.5), (0.5, 4.25), (0, 5.25)]:  # as after resuming with other options
+        rule = gosgd.DiLoCo(1, momentum)
+        rule.workers = 1
+        assert rule.exchange(state["x"] + 1, state, mix) == expected
+        assert ("momentum" in state) == (momentum > 0)
+
+
 def rounded(values, levels):
     scale = np.abs(values).max() / levels or 1
     return np.round(values / scale) * scale
