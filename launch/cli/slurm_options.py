@@ -16,7 +16,10 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument("--account", metavar="NAME", help="account to charge")
     parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs per node (default: estimated)")
     parser.add_argument("--mem", metavar="SIZE", help="memory per node, such as 64G (default: estimated)")
-    signal_help = "how long before the time limit to save a checkpoint, such as 90s or 5m (default: %(default)s)"
+    signal_help = (
+        "how long before the time limit to save a checkpoint, such as 90s or 5m; at least the grace period"
+        " (default: %(default)s)"
+    )
     parser.add_argument("--signal-before", type=_parse_whole_seconds, default="2m", metavar="T", help=signal_help)
     parser.add_argument(
         "--setup",

@@ -17,6 +17,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
 from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.errors import DONE, RunFailedError
+from gosgd.launch.errors import DONE, RunFailedError, print_message
 from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
@@ -32,6 +33,7 @@ from gosgd.utils.errors import UserError
 
 SBATCH_SCRIPT_FILE, CONFIG_FILE = "slurm.sh", "launch.yaml"
 JOIN_SCRIPT = "join.sh"
+_DEFAULT_SIGNAL_BEFORE_S = 120
 _TIME_LIMIT_PATTERN = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
 _SAFE_VALUE_PATTERN = re.compile(r"[\w.,:+@=/*-]+")
 _UNQUOTED_OPTIONS = ("time", "partition", "account", "mem")
@@ -45,7 +47,7 @@ def run(given: argparse.Namespace) -> int:
         UserError: the configuration or an option is invalid, or sbatch is not installed.
         RunFailedError: sbatch rejected the script.
     """
-    job = job_from_args(given)
+    job = _with_longer_grace_period(job_from_args(given), given.signal_before)
     _check_args(given, job)
     directory = job.prepare_directory()
     run_dir = directory.path.absolute()
@@ -81,6 +83,16 @@ def run(given: argparse.Namespace) -> int:
     if given.submit:
         submit(run_dir / SBATCH_SCRIPT_FILE)
     return DONE
+
+
+def _with_longer_grace_period(job: NodeJob, signal_before_s: int) -> NodeJob:
+    """Let the workers use a raised `--signal-before`, unless the grace period was set too."""
+    run: Any = job.run
+    if signal_before_s <= _DEFAULT_SIGNAL_BEFORE_S or "grace_s" in run.run.model_fields_set:
+        return job
+    grace_s = float(signal_before_s)
+    run = run.model_copy(update={"run": run.run.model_copy(update={"grace_s": grace_s})})
+    return replace(job, run=run, limits=replace(job.limits, grace_s=grace_s))
 
 
 def allocation_template_values(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
@@ -156,6 +168,11 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
         raise UserError(
             f"--signal-before: got {given.signal_before}, expected at least {grace_setting} = {grace_s:g},"
             " the seconds that workers get to save a checkpoint"
+        )
+    if given.signal_before > max(_DEFAULT_SIGNAL_BEFORE_S, math.ceil(grace_s)):
+        print_message(
+            f"warning: workers get only {grace_setting} = {grace_s:g} of the {given.signal_before} s of"
+            f" --signal-before; raise {grace_setting} if saving takes longer"
         )
     if given.time is not None:
         limit_s = parse_time_limit(given.time)

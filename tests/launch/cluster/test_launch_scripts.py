@@ -69,6 +69,13 @@ def test_slurm_starts_a_script_with_its_arguments_and_options(folder):
     }
 
 
+@pytest.mark.parametrize(("options", "grace_s"), [([], 600), (["--grace", "1m"], 60)])
+def test_a_raised_signal_time_extends_the_grace_period_or_warns(folder, capsys, options, grace_s):
+    assert main(["launch", "slurm", "train.py", *NODES, "--setup", "true", "--signal-before", "10m", *options]) == 0
+    assert ("workers get only --grace = 60 of the 600 s" in capsys.readouterr().err) == bool(options)
+    assert options_of_run(started_by(folder, "bash", "runs/train/slurm.sh")).grace == grace_s
+
+
 def test_slurm_forwards_training_options_and_starts_one_worker_per_gpu_group(folder):
     options = ["--steps", "equal", "--group-size", "2", "--exchange", "method=async_diloco", "--exchange", "period=5"]
     assert (

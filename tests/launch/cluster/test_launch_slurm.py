@@ -267,6 +267,7 @@ def test_sbatch_script_is_valid_bash_and_has_requested_directives(slurm, method,
     )
     loaded = configs.load(slurm / "my run" / "launch.yaml", [], RunConfig).config
     assert (loaded.run.workers, loaded.run.dir) == (32, f"{slurm}/my run")
+    assert loaded.run.grace_s == 300 and "SHUTDOWN_TIMEOUT=300\n" in text
     assert (slurm / "my run" / "secret").stat().st_mode & 0o777 == 0o600
     secret = (slurm / "my run" / "secret").read_text()
     assert re.fullmatch(r"[0-9a-f]{64}\n", secret)
