@@ -7,6 +7,8 @@ import torch
 from gosgd.configs.component_registry import Custom
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data as datasets
+from gosgd.trainers.checkpoints.model_inputs import ENCODING_FILE
+from gosgd.trainers.checkpoints.model_inputs import stored_encoding as stored_encoding
 from gosgd.trainers.checkpoints.warm_start import load_source_encoding
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, Data, split_options
@@ -23,10 +25,8 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import TASKS, Regression
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.atomic_files import write_atomically
-from gosgd.utils.errors import UserError, clip, one_line
 from gosgd.utils.usable_processors import usable_processors
 
-_ENCODING_FILE = "encoding.json"
 _SUSPICIOUS_CLASS_COUNT = 20
 """Warn that numeric labels may be regression targets if there are at least this many and they are not 0, 1, 2, ..."""
 
@@ -137,13 +137,4 @@ def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
 
 def store_encoding(directory: RunDirectory, encoding: str) -> None:
     """Save the dataset's classes and preprocessing, given as JSON, in the run directory."""
-    write_atomically(directory.path / _ENCODING_FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))
-
-
-def stored_encoding(directory: RunDirectory) -> Encoding | None:
-    """Read a run's saved classes and preprocessing, or return None if it has not started or predates gosgd 0.7."""
-    file = directory.path / _ENCODING_FILE
-    try:
-        return Encoding.from_json(file.read_text()) if file.is_file() else None
-    except ValueError as error:
-        raise UserError(f"{file}: the file is damaged ({clip(one_line(str(error)), 200)}); copy it again") from error
+    write_atomically(directory.path / ENCODING_FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))

@@ -13,6 +13,7 @@ from gosgd import gossip
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
+from gosgd.trainers.checkpoints.model_inputs import describe_model_inputs
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig, get_method_traits
@@ -90,6 +91,7 @@ class Worker:
             replication.share((tuple(sampler_id), None if run.train.epochs is None else batches.job_epoch))
             self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
+        self.local.model_metadata = describe_model_inputs(run, self.data).metadata()
         writers = ShardWriters(shard, job.store(f"files-{shard.start}", own_replica=True) if shard.count > 1 else None)
         held_out_sets = data_shards.held_out_sets()
         evaluator = TaskEvaluator(run, directory, self.exchange, self.local, self.data, held_out_sets, writers)

@@ -79,6 +79,7 @@ from gosgd.trainers.local_step.train_step import (
     LocalTrainer,
     check_forward_pass,
     needs_forward_check,
+    rebuild_from_checkpoints,
     step_count,
     training_batches,
 )
@@ -271,7 +272,11 @@ def build_components(
             with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels require fp16 or bf16
                 check_forward_pass(run, task, model, data.example(), data)
     with locate_errors(loaded, "train"):
-        warm_start = [] if run.train.init_from is None else WarmStart(run, model).describe(data.encoding())
+        warm_start = (
+            []
+            if run.train.init_from is None
+            else WarmStart(run, model, rebuild_from_checkpoints).describe(data.encoding())
+        )
     with locate_errors(loaded, "regularizers" if run.regularizers else "model"):
         regularizers = regularizer_setup.build(run, model, data)
     with locate_errors(loaded, "exchange" if exchange.local_patterns() else "model"):

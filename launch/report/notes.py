@@ -65,6 +65,11 @@ def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
     for key, description in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
         if incomplete_runs := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
             yield f"warning: the final results lack the {description} of some workers: {name_list(incomplete_runs)}"
+    for run in runs:
+        if ranks := run.summary.get("missing_workers"):
+            yield f"warning: the final model of {run.name} lacks the last weights of workers {ranks}"
+        if ranks := run.summary.get("repaired_workers"):
+            yield f"the final model of {run.name} has the weights of workers {ranks} from their checkpoints"
     if skip_counts := [f"{run.local.num_incomplete} in {run.name}" for run in runs if run.local.num_incomplete]:
         yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(skip_counts)}"
 

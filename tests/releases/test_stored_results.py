@@ -1,13 +1,15 @@
 """Runs of all releases can be reported, analysed and sampled."""
 
 import json
+import shutil
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from support.run_files import lines
-from support.stored_runs import RELEASES, RUNS, STORED, copy_of, json_of
+from support.stored_runs import RELEASES, RUNS, STORED, copy_of, json_of, newest_checkpoint
 
+import gosgd
 from gosgd.launch.cli.main import main
 from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.evaluation.completed_run import load_completed_run
@@ -59,6 +61,26 @@ def test_the_final_model_is_loaded(name):
     model = load_completed_run(RunDirectory(run)).model
     stored = load_file(run / "final/model.safetensors")
     torch.testing.assert_close(dict(model.state_dict()), stored, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.in_ci("8fae1bd/*", "6aef368/*", "*/shards", "*/regularized")
+def test_without_the_final_model_the_checkpoints_give_the_consensus(name):
+    run = copy_of(name)
+    final, method = load_file(run / "final/model.safetensors"), json_of(run / "final/summary.json")["method"]
+    shutil.rmtree(run / "final")
+    model = gosgd.open_run(run).load_model()
+    saved = [load_file(newest_checkpoint(run, rank)) for rank in (0, 1)]
+    if method in ("gosgd", "p2p", "async_diloco") or any("pending" in key for key in saved[0]):
+        # Their final model also has what was in flight.
+        masses = [float(one["masses"][0, 2]) if "masses" in one else 1.0 for one in saved]
+        mean = (masses[0] * saved[0]["vector"].double() + masses[1] * saved[1]["vector"].double()) / sum(masses)
+        first = next(model.parameters()).detach().flatten()
+        torch.testing.assert_close(first, mean[: len(first)].float())
+    else:
+        averaged = {key: one for key, one in model.state_dict().items() if one.is_floating_point()}
+        torch.testing.assert_close(averaged, {key: final[key] for key in averaged})
 
 
 @pytest.mark.slow

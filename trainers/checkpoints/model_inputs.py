@@ -13,9 +13,11 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.pretrained import PretrainedConfig
+from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.precision import PrecisionName
-from gosgd.utils.errors import UserError
+from gosgd.utils.errors import UserError, clip, one_line
 
+ENCODING_FILE = "encoding.json"
 _METADATA_KEY = "gosgd_inputs"
 
 
@@ -44,6 +46,10 @@ class ModelInputs(Encoding):
         """Serialize this input format as safetensors metadata."""
         return {_METADATA_KEY: self.to_json()}
 
+    @classmethod
+    def from_metadata(cls, metadata: dict[str, str]) -> ModelInputs | None:
+        return cls.from_json(metadata[_METADATA_KEY]) if _METADATA_KEY in metadata else None
+
 
 def describe_model_inputs(run: RunConfig, data: Data) -> ModelInputs:
     """Describe the model's input format from dataset metadata. No batch is loaded, as a user's DataLoader may fail."""
@@ -59,6 +65,15 @@ def describe_model_inputs(run: RunConfig, data: Data) -> ModelInputs:
     )
 
 
+def stored_encoding(directory: RunDirectory) -> Encoding | None:
+    """Read a run's saved classes and preprocessing, or return None if it has not started or predates gosgd 0.7."""
+    file = directory.path / ENCODING_FILE
+    try:
+        return Encoding.from_json(file.read_text()) if file.is_file() else None
+    except ValueError as error:
+        raise UserError(f"{file}: the file is damaged ({clip(one_line(str(error)), 200)}); copy it again") from error
+
+
 def read_model_inputs(weights: Path) -> ModelInputs | None:
     """Read the input format from a safetensors header, or return None if the file or the metadata is missing.
 
@@ -69,8 +84,7 @@ def read_model_inputs(weights: Path) -> ModelInputs | None:
         return None
     try:
         with safe_open(weights, "pt") as file:
-            inputs_json = (file.metadata() or {}).get(_METADATA_KEY)
-        return None if inputs_json is None else ModelInputs.from_json(inputs_json)
+            return ModelInputs.from_metadata(file.metadata() or {})
     except (SafetensorError, ValueError) as error:
         reason = " ".join(str(error).split())[:300]
         raise UserError(f"{weights}: the file is damaged ({reason}); copy it again") from error

@@ -1,7 +1,7 @@
 """Selection of the checkpoints to keep and of the checkpoint from which each worker resumes.
 
-Each worker writes separate checkpoints, because the workers' weights differ. In-flight gossip messages and push-sum
-weights (each worker's coefficient in the model average) are not saved; the coefficients are reassigned on resume.
+Each worker writes separate checkpoints, because the workers' weights differ. In-flight gossip messages are not saved,
+so a resume reassigns the push-sum weights (each worker's coefficient in the model average).
 """
 
 from __future__ import annotations
@@ -10,13 +10,16 @@ import contextlib
 import logging
 import os
 import re
+import statistics
 import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, read, read_metadata, to_tensor_file
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.errors import UserError
@@ -31,6 +34,8 @@ _MAX_INCOMPLETE_STEPS = 32
 """Limit on the extra checkpoints that a worker keeps for recent steps that some other worker has not saved yet."""
 _SLOW_WRITE_WARNING_S = 1.0
 """Log a warning if training waits longer than this for the previous checkpoint to be written."""
+
+Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
 
 
 @dataclass(frozen=True)
@@ -66,6 +71,7 @@ class Checkpoints:
         self._rank_folder = _worker_folder(folder, rank)
         self._writer_thread: threading.Thread | None = None
         self.saved = -1  # step of the last checkpoint that was written successfully
+        self.write_s = 0.0  # how long that took
         self.failures = 0  # number of checkpoints that could not be written
         for temp_file in self._rank_folder.glob(".step-*"):  # temporary files from an interrupted write
             _try_remove_file(temp_file)
@@ -108,12 +114,13 @@ class Checkpoints:
             self._writer_thread = None
 
     def _write_and_prune(self, metadata: CheckpointMetadata, tensor_file: TensorFile) -> None:
+        start_time = time.monotonic()
         try:
             tensor_file.write(_checkpoint_path(self._folder, self._rank, metadata.step))
         except Exception as error:  # a failed checkpoint, even from running out of memory, must not stop training
             self._record_failure(metadata, error)
             return
-        self.saved = metadata.step
+        self.saved, self.write_s = metadata.step, time.monotonic() - start_time
         if self._writers.shard.index == 0:
             steps_to_keep = self._steps_to_keep(metadata.step)
             for step, path in _list_checkpoints(self._folder, self._rank):
@@ -135,7 +142,7 @@ class Checkpoints:
         incomplete_steps = [step for step in saved_steps if not complete_steps or step > complete_steps[-1]]
         return {*complete_steps, *incomplete_steps[-_MAX_INCOMPLETE_STEPS:]}
 
-    def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def newest(self) -> Checkpoint | None:
         """Load the checkpoint from which an asynchronous worker resumes, skipping damaged files with a warning.
 
         Prefer the newest file that this rank wrote during the run's most recent launch. Fall back to the newest file of
@@ -143,7 +150,7 @@ class Checkpoints:
         """
         return self._read_first_intact(self._resume_candidates())
 
-    def load_newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def load_newest_own(self) -> Checkpoint | None:
         """Load the newest undamaged checkpoint that this rank wrote, even if the run has been resumed since."""
         candidates = sorted(
             (metadata for metadata in _read_all_metadata(self._folder) if metadata.worker == self._rank),
@@ -151,7 +158,7 @@ class Checkpoints:
         )
         return self._read_first_intact((metadata.step, metadata.worker) for metadata in candidates)
 
-    def furthest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def furthest(self) -> Checkpoint | None:
         """Load the intact checkpoint with the newest weights, preferring this worker's checkpoint in a tie."""
 
         def sort_key(metadata: CheckpointMetadata) -> tuple[int, int, bool]:
@@ -161,9 +168,7 @@ class Checkpoints:
             (metadata.step, metadata.worker) for metadata in sorted(_read_all_metadata(self._folder), key=sort_key)
         )
 
-    def load_newer_checkpoint(
-        self, chosen: CheckpointMetadata, tolerance: int
-    ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def load_newer_checkpoint(self, chosen: CheckpointMetadata, tolerance: int) -> Checkpoint | None:
         """Load the checkpoint with the newest weights from the same launch as `chosen`; None if none is newer.
 
         Args:
@@ -179,9 +184,7 @@ class Checkpoints:
 
         return self._read_first_intact(newer_checkpoints())
 
-    def _read_first_intact(
-        self, candidates: Iterator[tuple[int, int]]
-    ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def _read_first_intact(self, candidates: Iterator[tuple[int, int]]) -> Checkpoint | None:
         """Load the first undamaged (step, rank) candidate. With FSDP2, process 0 chooses the file for all shards."""
         shard = self._writers.shard
         if shard.index > 0:
@@ -214,15 +217,9 @@ class Checkpoints:
         for metadata in sorted(candidates, key=sort_key):
             yield metadata.step, metadata.worker
 
-    def read(self, step: int, worker: int) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+    def read(self, step: int, worker: int) -> Checkpoint | None:
         """Load a worker's checkpoint at `step`. If it is missing or damaged, log a warning and return None."""
-        checkpoint = None
-        try:
-            checkpoint = read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
-        except NewerFormatError:
-            raise
-        except ValueError as error:
-            _log.warning("checkpoint is damaged and skipped: %s", error)
+        checkpoint = _try_read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
         return None if any(self._writers.shard.sum(checkpoint is None)) else checkpoint
 
 
@@ -281,6 +278,38 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     return CommonStep(newest.step, source_ranks)
 
 
+def last_saved_job(folder: Path) -> int:
+    """Return the number of the last job that has written a checkpoint, or -1."""
+    return max((metadata.job for metadata in _read_all_metadata(folder)), default=-1)
+
+
+def load_for_consensus(folder: Path, interval: int) -> list[Checkpoint]:
+    """Load each worker's newest intact checkpoint of the last job, sorted by rank.
+
+    A worker that left or failed long before the others is omitted, because its weights would undo their progress.
+    Synchronous workers contribute the same step.
+    """
+    candidates = _read_all_metadata(folder)
+    load = cache(lambda worker, step: _try_read(_checkpoint_path(folder, worker, step)))
+    while candidates:
+        newest = min(candidates, key=_recency_key)
+        chosen = [newest]
+        if checkpoint := load(newest.worker, newest.step):
+            chosen = [metadata for metadata in candidates if metadata.job == newest.job]
+            step = _weights_step(newest)
+            tolerance = 0 if newest.method == "balanced_sync" else max(10, step // 4, 2 * interval)
+            chosen = [metadata for metadata in chosen if max(metadata.step, metadata.job_step) >= step - tolerance]
+            if newest.job_step and "job_step" not in checkpoint[1]["exchange"]:  # a synchronous method
+                step = statistics.mode(sorted((metadata.step for metadata in chosen), reverse=True))
+                chosen = [metadata for metadata in chosen if metadata.step == step]
+        steps = {metadata.worker: metadata.step for metadata in chosen}  # the list is sorted by worker and step
+        loaded = {key: load(*key) for key in steps.items()}
+        if all(loaded.values()):
+            return [*filter(None, loaded.values())]
+        candidates = [metadata for metadata in candidates if loaded.get((metadata.worker, metadata.step), True)]
+    return []
+
+
 def _weights_step(metadata: CheckpointMetadata) -> int:
     """Return the step used to rank checkpoints by how recent their weights are. Old files lack the first two fields."""
     return metadata.weights_step or metadata.job_step or metadata.step
@@ -333,6 +362,16 @@ def _complete_steps(folder: Path, workers: int) -> set[int]:
 def _read_all_metadata(folder: Path) -> list[CheckpointMetadata]:
     paths = [path for worker in _ranks_with_checkpoints(folder) for _, path in _list_checkpoints(folder, worker)]
     return [metadata for path in paths if (metadata := _try_read_metadata(path))]
+
+
+def _try_read(path: Path, shard: Shard | None = None) -> Checkpoint | None:
+    try:
+        return read(path, shard)
+    except NewerFormatError:
+        raise
+    except ValueError as error:
+        _log.warning("checkpoint is damaged and skipped: %s", error)
+        return None
 
 
 def _try_read_metadata(path: Path) -> CheckpointMetadata | None:

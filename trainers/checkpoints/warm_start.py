@@ -6,7 +6,7 @@ import json
 import logging
 import os
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,9 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
+from gosgd.trainers.checkpoints.consensus import CheckpointConsensus, checkpoints_replace_final_model
 from gosgd.trainers.checkpoints.final_model import EXTRA_STATE_FILE, WEIGHTS_FILE, weights_file
-from gosgd.trainers.checkpoints.model_inputs import read_model_inputs
+from gosgd.trainers.checkpoints.model_inputs import read_model_inputs, stored_encoding
 from gosgd.trainers.checkpoints.model_state import load_extra_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
@@ -38,11 +39,16 @@ _SHARD_INDEX_FILE = f"{WEIGHTS_FILE}.index.json"
 class WarmStart:
     """Matches the weights in `train.init_from` to a model. Every method but `load` also works on the meta device.
 
+    Args:
+        rebuild: builds the model of an unfinished run whose checkpoints do not describe all of it.
+
     Raises:
         UserError: the file cannot be read, or has none of the model's parameters.
     """
 
-    def __init__(self, run: RunConfig, model: nn.Module) -> None:
+    def __init__(
+        self, run: RunConfig, model: nn.Module, rebuild: Callable[[CheckpointConsensus], nn.Module] | None = None
+    ) -> None:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
         self._model = model
@@ -52,7 +58,19 @@ class WarmStart:
         self._model_state: dict[str, Any] = (
             adapter_state(model) if self._only_adapter else model.state_dict(keep_vars=True)
         )
-        self._source_state = _strip_wrapper_prefix(_read_state_dict(self.file, model), self._model_state)
+        self._notes = []
+        if self.file.is_dir():
+            consensus = CheckpointConsensus.of_run(RunDirectory(self.file.parent))
+            self._notes.append(consensus.describe())
+            if consensus.needs_initial_model and rebuild is not None:
+                source = rebuild(consensus)
+                only_adapter = self._only_adapter and has_adapter(source)
+                state: Mapping[str, Any] = adapter_state(source) if only_adapter else source.state_dict()
+            else:
+                state = consensus.state_dict(model)
+        else:
+            state = _read_state_dict(self.file, model)
+        self._source_state = _strip_wrapper_prefix(state, self._model_state)
         if not has_adapter(model):
             self._source_state = convert_state_dict("train.init_from", self.file, self._source_state, model)
         self._matching_state = {
@@ -74,7 +92,7 @@ class WarmStart:
             load_adapter(self._model, self._model_state | self._matching_state)
         else:
             self._model.load_state_dict(self._matching_state, strict=False)
-        for difference in self._describe_skipped_tensors():
+        for difference in (*self._notes, *self._describe_skipped_tensors()):
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
@@ -89,7 +107,7 @@ class WarmStart:
         num_loaded = len(self._model_state) - len(self._unloaded_keys())
         return [
             f"train.init_from: loading {num_loaded:,} of {len(self._model_state):,} tensors from {self.file}",
-            *(f"warning: train.init_from: {difference}" for difference in differences),
+            *(f"warning: train.init_from: {difference}" for difference in (*self._notes, *differences)),
         ]
 
     def _unloaded_keys(self) -> list[str]:
@@ -118,7 +136,7 @@ class WarmStart:
 
 def read_source_run_config(file: Path) -> dict[str, Any]:
     """Return the config of the run that saved a weights file, or {} if the file is not in a run directory."""
-    directory = RunDirectory(file.absolute().parent.parent)
+    directory = RunDirectory(file.parent if file.is_dir() else file.absolute().parent.parent)
     return directory.read_config() if directory.resolved.is_file() else {}
 
 
@@ -151,6 +169,8 @@ def load_source_encoding(run: RunConfig) -> Encoding:
 
 
 def _stored_encoding(file: Path) -> Encoding | None:
+    if file.is_dir():
+        return stored_encoding(RunDirectory(file.parent))
     return read_model_inputs(file) if file.suffix == ".safetensors" else None
 
 
@@ -171,18 +191,20 @@ def _encoding_changes(source_encoding: Encoding, new_encoding: Encoding) -> Iter
 
 
 def find_weights(source: str) -> Path:
-    """Resolve `train.init_from` to a weights file, or raise `UserError` if the file does not exist."""
+    """Resolve `train.init_from` to a weights file or an unfinished run's `checkpoints/`, or raise `UserError`."""
     path = Path(os.path.expanduser(source))  # noqa: PTH111 (Path.expanduser raises for an unknown user)
     directory = RunDirectory(path)
     if directory.resolved.is_file():
         directory.check_version()
+        if checkpoints_replace_final_model(directory):
+            return directory.checkpoints
         path = weights_file(directory.final)
     elif path.is_dir():
         is_split = (path / _SHARD_INDEX_FILE).is_file() and not weights_file(path).is_file()
         path = path / _SHARD_INDEX_FILE if is_split else weights_file(path)
     if not path.is_file():
         raise UserError(
-            f"train.init_from: got {path}, which does not exist; expected a finished run, its folder best/, or a"
+            f"train.init_from: got {path}, which does not exist; expected a trained run, its folder best/, or a"
             " weights file. If you are resuming a run that has checkpoints and no frozen weights, set"
             " train.init_from=null"
         )

@@ -75,16 +75,21 @@ def rebuild_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
     Args:
         seed: the run's seed, which reproduces any random constants that a custom model does not save.
     """
+    if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == WEIGHTS_FILE:
+        seed_cpu(seed)
+        model = image_model_from_config(config, folder)
+    else:
+        model = build_seeded_model(config, inputs, seed)
+    load_model(model, folder)
+    return model
+
+
+def build_seeded_model(config: Any, inputs: ModelInputs, seed: int) -> nn.Module:
     if isinstance(config, Custom):
         seed_cpu(0)
         import_object(config.path)
     seed_cpu(seed)
-    if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == WEIGHTS_FILE:
-        model = image_model_from_config(config, folder)
-    else:
-        model = models.build(config, inputs.shape, inputs.classes)
-    load_model(model, folder)
-    return model
+    return models.build(config, inputs.shape, inputs.classes)
 
 
 def load_completed_run(directory: RunDirectory, device: torch.device | None = None) -> CompletedRun:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from gosgd.trainers.checkpoints.consensus import checkpoints_replace_final_model
 from gosgd.trainers.checkpoints.final_model import weights_file
 from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
 from gosgd.trainers.evaluation.trained_model import TrainedModel
@@ -82,15 +83,22 @@ class Run:
         return self._final_or_best_model.tokenizer
 
     def load_model(
-        self, device: torch.device | str = "cpu", *, best: bool = False, worker: int | None = None
+        self,
+        device: torch.device | str = "cpu",
+        *,
+        best: bool = False,
+        worker: int | None = None,
+        model: nn.Module | None = None,
     ) -> nn.Module:
         """Return a new module with the final weights, in evaluation mode. A custom model's code is imported.
 
-        For the task `regression`, the module returns float64 in the target's units.
+        Without a final model, it has the consensus of the newest checkpoints, and a warning lists their steps.
+        For the task `regression`, the new module returns float64 in the target's units.
 
         Args:
             best: load the weights with the best evaluation score, saved by `train.monitor`, instead of the final ones.
             worker: for runs in which each worker keeps its own layers (`exchange.local`), whose layers to load.
+            model: load the weights into this module instead, and move it to `device`. Runs with `loop` need it.
 
         Raises:
             ValueError: the run has no such model, or the model cannot be built.
@@ -98,7 +106,7 @@ class Run:
         trained_model = self._select_model(best, worker)
         for warning in trained_model.warnings():
             _log.warning("%s", warning)
-        return trained_model.load_for_prediction().to(device)
+        return (trained_model.load_for_prediction() if model is None else trained_model.load_into(model)).to(device)
 
     def preprocess(self, samples: Any) -> Tensor:
         """Apply the run's evaluation preprocessing to raw samples, and return a batch of model inputs on the CPU.
@@ -133,6 +141,8 @@ class Run:
         return result.metrics
 
     def _select_model(self, best: bool, worker: int | None) -> TrainedModel:
+        if checkpoints_replace_final_model(self._directory) or (self._cached_model and self._cached_model.consensus):
+            self._cached_model = None  # a running job writes newer checkpoints
         return TrainedModel(self._directory, best, worker) if best or worker is not None else self._final_model
 
     @property

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
+from gosgd.configs import load
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.member import WorkerId
@@ -23,6 +24,8 @@ from gosgd.regularizers import Regularizer
 from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.regularizers.row_space import FactoredLinear
 from gosgd.trainers import models, tasks
+from gosgd.trainers.checkpoints.consensus import CheckpointConsensus
+from gosgd.trainers.checkpoints.vector_layout import describe_layout
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.trainers.data.base import Batches, Data, split_options
@@ -30,17 +33,19 @@ from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tenso
 from gosgd.trainers.data.normalization import input_dtype
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.shards import shard_batches
+from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim import learning_rate_schedule, optimizers
 from gosgd.trainers.optim.learning_rate_schedule import LearningRateScheduler
 from gosgd.trainers.optim.parameter_patterns import freeze, freeze_batch_norm
 from gosgd.trainers.optim.unfrozen_layers import UnfrozenLayers
+from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.profiling import StepProfiler
-from gosgd.trainers.torch_settings.rng_state import get_rng_states, seed_all, set_rng_states
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, preserve_rng_state, seed_all, set_rng_states
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
@@ -366,8 +371,30 @@ def build_initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.
         with Precision(run.train.precision, device).forward():  # autocast, as some kernels reject float32
             check_forward_pass(run, tasks.build(run.task, data), model, example, data)
     if run.train.init_from is not None:  # load after the forward check, which materializes lazy layers
-        WarmStart(run, model).load()
+        WarmStart(run, model, rebuild_from_checkpoints).load()
     return to_channels_last(model) if run.train.channels_last else model
+
+
+@preserve_rng_state()
+def rebuild_from_checkpoints(consensus: CheckpointConsensus, worker: int | None = None) -> nn.Module:
+    """Build a run's initial model for its frozen weights and its layout, and load the consensus into it."""
+    directory = consensus.directory
+    run = regularizer_setup.with_legacy_defaults(load(directory.resolved, [], RunConfig).config)
+    data = load_run_data(run, stored_encoding(directory))
+    for init_from in dict.fromkeys([None, run.train.init_from]):  # only frozen weights need it, and it may be gone
+        train = run.train.model_copy(update={"init_from": init_from})
+        model = build_initial_model(run.model_copy(update={"train": train}), data, torch.device("cpu"))
+        regularizers = regularizer_setup.build(run, model, data)
+        flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
+        for regularizer in regularizers:
+            regularizer.remove()
+        if flat.fingerprint == consensus.checkpoints[0][0].fingerprint:  # it covers the values of frozen weights
+            model.load_state_dict(consensus.state_dict(model, worker, describe_layout(model, flat)), strict=False)
+            return model
+    raise UserError(
+        f"{directory.checkpoints}: got checkpoints of another model, expected the one in {directory.resolved.name};"
+        " restore the code and the initial weights with which it was trained"
+    )
 
 
 def build_model(run: RunConfig, data: Data) -> nn.Module:

@@ -51,6 +51,8 @@ class RunSummary(TypedDict):
     consensus_error_estimated: NotRequired[bool]  # whether it comes from a sample of the weights
     simulated_seconds: NotRequired[float]
     deviations: NotRequired[list[Deviation]]
+    missing_workers: NotRequired[list[int]]  # ranks whose last weights the final model lacks
+    repaired_workers: NotRequired[list[int]]  # ranks whose last weights it has from their checkpoints
     best: NotRequired[dict[str, Any] | None]
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]

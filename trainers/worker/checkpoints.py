@@ -14,18 +14,20 @@ from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
-from gosgd.trainers.checkpoints.selection import Checkpoints, estimate_global_step, find_common_step
+from gosgd.trainers.checkpoints.selection import Checkpoint, Checkpoints, estimate_global_step, find_common_step
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
+from gosgd.trainers.checkpoints.vector_layout import describe_layout, describe_masses
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.trainers.worker.options import WorkerOptions
+from gosgd.trainers.worker.save_time import predict_save_s
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
-Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
-
+_SAVE_SHARE_OF_GRACE = 2 / 3
+"""The rest of the grace period may be needed to finish a step or an evaluation."""
 _MAX_WEIGHT_LAG_STEPS = 10
 """A worker resumes from its own weights if they lag the newest checkpoint by at most this many global steps."""
 _SERVER_STATE_KEYS = ("center", "version")
@@ -68,6 +70,8 @@ class WorkerCheckpoints:
         # Personalized layers (`exchange.local`) are never averaged, so they are restored separately.
         self.personal = PersonalLayers(local.bare_model, exchange, directory) if exchange.flat.local_ids() else None
         self._job_number = max(0, directory.job_number())
+        self._predicted_save_s: float | None = None
+        self._may_warn = writers.shard.index == 0
 
     def save(self, start_global_step: int, wait: bool = False) -> None:
         """Copy the state and write it in the background; with `wait`, return when it is written.
@@ -98,6 +102,9 @@ class WorkerCheckpoints:
         state: dict[str, Any] = {
             "vector": full_vector,
             "model": unexchanged_state(trainer.bare_model, exchange.flat),
+            "layout": describe_layout(trainer.bare_model, exchange.flat),
+            "masses": describe_masses(exchange),
+            "model_metadata": dict(trainer.model_metadata),
             "local": trainer.state_dict(),
             "exchange": self._map_vectors(exchange.flat.whole, method_state, exchange.flat.dimension),
             "sent_bytes": self._sent_bytes.worker_total(),
@@ -109,6 +116,23 @@ class WorkerCheckpoints:
         if simulated_times := exchange.job.clock.times():
             state["simulated_times"] = simulated_times
         self.files.save(metadata, state, wait)
+
+    def warn_if_too_slow(self) -> None:
+        """Warn once per host if a checkpoint may not fit into the grace period. Call this after each step."""
+        grace_s = self._options.run.grace_s
+        limit_s = _SAVE_SHARE_OF_GRACE * grace_s
+        if self._predicted_save_s is None:
+            self._predicted_save_s = predict_save_s(self._exchange, self._trainer, self._directory.checkpoints, limit_s)
+        if self._may_warn and (save_s := self.files.write_s or self._predicted_save_s) > limit_s:
+            self._may_warn = False
+            if self._exchange.job.directory.claim("slow-checkpoint"):
+                _log.warning(
+                    "a checkpoint takes about %.3g s, so a stop signal may leave none within run.grace_s = %g s; raise"
+                    " it to %d, or set run.checkpoint_every to limit the loss",
+                    save_s,
+                    grace_s,
+                    math.ceil(2 * save_s),
+                )
 
     def restore(self, resume: bool) -> int:
         """Resume from a checkpoint if one exists. All workers must call this, as they may have to agree on a step.

@@ -28,6 +28,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import build_run_summary, write_summary
 from gosgd.trainers.torch_settings.rng_state import snapshot_rng
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
+from gosgd.trainers.worker.final_repair import repair_final_model
 from gosgd.trainers.worker.local_results import LocalModelResults
 from gosgd.trainers.worker.monitor import BestModelMonitor
 from gosgd.trainers.worker.options import WorkerOptions
@@ -499,6 +500,7 @@ class ConsensusEvaluation:
         local_metrics: dict[str, float] = {}
         if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
+        repair_final_model(exchange, self._directory, summary)
         self._evaluator.export(self._directory.final, {})
         consensus = self._consensus(is_final=True)
         self._consensus_time = end_time

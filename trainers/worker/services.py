@@ -274,6 +274,7 @@ class WorkerServices:
             self._training_log.write(self._global_step, local_metrics)
         self._stop.step_ends()  # on a GPU, only reading the metrics has waited for the exchange
         should_save = should_save and not self._shard.any(not self.exchange.check_weights())
+        self._checkpoints.warn_if_too_slow()
         if should_save:  # before the evaluation, which may transfer whole weights
             self._checkpoints.save(self._previous_global_step)
         if should_evaluate:  # never true at the last step: the final model is evaluated separately

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ class TrainingState(ABC):
     """The model, optimizers, data position and running metrics of one process."""
 
     bare_model: nn.Module  # without DDP
+    model_metadata: Mapping[str, str] = {}  # what the final model stores about its inputs
     optimizer_name: str
     steps: int  # training duration
     epoch_steps: float | None = None  # set if that duration was given in epochs
