@@ -81,9 +81,9 @@ class WeightCopier:
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
         """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
         self._overlap_enabled = True
-        return register_eager_pre_hook(optimizer, lambda *_: self._wait_for_weight_copies())
+        return register_eager_pre_hook(optimizer, lambda *_: self.wait_for_weight_copies())
 
-    def _wait_for_weight_copies(self) -> None:
+    def wait_for_weight_copies(self) -> None:
         """Make later GPU work wait for all pending weight copies."""
         self.backend.protect_snapshot()
         self._blocks_being_copied.clear()
@@ -101,7 +101,7 @@ class WeightCopier:
         event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
         self._blocks_being_copied.add(block)
         if not self._overlap_enabled:
-            self._wait_for_weight_copies()
+            self.wait_for_weight_copies()
         return event
 
     def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
@@ -126,7 +126,7 @@ class WeightCopier:
             The completion event, or None if the merge has already completed.
         """
         if block in self._blocks_being_copied:  # pending copies of other blocks do not conflict with this merge
-            self._wait_for_weight_copies()
+            self.wait_for_weight_copies()
         if self.timer is None:
             return self._merge(slot, weight, steps, block, overwrite)
         return self.timer.run(Operation.MERGE, partial(self._merge, slot, weight, steps, block, overwrite))

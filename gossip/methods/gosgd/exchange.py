@@ -112,6 +112,10 @@ class GoSGD(VectorGossip):
             self._lr_scaling.end_search()
             self._lr_scaling.attach(optimizer)
 
+    def finish_copies(self) -> None:
+        """Let the device finish reading outgoing weights, so that code other than the optimizer may change them."""
+        self._copier.wait_for_weight_copies()
+
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.raise_if_consensus_loaded("a step")
         # With several optimizers, changing the weights here could fall between another one's forward and backward pass.
