@@ -92,7 +92,7 @@ def _with_longer_grace_period(job: NodeJob, signal_before_s: int) -> NodeJob:
         return job
     grace_s = float(signal_before_s)
     run = run.model_copy(update={"run": run.run.model_copy(update={"grace_s": grace_s})})
-    return replace(job, run=run, limits=replace(job.limits, grace_s=grace_s))
+    return replace(job, run=run, limits=job.limits._replace(grace_s=grace_s))
 
 
 def allocation_template_values(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
