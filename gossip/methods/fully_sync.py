@@ -7,7 +7,8 @@ Floating-point buffers, such as batch-norm statistics, are also averaged at ever
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import ClassVar, Literal
 
 from torch import Tensor, nn
@@ -50,6 +51,9 @@ class FullySync(Collective):
     # All workers must start from equal weights, because averaging gradients never removes a difference.
     kind = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
     _is_ddp_wrapped = False
+    _extra_bytes = 0  # compared with one all-reduce of all gradients in each step
+    reduced_gradients: Sequence[Sequence[Tensor]] | None = None
+    """For each backward pass of this step, the parameters that DDP has all-reduced. None: all of them, once."""
 
     def wrap(self, model: nn.Module) -> nn.Module:
         """Wrap the model in DDP. For a single worker or a sharded model, return it unchanged."""
@@ -91,9 +95,15 @@ class FullySync(Collective):
             )
         self.count_step()
         buffers = self.flat.vector[self.flat.parameter_size :]
+        passes = self.reduced_gradients
+        if passes is not None:
+            self._extra_bytes += sum(parameter.nbytes for one in passes for parameter in one) - self._parameter_bytes
         if self.job.clock.simulated:
-            modules = nn.ModuleList([self._model, *self._other_modules])
-            self.job.clock.all_reduce_gradients(reversed([p for p in modules.parameters() if p in self.flat]))
+            if passes is None:
+                modules = nn.ModuleList([self._model, *self._other_modules])
+                passes = [[parameter for parameter in modules.parameters() if parameter in self.flat]]
+            for parameters in filter(None, passes):
+                self.job.clock.all_reduce_gradients(reversed(parameters))
             self.job.clock.all_reduce(buffers.nbytes)
         if self.job.workers > 1 and len(buffers):
             self._all_reduce(buffers).div_(self.job.workers)
@@ -104,8 +114,13 @@ class FullySync(Collective):
     def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
         yield  # nothing to broadcast, because all workers have identical weights
 
+    @cached_property
+    def _parameter_bytes(self) -> int:
+        return sum(shape.numel() for shape in self.flat.parameter_shapes.values()) * self.flat.vector.itemsize
+
     def stats(self) -> dict[str, float | None]:
-        """Return the bytes that this worker has sent, with one all-reduce of gradients and buffers in each step."""
+        """Return the bytes that this worker has sent in the all-reduces of gradients and buffers."""
         vector = self.flat.vector
         nbytes = vector.nbytes - len(self.flat.padding_indices()) * vector.itemsize  # DDP's buckets have no padding
-        return {"sent_bytes": self._process_steps * all_reduce_bytes(nbytes, self.job.workers)}
+        step_bytes, extra_bytes = (all_reduce_bytes(size, self.job.workers) for size in (nbytes, self._extra_bytes))
+        return {"sent_bytes": self._process_steps * step_bytes + extra_bytes}

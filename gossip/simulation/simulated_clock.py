@@ -51,8 +51,9 @@ class SimulatedClock(Clock, ABC):
         self.has_links = options.has_links(job.workers)
         self._model_size_scale = 1.0
         self._vector_bytes = 0
-        # For each DDP bucket within a worker: (all-reduce seconds, fraction of the backward pass left when it starts).
-        self._intra_worker_buckets: list[tuple[float, float]] = []
+        self._has_intra_worker_ddp = False
+        # For each backward pass and DDP bucket within a worker: (all-reduce seconds, fraction of the pass still left).
+        self._intra_worker_buckets: list[list[tuple[float, float]]] = []
         self._step = 0
         self._is_training = False
         self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
@@ -62,11 +63,23 @@ class SimulatedClock(Clock, ABC):
         """Set the model size; call this before `start`. `averages_gradients` is true if DDP spans all workers."""
         self._vector_bytes = vector_bytes
         self._model_size_scale = (self.model_bytes or vector_bytes) / vector_bytes
-        if self._cluster.processes > 1 and not averages_gradients:
-            self._intra_worker_buckets = [
+        self._has_intra_worker_ddp = self._cluster.processes > 1 and not averages_gradients
+        self._plan_intra_worker_buckets([parameters])
+
+    def set_backward_passes(self, passes: Sequence[Sequence[Tensor]]) -> None:
+        """Divide a step into equally long backward passes, each with the parameters that DDP all-reduces in it."""
+        self._overlap_fraction = _BACKWARD_FRACTION / max(1, len(passes))
+        self._plan_intra_worker_buckets(passes)
+
+    def _plan_intra_worker_buckets(self, passes: Sequence[Sequence[Tensor]]) -> None:
+        self._intra_worker_buckets = [
+            [
                 (count * self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), backward_left)
                 for nbytes, count, backward_left in self._gradient_buckets(reversed(parameters))
             ]
+            for parameters in passes
+            if parameters and self._has_intra_worker_ddp
+        ]
 
     @abstractmethod
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
@@ -100,13 +113,14 @@ class SimulatedClock(Clock, ABC):
 
     def _step_seconds(self, rank: int, step: int) -> float:
         """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
-        compute_s = self._step_times.of(rank, step)
-        all_reduce_end = 0.0
-        for all_reduce_s, backward_left in self._intra_worker_buckets:
-            all_reduce_end = (
-                max(all_reduce_end, compute_s * (1 - self._overlap_fraction * backward_left)) + all_reduce_s
-            )
-        return max(compute_s, all_reduce_end)
+        seconds = compute_s = self._step_times.of(rank, step)
+        for buckets in self._intra_worker_buckets:
+            all_reduce_end = 0.0
+            for all_reduce_s, backward_left in buckets:
+                ready_time = compute_s * (1 - self._overlap_fraction * backward_left)
+                all_reduce_end = max(all_reduce_end, ready_time) + all_reduce_s
+            seconds = seconds - compute_s + max(compute_s, all_reduce_end)
+        return seconds
 
     def _record_activity(self, activity: Activity, start: float, end: float) -> None:
         if self._step < TIMELINE_STEPS:
