@@ -144,14 +144,14 @@ class CustomData(Custom):
     validation_fraction: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
 
 
-def split_options(config: SplitConfig | CustomData) -> SplitConfig:
+def split_options(config: SplitConfig | CustomData | None) -> SplitConfig:
     """Return the train/test split and partition options, except those that the user's data function handles itself.
 
     Call this only after loading the data. It imports the user's module, and loading seeds the RNGs before that import,
     so that random splits made at import time are the same on all workers.
     """
-    if isinstance(config, SplitConfig):
-        return config
+    if not isinstance(config, CustomData):
+        return config or SplitConfig()
     options = {name: value for name, value in config if name in SplitConfig.model_fields and value is not None}
     if options and callable(data_fn := import_object(config.path)):
         options = {name: value for name, value in options.items() if name not in signature(data_fn).parameters}

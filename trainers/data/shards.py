@@ -40,6 +40,11 @@ def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) 
     return partition_indices(partition, train_size, data.train_labels(), workers, seed)
 
 
+def fill_batch(indices: IntArray, batch_size: int) -> IntArray:
+    """Sort a shard's sample indices, and repeat a tiny shard until it fills one batch."""
+    return np.tile(np.sort(indices), -(-batch_size // len(indices)))
+
+
 def shard_batches(data: Data, partition: AnyPartition, sampler_spec: SamplerSpec) -> Batches:
     """Return the batches of one worker's data shard, reshuffled on every pass.
 
@@ -50,8 +55,7 @@ def shard_batches(data: Data, partition: AnyPartition, sampler_spec: SamplerSpec
     if isinstance(partition, OwnConfig) and data.train_size() is None:
         return data.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     shards = shard_indices(data, partition, workers, seed)
-    num_repeats = -(-data.batch_size // len(shards[rank]))  # repeat a tiny shard until it fills one batch
-    shard = data.subset(np.tile(np.sort(shards[rank]), num_repeats))
+    shard = data.subset(fill_batch(shards[rank], data.batch_size))
     batches = shard.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     batches.job_epoch = sum(map(len, shards)) / (workers * data.batch_size)
     return batches

@@ -21,7 +21,7 @@ _PATH_ENV_VAR = "GOSGD_SHARED_DATA"
 class SharedDataset:
     """Shares an in-memory dataset with worker processes, unless it is user-defined and so may depend on the rank."""
 
-    def __init__(self, config: DataConfig | CustomData, data: Data) -> None:
+    def __init__(self, config: DataConfig | CustomData | None, data: Data | None) -> None:
         is_built_in = isinstance(config, DataConfig) and type(config).__module__.startswith("gosgd.trainers.data.")
         self._data = data if is_built_in and isinstance(data, MapStyleData) and data.is_in_memory else None
 

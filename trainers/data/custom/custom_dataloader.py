@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -43,6 +43,7 @@ from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
+_Read = Callable[[DataLoader[Any]], Iterator[Batch]]
 
 
 def has_standard_sampler(loader: DataLoader[Any]) -> bool:
@@ -146,52 +147,10 @@ class LoaderData(Data):
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        is_iterable, world_size = isinstance(self._train.dataset, IterableDataset), reader.world_size
-        if reader.sampling == "sharded" and world_size > 1 and not is_iterable:
-            raise UserError(
-                "train.sampling 'sharded' needs a data set with random access, but this loader controls its own"
-                " sampling; return a map-style Dataset, split by rank in your loader, or use 'independent'"
-            )
-        shard = (reader.rank % world_size, world_size) if self._should_shard else (0, 1)
-        if is_iterable and self._should_shard and world_size > 1 and reader.rank == reader.incarnation == 0:
-            _log.info(
-                "%s is split among %d workers: worker r takes samples r, r + %d, ..., and the other parts in later"
-                " epochs (set data.shard=false if it already shards itself by rank)",
-                *(type(self._train.dataset).__name__, world_size, world_size),
-            )
-        # Use the length of the last, smallest shard, so that all workers have the same epoch length.
-        epoch_steps = _num_batches(copy_loader(self._train, (shard[1] - 1, shard[1])))
-        return Batches(partial(self._iter_training_batches, shard), reader, epoch_steps, self.batch_size, shard[1])
+        def read(loader: DataLoader[Any]) -> Iterator[Batch]:
+            return _iter_converted_batches(loader, self._num_label_classes, self.device, self.input_dtype)
 
-    def _iter_training_batches(
-        self, shard: tuple[int, int], reader: SamplerSpec, epoch: int, position: int
-    ) -> Iterator[BatchWithPosition]:
-        """Iterate over the loader repeatedly, and seed all its generators before each pass.
-
-        To resume mid-epoch, the first `position` batches are loaded and discarded. This reproduces the original order
-        unless the loader draws from a global RNG in the training process.
-        """
-        index, num_shards = shard
-        rotate_shards, loader = num_shards > 1 and isinstance(self._train.dataset, IterableDataset), None
-        while True:
-            # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
-            if loader is None or rotate_shards:
-                loader = copy_loader(
-                    self._train, ((index + epoch) % num_shards, num_shards), pin_memory=self._pins_memory()
-                )
-            generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
-            _reseed_loader(loader, int(generator.integers(2**63)), epoch)
-            num_batches = 0
-            for batch in _iter_converted_batches(loader, self._num_label_classes, self.device, self.input_dtype):
-                num_batches += 1
-                if num_batches > position:
-                    yield (epoch, num_batches - 1), batch
-            if not num_batches:
-                raise UserError(
-                    "the training loader has no batches; check that its data set has at least one full batch for each"
-                    " worker, and can be iterated more than once"
-                )
-            epoch, position = epoch + 1, max(0, position - num_batches)
+        return loader_batches(self._train, self.batch_size, reader, self._should_shard, self._pins_memory(), read)
 
     def test_size(self) -> int | None:
         """Return the test set size if the sampler is sequential, else None: other samplers may depend on the rank."""
@@ -213,6 +172,65 @@ class LoaderData(Data):
             num_samples += len(get_targets(batch))
             if most is not None and num_samples >= most:
                 return
+
+
+def loader_batches(
+    source: DataLoader[Any], batch_size: int, reader: SamplerSpec, should_shard: bool, pin_memory: bool, read: _Read
+) -> Batches:
+    """Return the endless batches of a loader. `read` makes one pass over it."""
+    is_iterable, world_size = isinstance(source.dataset, IterableDataset), reader.world_size
+    if reader.sampling == "sharded" and world_size > 1 and not is_iterable:
+        raise UserError(
+            "train.sampling 'sharded' needs a data set with random access, but this loader controls its own"
+            " sampling; return a map-style Dataset, split by rank in your loader, or use 'independent'"
+        )
+    shard = (reader.rank % world_size, world_size) if should_shard else (0, 1)
+    if is_iterable and should_shard and world_size > 1 and reader.rank == reader.incarnation == 0:
+        _log.info(
+            "%s is split among %d workers: worker r takes samples r, r + %d, ..., and the other parts in later"
+            " epochs (set data.shard=false if it already shards itself by rank)",
+            *(type(source.dataset).__name__, world_size, world_size),
+        )
+    # Use the length of the last, smallest shard, so that all workers have the same epoch length.
+    epoch_steps = _num_batches(copy_loader(source, (shard[1] - 1, shard[1])))
+    return Batches(
+        partial(_iter_training_batches, source, pin_memory, read, shard), reader, epoch_steps, batch_size, shard[1]
+    )
+
+
+def _iter_training_batches(
+    source: DataLoader[Any],
+    pin_memory: bool,
+    read: _Read,
+    shard: tuple[int, int],
+    reader: SamplerSpec,
+    epoch: int,
+    position: int,
+) -> Iterator[BatchWithPosition]:
+    """Iterate over the loader repeatedly, and seed all its generators before each pass.
+
+    To resume mid-epoch, the first `position` batches are loaded and discarded. This reproduces the original order
+    unless the loader draws from a global RNG in the training process.
+    """
+    index, num_shards = shard
+    rotate_shards, loader = num_shards > 1 and isinstance(source.dataset, IterableDataset), None
+    while True:
+        # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
+        if loader is None or rotate_shards:
+            loader = copy_loader(source, ((index + epoch) % num_shards, num_shards), pin_memory=pin_memory)
+        generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
+        _reseed_loader(loader, int(generator.integers(2**63)), epoch)
+        num_batches = 0
+        for batch in read(loader):
+            num_batches += 1
+            if num_batches > position:
+                yield (epoch, num_batches - 1), batch
+        if not num_batches:
+            raise UserError(
+                "the training loader has no batches; check that its data set has at least one full batch for each"
+                " worker, and can be iterated more than once"
+            )
+        epoch, position = epoch + 1, max(0, position - num_batches)
 
 
 def copy_loader(

@@ -131,18 +131,21 @@ class DatasetSource:
         """Do nothing, because a Dataset's samples are loaded on the CPU and moved batch by batch."""
         return self
 
-    def __getitem__(self, indices: Indices) -> Batch:
+    def collated(self, indices: Indices) -> Any:
         sample_ids = self._indices[indices].tolist()
         getitems = getattr(self.dataset, "__getitems__", None)
         samples = getitems(sample_ids) if getitems is not None else [self.dataset[index] for index in sample_ids]
         data_name = type(self.dataset).__name__
         try:
-            raw_batch = self.collate(samples)
+            return self.collate(samples)
         except (RuntimeError, TypeError) as error:
             raise UserError(
                 f"{data_name}: samples {sample_ids[:3]}... cannot be collated into a batch: {str(error)[:200]}"
             ) from error
-        batch = as_batch(raw_batch, data_name, self.classes if self.mapping is None else len(self.mapping))
+
+    def __getitem__(self, indices: Indices) -> Batch:
+        data_name = type(self.dataset).__name__
+        batch = as_batch(self.collated(indices), data_name, self.classes if self.mapping is None else len(self.mapping))
         if self.mapping is not None:
             batch = with_targets(batch, map_labels(get_targets(batch), self.mapping, data_name))
         return map_input_tensor(lambda x: pad(x, [self.padding] * 4), batch) if self.padding else batch
