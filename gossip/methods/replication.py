@@ -78,7 +78,7 @@ class Replication:
     ) -> None:
         self.options = method.Options.of(**options)
         method = method.variant(self.options)
-        self._modules = [model] if isinstance(model, nn.Module) else list(model)
+        self.modules = [model] if isinstance(model, nn.Module) else list(model)
         if not supports_replication(method):
             raise UserError(
                 f"{method.__name__} does not support a worker of several processes; use one process per worker, or"
@@ -89,7 +89,7 @@ class Replication:
                 "exchange.local: got several processes per worker, expected one; remove exchange.local, or use one"
                 " process per worker"
             )
-        if find_shard(self._modules) is not None:
+        if find_shard(self.modules) is not None:
             raise UserError(
                 "got process_group= with a model sharded with fully_shard, expected only one of them: the ranks of a"
                 " sharded model already form one worker; remove process_group="
@@ -129,7 +129,7 @@ class Replication:
             (False, False) if runner is None else (runner.hooks_updates, runner.overrides("gradient"))
         )
         if self.exchange is None:  # find the optimizer whose LR must be scaled, in case `overlap` is never called
-            self._lr_scaling.search(parameter for module in self._modules for parameter in module.parameters())
+            self._lr_scaling.search(parameter for module in self.modules for parameter in module.parameters())
 
     def _check_ranks(self) -> None:
         """Check that the DDP group has consecutive ranks, since the worker's index is global rank // group size."""
@@ -149,19 +149,19 @@ class Replication:
     ) -> tuple[int, ...]:
         """Build the `Exchange` through which this process represents the whole multi-process worker."""
         job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
-        self.exchange = method(self._modules, job=job, seed=seed, **options)
+        self.exchange = method(self.modules, job=job, seed=seed, **options)
         self.exchange.exchange_only_vector()
         return job.rank, job.workers, self.exchange.flat.fingerprint
 
     def wrap(self, model: nn.Module, find_unused_parameters: bool = False) -> nn.Module:
         """Wrap the model in DDP over this worker's processes, or over all processes of the job with `fully_sync`."""
         if not isinstance(self.options, FullySyncConfig):
-            return data_parallel(model, self._modules[1:], self._group, find_unused_parameters)
+            return data_parallel(model, self.modules[1:], self._group, find_unused_parameters)
         if isinstance(self.exchange, FullySync):
             self.exchange.expect_averaged_gradients()
         group = self._group if self.workers == 1 else None
         find_unused = find_unused_parameters or self.options.find_unused_parameters
-        return data_parallel(model, self._modules[1:], group, find_unused)
+        return data_parallel(model, self.modules[1:], group, find_unused)
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Register an optimizer, so that peers' weights can be merged just before its step. See `Exchange.overlap`."""

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import copy
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from torch import nn
@@ -18,6 +17,7 @@ from gosgd.trainers.config import RunConfig, get_method_options, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import get_inputs
 from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.trainers.worker.training_state import preserve_state
 from gosgd.utils.errors import UserError
 
 
@@ -85,16 +85,14 @@ class ExchangedTensors(nn.Module):
                 self.register_buffer(name.replace(".", "/"), buffer)
 
 
-@contextlib.contextmanager
-def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
+def preserve_exchanged_tensors(
+    run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]
+) -> contextlib.AbstractContextManager[None]:
     """On exit, restore the regularizer tensors that are averaged across workers.
 
     Load a checkpoint inside this context to keep it from overwriting newer values received from peers.
     """
-    shared_modules = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
-    state_backup = copy.deepcopy(shared_modules.state_dict())
-    yield
-    shared_modules.load_state_dict(state_backup)
+    return preserve_state(exchanged_modules(run, model, regularizers)[1:])
 
 
 def flatten_exchanged_weights(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:

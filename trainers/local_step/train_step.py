@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -45,7 +44,11 @@ from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.profiling import StepProfiler
-from gosgd.trainers.torch_settings.rng_state import get_rng_states, preserve_rng_state, seed_all, set_rng_states
+from gosgd.trainers.torch_settings.rng_state import (
+    preserve_rng_state,
+    seed_all,
+    seed_process,
+)
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
@@ -142,11 +145,6 @@ class LocalTrainer(TrainingState):
 
     def close(self) -> None:
         self.batches.close()
-
-    def end(self) -> None:
-        """Hook called after the worker's last step."""
-        for regularizer in self.regularizers:
-            regularizer.warn_of_unused_layers()
 
     def step(self, step: int) -> None:
         """Take one optimizer step. `step` is the position in the learning rate schedule."""
@@ -294,8 +292,7 @@ class LocalTrainer(TrainingState):
 
     def _process_state(self) -> dict[str, Any]:
         """Return the regularizer and RNG states and the metric sums, which differ between a worker's processes."""
-        regularizers = [regularizer.state_dict() for regularizer in self.regularizers]
-        state: dict[str, Any] = {"regularizers": regularizers}
+        state = super()._process_state()
         if self._metric_sums:
             sums = [float(self._item_count), *map(float, self._metric_sums.values()), *self._penalty_sums.tolist()]
             state["unlogged_metrics"] = {
@@ -303,7 +300,7 @@ class LocalTrainer(TrainingState):
                 "names": list(self._metric_sums),
                 "sums": torch.tensor(sums, dtype=torch.float64, device="cpu"),
             }
-        return state | get_rng_states(self._device)
+        return state
 
     def _restore_metrics(self, steps: int, names: list[str], sums: Tensor) -> None:
         """Continue the averages of the next log line. Its throughput counts only this process's samples."""
@@ -320,25 +317,10 @@ class LocalTrainer(TrainingState):
             self.optimizer, state["optimizer"], state.get("given", initial_options), initial_options
         ):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
-        process_states = [state, *state.get("processes", [])] if own else []
-        has_own_state = self._shard.index < len(process_states)
-        process_state = process_states[self._shard.index] if has_own_state else state
-        self._restore_regularizers(process_state["regularizers"])
         self.batches.load_state_dict(state["batches"])
-        if has_own_state:
-            set_rng_states(process_state, self._device)
-        if len(process_states) == self._shard.count and "unlogged_metrics" in process_state:
-            self._restore_metrics(**process_state["unlogged_metrics"])
+        if unlogged_metrics := self._load_process_state(state, own).get("unlogged_metrics"):
+            self._restore_metrics(**unlogged_metrics)
         self._precision.load_state_dict(state.get("scaler", {}))
-
-    def _restore_regularizers(self, saved_states: list[dict[str, Any]]) -> None:
-        for index, regularizer in enumerate(self.regularizers):
-            backup = copy.deepcopy(regularizer.state_dict())
-            try:
-                regularizer.load_state_dict(saved_states[index])
-            except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
-                regularizer.load_state_dict(backup)  # roll back a partial load
-                _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)
 
 
 def _loading_advice(run: RunConfig) -> str:
@@ -484,8 +466,7 @@ def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int
     Args:
         shard: this process's index in the worker's DDP or FSDP2 group. It changes the RNG seed but not the batches.
     """
-    rank, generation = worker_id
-    seed_all(hash((run.seed, rank, generation, *[shard] * (shard > 0))) & 0x7FFFFFFF)
+    seed_process(run.seed, *worker_id, shard)
     return training_batches(run, data, worker_id, workers)
 
 

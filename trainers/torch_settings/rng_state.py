@@ -17,6 +17,11 @@ def seed_all(seed: int) -> None:
     torch.manual_seed(seed)
 
 
+def seed_process(seed: int, rank: int, generation: int, index: int) -> None:
+    """Seed all RNGs differently for each worker, each of its restarts, and each of its processes."""
+    seed_all(hash((seed, rank, generation, *[index] * (index > 0))) & 0x7FFFFFFF)
+
+
 def seed_cpu(seed: int) -> None:
     """Seed only the CPU RNGs, which saves the millisecond that `torch.manual_seed` spends on uninitialized GPUs."""
     random.seed(seed)

@@ -55,16 +55,17 @@ class TrainingLog:
         now = time.monotonic()
         averaged_steps = self._trainer.averaged_steps
         metrics: dict[str, Any] = self._trainer.figures()
+        num_samples = metrics.pop("samples")
         # With `balanced_sync`, a very slow worker may be assigned no samples but still takes steps.
-        has_new_steps = metrics["samples"] or (step != self._last_logged_step and self._exchange.kind.divides_batches)
+        has_new_steps = num_samples != 0 or (step != self._last_logged_step and self._exchange.kind.divides_batches)
         if not has_new_steps and not local_metrics:
             return
-        if metrics["samples"] and self._last_logged_step == self._first_step:
+        if num_samples != 0 and self._last_logged_step == self._first_step:
             metrics["averaged_steps"] = averaged_steps  # the previous line, if any, is from another process
         self._last_logged_step = step
-        num_samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
-        metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
+        if num_samples is not None:
+            metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
         self._write_line(global_step, metrics | local_metrics)
         self._last_log_time = now
 

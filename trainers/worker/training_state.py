@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import io
+import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -13,7 +16,19 @@ from torch import nn
 
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.regularizers import Regularizer
 from gosgd.trainers.torch_settings.profiling import StepProfiler
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
+
+_log = logging.getLogger("gosgd")
+
+
+@contextlib.contextmanager
+def preserve_state(modules: Sequence[nn.Module]) -> Iterator[None]:
+    combined = nn.ModuleList(modules)
+    backup = copy.deepcopy(combined.state_dict())
+    yield
+    combined.load_state_dict(backup)
 
 
 class TrainingState(ABC):
@@ -28,6 +43,8 @@ class TrainingState(ABC):
     last_metrics: dict[str, float]
     profile: StepProfiler
     divergence_advice: str
+    regularizers: list[Regularizer]
+    _device: torch.device
     _shard: Shard
 
     @property
@@ -40,7 +57,7 @@ class TrainingState(ABC):
 
     @abstractmethod
     def figures(self) -> dict[str, Any]:
-        """Return the mean metrics and the count of `samples` since the last call."""
+        """Return the mean metrics and the count of `samples` (None if unknown) since the last call."""
 
     @abstractmethod
     def seek(self, global_step: int) -> None:
@@ -49,9 +66,10 @@ class TrainingState(ABC):
     def begin(self) -> None:  # noqa: B027
         """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
 
-    @abstractmethod
     def end(self) -> None:
-        """Hook called after the worker's last step, unless that has failed."""
+        """Hook called after the worker's last step."""
+        for regularizer in self.regularizers:
+            regularizer.warn_of_unused_layers()
 
     @abstractmethod
     def close(self) -> None:
@@ -75,9 +93,28 @@ class TrainingState(ABC):
     def load_data_position(self, state: dict[str, Any]) -> None:
         """Let a new worker continue at the batch index in a peer's `state_dict`."""
 
-    @abstractmethod
     def _process_state(self) -> dict[str, Any]:
         """Return the state that differs between a worker's processes."""
+        regularizers = [regularizer.state_dict() for regularizer in self.regularizers]
+        return {"regularizers": regularizers} | get_rng_states(self._device)
+
+    def _load_process_state(self, state: dict[str, Any], own: bool) -> dict[str, Any]:
+        """Restore regularizers and RNGs, and return this process's part of `state`, or else that of the first one."""
+        process_states = [state, *state.get("processes", [])] if own else []
+        if self._shard.index < len(process_states):
+            state = process_states[self._shard.index]
+            set_rng_states(state, self._device)
+        self._restore_regularizers(state["regularizers"])
+        return state if len(process_states) == self._shard.count else state | {"unlogged_metrics": None}
+
+    def _restore_regularizers(self, saved_states: list[dict[str, Any]]) -> None:
+        for index, regularizer in enumerate(self.regularizers):
+            backup = copy.deepcopy(regularizer.state_dict())
+            try:
+                regularizer.load_state_dict(saved_states[index])
+            except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
+                regularizer.load_state_dict(backup)  # roll back a partial load
+                _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
         """Gather the regularizer and RNG states of this worker's other processes. This is a collective call."""
