@@ -118,15 +118,18 @@ class NcclBackend final : public c10d::Backend {
   const std::string getBackendName() const override { return "nccl"; }
   void setTimeout(std::chrono::milliseconds) override {}
   void setSequenceNumberForGroup() override {}
-  uint64_t getSequenceNumberForGroup() override { return 0; }
+  uint64_t getSequenceNumberForGroup() override { return operations_; }
 
  private:
   template <class... Arguments>
   WorkPointer begin(const char* name, Arguments... arguments) {
     py::gil_scoped_acquire interpreter;
+    ++operations_;
     py::object work = py::cast(this).attr("_begin")(name, std::move(arguments)...);
     return work.is_none() ? WorkPointer() : WorkPointer(work.cast<c10::intrusive_ptr<NcclWork>>());
   }
+
+  std::atomic<uint64_t> operations_ = 0;
 
   void end(bool aborts) {
     py::gil_scoped_acquire interpreter;
