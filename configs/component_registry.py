@@ -129,7 +129,7 @@ class Registry(Generic[Component]):
             f" or 'package.module:name'{suggestion(str(name), self.names())}"
         )
 
-    def field(self) -> Any:
+    def field(self, optional: bool = False) -> Any:
         """Return a pydantic annotation: the discriminated union of all registered and custom component configs.
 
         The registry is attached as metadata, for use in error messages and the generated configuration reference.
@@ -142,4 +142,5 @@ class Registry(Generic[Component]):
         union: Any = Annotated[self.custom, Tag(CUSTOM_TAG)]
         for name, (_, config) in self._entries.items():
             union = union | Annotated[config, Tag(name)]
-        return Annotated[union, Discriminator(union_tag), self]
+        section: Any = Annotated[union, Discriminator(union_tag), self]
+        return section | None if optional else section

@@ -191,6 +191,12 @@ def _describe_recipe_choices() -> str:
 def _read_source(source: str | Path) -> tuple[Path, bytes]:
     path = Path(source)
     name = str(source)
+    if path.suffix == ".py":
+        raise ConfigError(
+            f"got the script {clip(name, 200)}, expected a YAML file; name its training function in one, as in"
+            f' loop: {{name: "{clip(path.stem, 80)}:main"}} (see docs/extending/training_loop.md), or run it unchanged'
+            " with `gosgd run`"
+        )
     try:
         if name in recipes() and not path.is_file():
             path = recipe_path(name)

@@ -144,7 +144,7 @@ def _generated(block: re.Match[str]) -> str:
 
 def configuration() -> str:
     """Content of configuration.md."""
-    top = [key for key in keys(RunConfig) if key.name in ("seed", "task")]
+    top = [key for key in keys(RunConfig) if key.name in ("seed", "loop", "task")]
     parts = [_INTRODUCTION, "## Top level\n\n" + table([*_named(), *top])]
     for section, registry in REGISTRIES.items():
         parts.append(f"## {section}\n\n{_section(section, registry)}")

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from gosgd.launch.errors import RunFailedError
     from gosgd.launch.python_api.training import train
     from gosgd.trainers.evaluation.stored_run import Run, open_run
+    from gosgd.trainers.loop.worker import Worker
     from gosgd.trainers.optim.muon import MuonAdamW
 
 __version__ = "0.11.0"
@@ -83,6 +84,7 @@ __all__ = [
     "Scaffold",
     "StreamingDiLoCo",
     "UpdateRule",
+    "Worker",
     "attach",
     "build",
     "consensus_error",
@@ -104,6 +106,8 @@ def __getattr__(name: str) -> Any:
         return getattr(importlib.import_module("gosgd.trainers.evaluation.stored_run"), name)
     if name in ("RunFailedError", "train"):
         return getattr(importlib.import_module("gosgd.launch.python_api.training"), name)
+    if name == "Worker":
+        return importlib.import_module("gosgd.trainers.loop.worker").Worker
     if name == "MuonAdamW":
         return importlib.import_module("gosgd.trainers.optim").MuonAdamW
     return getattr(importlib.import_module("gosgd.gossip"), name)

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator, model_validator
+from pydantic_core import PydanticKnownError
 from typing_extensions import Self
 
+from gosgd.configs.component_registry import Custom
 from gosgd.configs.schema_base import Config
 from gosgd.gossip import METHODS
 from gosgd.gossip.runtime.traits.base import MethodTraits
@@ -123,10 +125,35 @@ class Train(Config):
         return self
 
 
+class LoopConfig(Custom):
+    """A user's training loop, `name: "module:function"`. All other keys are arguments of the function."""
+
+    name: str
+
+
+_DONE_BY_LOOP = {
+    "train.epochs": "the loop decides how many samples a step has; set train.steps",
+    "train.precision": "use torch.autocast in the loop",
+    "train.compile": "use torch.compile in the loop",
+    "train.channels_last": "convert the model and the inputs in the loop",
+    "train.grad_accum_steps": "accumulate gradients in the loop, with worker.no_sync()",
+    "train.shard": "the loop builds its model unsharded; use train.replicate, or FSDP2 with gosgd.attach",
+    "train.clip": "clip the gradients in the loop",
+    "train.clip_layers": "clip the gradients in the loop",
+    "train.keep_encoding": "the loop encodes its own data",
+    "train.freeze": "set requires_grad before worker.attach",
+    "train.freeze_batch_norm": "put these layers into evaluation mode in the loop",
+    "run.eval_samples": "choose the samples in the function `evaluate`",
+}
+"""The built-in trainer's keys, and why a `loop` job rejects them."""
+
+
 class RunConfig(Config):
     """Configuration of a run.
 
     Attributes:
+        loop: your own training loop, `{name: "module:function", option: ...}`, in place of the sections `data`,
+            `model`, `task`, `optimizer` and `regularizers`.
         task: loss and metrics; null: `classification` or `language_model`, depending on the data.
         seed: random seed for the initial weights, the order of the samples, and the times and receivers of messages.
         simulate: step times and network of a simulated cluster; null for wall-clock time.
@@ -134,10 +161,11 @@ class RunConfig(Config):
 
     name: str = Field(pattern=r"^[\w.-]+$")
     seed: int = Field(default=0, ge=0, lt=2**31)
-    data: DATA.field()  # type: ignore[valid-type]
-    task: TASKS.field() | None = None  # type: ignore[valid-type]
-    model: MODELS.field()  # type: ignore[valid-type]
-    optimizer: OPTIMIZERS.field()  # type: ignore[valid-type]
+    loop: LoopConfig | None = None
+    data: DATA.field(optional=True) = Field(default=None, validate_default=True)  # type: ignore[valid-type]
+    task: TASKS.field(optional=True) = None  # type: ignore[valid-type]
+    model: MODELS.field(optional=True) = Field(default=None, validate_default=True)  # type: ignore[valid-type]
+    optimizer: OPTIMIZERS.field(optional=True) = Field(default=None, validate_default=True)  # type: ignore[valid-type]
     exchange: METHODS.field()  # type: ignore[valid-type]
     regularizers: list[REGULARIZERS.field()] = Field(default_factory=list)  # type: ignore[valid-type]
     train: Train
@@ -156,6 +184,54 @@ class RunConfig(Config):
                 f"got {describe(name)}, expected only letters, digits, underscores, dots and hyphens, because it names"
                 " the run directory; use a name such as my_run, or set run.dir for a path"
             ) from None
+
+    @field_validator("loop", mode="before")
+    @classmethod
+    def _explain_loop_section(cls, loop: Any) -> Any:
+        if isinstance(loop, str):
+            raise UserError(f"got {describe(loop)}, expected a mapping; write loop: {{name: {describe(loop)}}}")
+        return loop
+
+    @field_validator("data", "task", "model", "optimizer", "regularizers")
+    @classmethod
+    def _check_built_in_section(cls, section: Any, info: ValidationInfo) -> Any:
+        if info.data.get("loop") and section:
+            raise UserError(
+                "got this section beside `loop`, expected none, because the loop's function builds its own; remove it,"
+                " and pass its settings as options of `loop`"
+            )
+        has_loop = info.data.get("loop", True)  # an invalid section is left out, and has its own error
+        if section is None and info.field_name != "task" and not has_loop:
+            raise PydanticKnownError("missing")
+        return section
+
+    @model_validator(mode="after")
+    def _check_keys_of_loop(self) -> Self:
+        if self.loop is None:
+            return self
+        for key, advice in _DONE_BY_LOOP.items():
+            section_name, name = key.split(".")
+            section = getattr(self, section_name)
+            if (value := getattr(section, name)) != type(section).model_fields[name].get_default(
+                call_default_factory=True
+            ):
+                raise InvalidKeyError(
+                    (section_name, name), f"got {describe(value)}, expected no such key with `loop`: {advice}"
+                )
+        if self.exchange.method == "balanced_sync":
+            raise InvalidKeyError(
+                ("exchange", "method"),
+                "got balanced_sync, expected another method with `loop`, because it has to divide each batch and run"
+                " the backward pass itself; use fully_sync, or `gosgd run`",
+            )
+        return self
+
+    def require_built_in_trainer(self) -> None:
+        if self.loop is not None:
+            raise UserError(
+                f"got a job with the loop {self.loop.path}, expected the sections `data` and `model`, because a loop's"
+                " data and model exist only while it runs; get its weights with open_run(RUN).load_model(model=...)"
+            )
 
     @field_validator("task", mode="before")
     @classmethod

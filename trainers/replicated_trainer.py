@@ -1,27 +1,21 @@
-"""Training for a worker that consists of several DDP processes (`train.replicate`).
-
-The first process, the leader, acts as an ordinary worker: it exchanges weights, evaluates, writes checkpoints and
-decides when to stop. The followers execute its commands, and compute gradients on their slices of each batch.
-"""
+"""The built-in trainer for a worker that consists of several DDP processes (`train.replicate`)."""
 
 from __future__ import annotations
 
 import dataclasses
-import io
 from collections.abc import Sequence
-from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, create_replica_group
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, create_replica_group, create_subgroups
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import tasks
-from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits, options
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.local_step import regularizer_setup
@@ -31,9 +25,7 @@ from gosgd.trainers.run_data import load_pooled_target_scale, load_worker_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import StepProfiler
-
-_LOAD_STATE, _STEP, _REDUCE_METRICS, _GATHER_STATES, _END = range(5)
-"""Commands that the leader process broadcasts to its DDP followers."""
+from gosgd.trainers.worker.replicated_state import ReplicatedState
 
 
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
@@ -41,15 +33,13 @@ def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, de
     job = dataclasses.replace(job, collective_timeout=get_method_options(run).collective_timeout())
     get_method_traits(run).join_group_of_shards(job, device)
     group = create_replica_group(run.train.replicate, INTRA_WORKER_TIMEOUT)
+    if run.loop is not None and group is dist.group.WORLD:  # which is left to the loop's own collectives
+        group = create_subgroups([dist.get_process_group_ranks(group)], INTRA_WORKER_TIMEOUT)
     exchange_class = METHODS.get(run.exchange.method)
     return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 
 
-def _is_dense_array(value: Any) -> bool:
-    return type(value) is torch.Tensor and value.layout == torch.strided and value.numel() > 1
-
-
-class ReplicatedTrainer(LocalTrainer):
+class ReplicatedTrainer(ReplicatedState, LocalTrainer):
     """Trainer for a DDP group. Its first process broadcasts commands such as "step", which all processes execute."""
 
     def __init__(
@@ -66,80 +56,17 @@ class ReplicatedTrainer(LocalTrainer):
         ddp_model = replication.wrap(model, run.train.find_unused_parameters)
         super().__init__(run, ddp_model, model, batches, device, regularizers, profile, task, replication.shard)
         self._replication = replication
-        self._restored_follower_states: list[dict[str, Any]] = []
         replication.overlap(self.optimizer)
 
-    def gather_process_states(self) -> list[dict[str, Any]]:
-        self._replication.share((_GATHER_STATES, None))
-        return super().gather_process_states()
-
-    def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore a checkpoint, and keep the other DDP processes' saved states so that `begin` can send them."""
-        super().load_state_dict(state, optimizer, own)
-        self._restored_follower_states = state.get("processes", []) if own else []
-
-    def begin(self) -> None:
-        """Before the first step, send the optimizer and data state from the first DDP process to the others."""
-        trainer_state = self.state_dict() | {"processes": self._restored_follower_states}
-        # Send optimizer tensors separately, to avoid pickling them. Copy the dicts, so `pop` spares the real state.
-        states = {index: dict(state) for index, state in trainer_state["optimizer"].get("state", {}).items()}
-        large_tensor_keys = [
-            (index, name) for index, state in states.items() for name in state if _is_dense_array(state[name])
-        ]
-        tensors = [states[index].pop(name) for index, name in large_tensor_keys]
-        if large_tensor_keys:
-            trainer_state["optimizer"] = trainer_state["optimizer"] | {"state": states}
-        buffer = io.BytesIO()
-        torch.save(
-            (trainer_state, unexchanged_state(self.bare_model, self._replication.flat), large_tensor_keys), buffer
-        )
-        self._replication.share((_LOAD_STATE, buffer.getvalue()))
-        self._replication.share_tensors(tensors)
-
-    def _load_leader_state(self, state_bytes: bytes) -> None:
-        trainer_state, model_state, large_tensor_keys = torch.load(
-            io.BytesIO(state_bytes), map_location="cpu", weights_only=True
-        )
-        for (index, name), tensor in zip(large_tensor_keys, self._replication.share_tensors(), strict=True):
-            trainer_state["optimizer"]["state"][index][name] = tensor
-        self._restore_regularizers(trainer_state["regularizers"])
-        with regularizer_setup.preserve_exchanged_tensors(self.run, self.bare_model, self.regularizers):
-            self.load_state_dict(trainer_state)
-        load_unexchanged_state(self.bare_model, model_state)
-
     def step(self, step: int) -> None:
-        self._replication.share((_STEP, step))
-        self._ddp_step(step)
-
-    def _ddp_step(self, step: int) -> None:
+        self.announce_step(step)
         super().step(step)
         self._replication.average_buffers()
 
-    def figures(self) -> dict[str, Any]:
-        """Return the training metrics, reduced over the worker's DDP processes."""
-        self._replication.share((_REDUCE_METRICS, None))
-        return super().figures()
-
-    def end(self) -> None:
-        """Tell this worker's other DDP processes to exit."""
-        super().end()
-        self._replication.share((_END, None))
-
     def run_follower_loop(self) -> None:
         """Execute the commands that the DDP group's first process broadcasts, until it signals the end of training."""
-        while True:
-            message: tuple[int, Any] = self._replication.share()
-            command, argument = message
-            if command == _LOAD_STATE:
-                self._load_leader_state(argument)
-            elif command == _STEP:
-                self._ddp_step(argument)
-            elif command == _REDUCE_METRICS:
-                super().figures()
-            elif command == _GATHER_STATES:
-                super().gather_process_states()
-            else:
-                return
+        for position in self.follow():
+            self.step(position)
 
 
 def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:

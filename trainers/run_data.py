@@ -48,6 +48,7 @@ def load_run_data(
     Raises:
         UserError: the data cannot be read, or does not fit the task or the encoding.
     """
+    run.require_built_in_trainer()
     config = run.data
     if encoding is None and run.train.keep_encoding:
         encoding = load_source_encoding(run)

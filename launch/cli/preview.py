@@ -65,6 +65,7 @@ def run(args: Namespace) -> int:
     use_color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
         loaded_config = read_run_config(args.config, args.overrides, args.workers)
+        loaded_config.config.require_built_in_trainer()
         with locate_errors(loaded_config, "data"):
             data = _load_data(loaded_config.config, args.all)
             codec = choose_codec(args.tokenizer, _find_tokenizer(loaded_config.config, data), data.bytes_per_token == 1)

@@ -51,7 +51,7 @@ def run(args: Namespace) -> int:
 
     add_working_directory_to_path()
     path = args.run_dir
-    exchange_config = load_config(RunDirectory(path)).exchange
+    exchange_config = load_config(RunDirectory(path), needs_model=False).exchange
     if isinstance(exchange_config, MatrixConfig) and exchange_config.update_rule() is not None:
         raise UserError(f"{path}: a run with an update rule cannot be replayed; record a run without exchange.rule")
     if custom_cls := custom_class(METHODS.get(exchange_config.method)):

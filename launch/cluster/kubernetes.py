@@ -198,7 +198,7 @@ def estimate_shm_bytes(job: NodeJob) -> int:
     Raises:
         UserError: the data or the model cannot be built on this machine, or the job runs a user script.
     """
-    if not isinstance(job, YamlJob):
+    if not isinstance(job, YamlJob) or job.run.loop is not None:
         raise UserError(
             "cannot estimate the shared memory that a script needs; pass --shared-memory, such as 8Gi (about 10 copies"
             " of the trained weights for each worker of a pod)"

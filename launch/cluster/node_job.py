@@ -17,7 +17,7 @@ from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.job_definition import with_run_dir
-from gosgd.launch.jobs.resources import GIB
+from gosgd.launch.jobs.resources import GIB, guess_memory
 from gosgd.launch.supervisor.job_spec import ProcessLimits
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -25,8 +25,6 @@ from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.errors import UserError
 
 JOIN_TIMEOUT_S = 600  # how long torchrun waits for all nodes to join its rendezvous
-_MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
-"""Default memory request per process when the model and data sizes are unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,7 +67,7 @@ class NodeJob(ABC):
 
     def memory(self, option: str) -> int:
         """Return the memory request per node in bytes. `option` is the command-line flag that overrides it."""
-        nbytes = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
+        nbytes = guess_memory(self.processes_per_node, self.gpus)
         print_message(
             f"the job requests {nbytes // GIB} GiB per node, a guess because the size of its model and data is unknown;"
             f" set the amount of memory with {option}"

@@ -15,7 +15,7 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.cluster_prediction import traffic_warning
 from gosgd.launch.jobs.load_config import exchange_options, read_run_config, resolve_run_dir
 from gosgd.launch.jobs.resources import required_cpus, required_memory
-from gosgd.launch.jobs.yaml_plan import Components, build_components
+from gosgd.launch.jobs.yaml_plan import Components, build_components, check_settings
 from gosgd.launch.supervisor.job_spec import limits_from_options
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import check_one_host
@@ -44,6 +44,8 @@ class YamlJob(NodeJob):
 
     def memory(self, option: str) -> int:
         """Estimate the RAM per node in bytes by building the model and dataset. Use a fixed default if that fails."""
+        if self.run.loop is not None:
+            return super().memory(option)
         try:
             components = self.components
         except Exception as error:  # the user's code may need files or GPUs that only the nodes have
@@ -104,7 +106,7 @@ def load_yaml_job(
     check_positive_count(workers_per_node, "workers on a node")
     loaded_config = read_run_config(config, overrides, nodes * workers_per_node, resume)
     run = loaded_config.config
-    method, exchange = exchange_options(loaded_config)
+    method, exchange = exchange_options(loaded_config) if run.loop is None else check_settings(loaded_config)
     if not custom_class(method) and (warning := traffic_warning(run, exchange, nodes)):
         print_message(f"warning: {warning}")
     return YamlJob(

@@ -11,7 +11,9 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import FilesConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
-PATH_KEY_REGEX = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
+PATH_KEY_REGEX = re.compile(
+    r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from|loop\.data_(path|root|dir|file)"
+)
 """Matches config keys whose values are file paths, which may differ between hosts."""
 DIGEST_SEPARATOR = ">"  # a file that was edited during a run is recorded as "old_hash>new_hash"
 _IMPORT_PATH_PATTERN = re.compile(r"[\w.]+:[\w.]+")

@@ -58,6 +58,11 @@ def required_cpus(run: RunConfig, workers: int, gpus: int, data: Data | None = N
     return max(worker_cpus + gpus, CPUS_PER_GPU * gpus)  # one extra CPU per GPU for the driver
 
 
+def guess_memory(processes: int, on_gpus: bool) -> int:
+    """Return the bytes to request for a job whose model and data are unknown."""
+    return processes * (16 if on_gpus else 4) * GIB
+
+
 def required_memory(
     run: RunConfig, components: Components, workers: int, on_gpus: bool, cpus: int | None = None
 ) -> int:

@@ -29,6 +29,10 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
         UserError: `gosgd train` would reject the job on any host that has the same files.
     """
     run = loaded.config
+    if run.loop is not None:
+        print_config_warnings(loaded, check_settings(loaded)[1])
+        print_message(f"the options match the signature of {run.loop.path}, which has not been called")
+        return
     skip_reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
     if skip_reason is None:
         try:

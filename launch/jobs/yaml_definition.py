@@ -129,8 +129,8 @@ class YamlJobDefinition(JobDefinition):
         return train_under_torchrun(loaded.config, directory, job, resume, plan)
 
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
-        callback = self.callback or LogEcho(echo_all=False, launcher_output=self._stderr_recorder.text)
         assert isinstance(plan, YamlPlan)
+        callback = self.callback or LogEcho(False, self._stderr_recorder.text, echo_stdout=plan.run.loop is not None)
         with plan.dataset.serve() as environment:
             plan = replace(plan, environment={**plan.environment, **environment})
             return Supervisor(plan, fork_server, callback, membership).run()

@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from gosgd.configs import LoadedConfig, dump
 from gosgd.configs.loader import flatten
+from gosgd.configs.user_components import check_call, import_callable, signature
 from gosgd.gossip.communication.membership import open_file_limit
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
@@ -83,6 +84,7 @@ from gosgd.trainers.local_step.train_step import (
     step_count,
     training_batches,
 )
+from gosgd.trainers.loop.evaluator import loop_criterion
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.fine_tuning_advice import fine_tuning_warnings
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
@@ -186,17 +188,20 @@ class YamlPlan(JobPlan):
     def describe(self) -> str:
         """Return the one-line job summary that `gosgd train --dry-run` prints."""
         steps_text = f"{self.steps:,} steps each"
+        job_text = f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}"
+        if self.run.loop is not None:
+            return f"{job_text}, the loop {self.run.loop.path}, {steps_text}, into {self.directory.path}"
         if self.run.train.epochs and isinstance(split_options(self.run.data).partition, OwnConfig):
             steps_text += " if all shards are as large as the first"
         return (
-            f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}, {self.parameters:,} parameters,"
+            f"{job_text}, {self.parameters:,} parameters,"
             f" {steps_text}, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
         )
 
 
 def hash_user_files(run: RunConfig) -> LocalFiles:
     """Hash the user's modules and the files referenced by the `data` section."""
-    settings = flatten({"data": run.data.model_dump(mode="json")})
+    settings = flatten(run.model_dump(mode="json", include={"data", "loop"}))
     if isinstance(run.data, FilesConfig):  # a built-in dataset's root may also hold unrelated datasets
         settings = {}
     paths = {key: value for key, value in settings.items() if PATH_KEY_REGEX.fullmatch(key) and isinstance(value, str)}
@@ -227,6 +232,14 @@ def check_settings(
     """
     run = loaded.config
     method, exchange = exchange_options(loaded)
+    if run.loop is not None:
+        with locate_errors(loaded, "loop"):
+            function = import_callable("function", run.loop.path, "a function")
+            if not signature(function).parameters:
+                raise UserError(
+                    f"got {run.loop.path} without arguments, expected the worker as its first: def main(worker)"
+                )
+            check_call("function", run.loop.path, function, None, **run.loop.options())
     with locate_errors(loaded, "simulate"):
         check_simulation(run)
     with locate_errors(loaded, "run"):
@@ -363,6 +376,10 @@ def make_plan(
     if run.run.device == "cuda" and not gpus:  # only count GPUs, to avoid initializing CUDA in the launcher
         require_gpu()
     uses_gpus = gpus > 0
+    if resume != NOT_RESUMED:
+        _check_same_trainer(run, directory)
+    if run.loop is not None:
+        return _plan_loop(loaded, directory, resume != NOT_RESUMED, local_world_size, uses_gpus, job)
     if encoding is None and resume != NOT_RESUMED:
         encoding = encoding_to_resume(run, directory)
     if components is None or encoding not in (None, components.data.encoding()):
@@ -416,9 +433,7 @@ def make_plan(
     )
     if not plan.is_finished():
         directory.check_room(_final_model_bytes(run, model, flat), "run.dir")
-    if is_resuming and not plan.is_finished() and (stored := stored_config(directory)):
-        for change in changed_settings(stored, run):
-            print(f"{directory.path}: {change}", file=sys.stderr)
+    _print_changed_settings(plan)
     print_component_notices(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
     # Under torchrun this process goes on to train, so skip the topology warnings: computing them calls the user's
     # topology function, which may be stateful.
@@ -426,6 +441,60 @@ def make_plan(
     if timeout_advice := timeout_warning(run, exchange, flat, local_workers):
         print_message(f"warning: {timeout_advice}")
     return plan
+
+
+def _plan_loop(
+    loaded: LoadedConfig[RunConfig],
+    directory: RunDirectory,
+    resume: bool,
+    local_workers: int | None,
+    uses_gpus: bool,
+    job: ShmDirectory | None,
+) -> YamlPlan:
+    """Plan a `loop` job. Its function may have side effects, so only the workers call it and learn the model's size."""
+    run = loaded.config
+    assert run.train.steps is not None
+    method, exchange = check_settings(loaded)
+    if resume:
+        _check_same_clock(run, directory)
+    if local_workers is not None and local_workers < run.run.workers:
+        check_one_host(run, "several hosts")
+    method_traits = method.supervision(run.exchange.method, exchange)
+    method_traits.check_host()
+    plan = YamlPlan(
+        loaded=loaded,
+        description=dump(with_run_dir(run, None)),
+        exchange=exchange,
+        dataset=SharedDataset(None, None),
+        criterion=None if run.train.monitor is None else loop_criterion(run),
+        directory=directory,
+        method_traits=method_traits,
+        limits=limits_from_options(run.run, run.train.threads),
+        workers=run.run.workers,
+        resume=resume,
+        steps=run.train.steps,
+        held_out="held-out",
+        accelerators=uses_gpus,
+    )
+    _print_changed_settings(plan)
+    for warning in monitor_warnings(run, plan.steps):
+        print_message(f"warning: {warning}")
+    print_config_warnings(loaded, exchange if job is None else None)
+    return plan
+
+
+def _print_changed_settings(plan: YamlPlan) -> None:
+    if plan.resume and not plan.is_finished() and (stored := stored_config(plan.directory)):
+        for change in changed_settings(stored, plan.run):
+            print(f"{plan.directory.path}: {change}", file=sys.stderr)
+
+
+def _check_same_trainer(run: RunConfig, directory: RunDirectory) -> None:
+    if directory.resolved.is_file() and (directory.read_config().get("loop") is None) != (run.loop is None):
+        raise UserError(
+            "--resume: got a change between `loop` and the built-in trainer, expected the same, because their"
+            f" checkpoints differ; start a new run with train.init_from={directory.path}"
+        )
 
 
 def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> SelectionCriterion | None:

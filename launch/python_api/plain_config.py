@@ -18,7 +18,7 @@ from gosgd.gossip.schedules.stochastic_matrices import is_networkx_graph
 from gosgd.launch.python_api.object_store import ObjectStore
 from gosgd.utils.errors import UserError
 
-_COMPONENT_SECTIONS = r"data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
+_COMPONENT_SECTIONS = r"loop|data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
 _IMPORT_PATH_KEYS = rf"({_COMPONENT_SECTIONS})\.name|exchange\.(method|schedule|peers)|run\.loggers\.\d+"
 """Regex for the config keys whose value may be an import path (`module:name`)."""
 _MAIN_MODULE_REFERENCE = re.compile(r"(?<![\w.])__main__:[\w.]+")

@@ -34,7 +34,7 @@ def average_local_models(
     """Average the metrics that the workers logged for their own model copies, separately for each evaluation step."""
     by_step: dict[float, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in workers.items():
-        eval_lines = [line for line in lines if "test_loss" in line]
+        eval_lines = [line for line in lines if "test_loss" in line or "eval_step" in line]
         for line in eval_lines:
             is_final = line is eval_lines[-1] and _is_final_evaluation(line, config, environment, summary)
             by_step[_FINAL_STEP if is_final else _evaluation_step(line, config)][rank] = line

@@ -84,7 +84,8 @@ class RunData:
     @property
     def split(self) -> str:
         """Name of the evaluation split, such as `test`. User scripts do not declare it, so they get `held-out`."""
-        return str(self.config.get("data.held_out") or ("held-out" if "script.path" in self.config else "test"))
+        is_unknown = "script.path" in self.config or "loop.name" in self.config
+        return str(self.config.get("data.held_out") or ("held-out" if is_unknown else "test"))
 
     @property
     def tuning(self) -> Tuning:

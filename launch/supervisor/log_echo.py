@@ -55,8 +55,9 @@ class LogEcho(SupervisorCallback):
         launcher_output: output of the launcher, whose warnings are not shown again.
     """
 
-    def __init__(self, echo_all: bool, launcher_output: str = "") -> None:
+    def __init__(self, echo_all: bool, launcher_output: str = "", echo_stdout: bool = False) -> None:
         self._echo_all = echo_all
+        self._echo_stdout = echo_all or echo_stdout
         self._launcher_output = launcher_output
         self._workers: Sequence[WorkerProcess] = ()
         self._log_tailers: dict[Path, LogTailer] = {}
@@ -74,7 +75,7 @@ class LogEcho(SupervisorCallback):
                 continue
             log_path = worker.logs.stderr
             show_lines(self.select(self._new_lines(log_path), log_path), sys.stderr)
-            if self._echo_all:
+            if self._echo_stdout:
                 show_lines(self._new_lines(worker.logs.stdout), sys.stdout)
 
     def _new_lines(self, log_path: Path) -> list[str]:

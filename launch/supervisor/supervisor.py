@@ -31,6 +31,8 @@ from gosgd.launch.diagnosis.patience import OVERLOAD_ENV, HangTimeouts
 from gosgd.launch.errors import (
     CHECKPOINT_FAILED,
     DONE,
+    FAILED,
+    FAILED_AFTER_TRAINING,
     INVALID_INPUT,
     RunDivergedError,
     RunFailedError,
@@ -107,6 +109,7 @@ class Supervisor:
         self._postponed_workers: list[WorkerProcess] = []
         self._failed_worker_ids: set[WorkerId] = set()
         self._checkpoint_failures: list[str] = []
+        self._late_failure: ProcessExit | None = None
         self._discard_run_dir = False
         self._hang_timeouts = HangTimeouts.from_environment()
         self._stack_files = StackFiles(plan.directory.path)
@@ -145,6 +148,8 @@ class Supervisor:
         sys.stdout.flush()  # keep the summary ahead of the warnings when stdout and stderr share a file
         for warning in self._warnings:
             self._progress.print_line(warning)
+        if self._late_failure is not None:
+            raise self._make_run_error(self._late_failure, "the training was already complete")
         return code
 
     def _wait_for_fork_server(self) -> None:
@@ -257,7 +262,9 @@ class Supervisor:
         if os.getpid() == 1:
             reap_orphans({self._fork_server.pid, *(process.pid for process in self._processes)})
         for process, code in exits:
-            process.done = code in (DONE, CHECKPOINT_FAILED)
+            process.done = code in (DONE, CHECKPOINT_FAILED, FAILED_AFTER_TRAINING)
+            if code == FAILED_AFTER_TRAINING:  # the others may still be writing the final model
+                self._late_failure = ProcessExit(process, FAILED)
             if code == CHECKPOINT_FAILED:
                 self._progress.print_line(f"{process.name} could not write its last checkpoint; see its log")
             if process.done and process.rank is not None:

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from gosgd.launch.jobs.load_config import import_custom_components, stored_config
-from gosgd.launch.jobs.resources import Resources, required_cpus, required_memory
-from gosgd.launch.jobs.yaml_plan import build_components, make_plan
+from gosgd.launch.jobs.resources import Resources, guess_memory, required_cpus, required_memory
+from gosgd.launch.jobs.yaml_plan import build_components, check_settings, make_plan
 from gosgd.launch.sweep.combinations import prefix_errors_with_run
 from gosgd.launch.sweep.folder import SweepEntry
 from gosgd.launch.sweep.runs import SweepRun, config_key
@@ -67,6 +67,13 @@ def _check_run(
     run = entry.loaded.config
     num_gpus = _required_gpus(run, max_gpus)
     import_custom_components(entry.loaded)
+    if run.loop is not None:
+        check_settings(entry.loaded)
+        if on_this_host:
+            with _deduplicate_stderr(printed_lines):
+                make_plan(entry.loaded, "auto")
+        memory = guess_memory(run.run.workers * run.train.processes, num_gpus > 0)
+        return Resources(required_cpus(run, run.run.workers, num_gpus), memory, num_gpus)
     components = build_components(entry.loaded, accelerators=num_gpus > 0, stored=stored_config(entry.run.directory))
     target_check.add_planned(entry.combination, components)
     if on_this_host:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 from gosgd.configs.inheritance import merge_settings as merge_settings
 from gosgd.configs.loader import LoadedConfig, bundled_sweeps, dump_value, flatten, read_document, validate
 from gosgd.configs.overrides import apply_override
+from gosgd.configs.user_components import import_callable, signature
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.report.local_models import LOCAL_PREFIX
@@ -260,7 +261,10 @@ class _SweepFile:
             run = loaded.config
             tests_best_model = uses_test_split and run.train.monitor is not None
             implied_overrides = self._overrides_for_target(run, is_trial)
-            if is_trial or tests_best_model:  # never select hyperparameters or checkpoints on test data
+            if run.loop is not None and self._has_tuning:
+                _check_tuning_of_loop(run.loop.path, run)
+                implied_overrides["loop.held_out"] = "validation" if is_trial else "test"
+            elif is_trial or tests_best_model:  # never select hyperparameters or checkpoints on test data
                 implied_overrides[_SPLIT_KEY] = "validation"
             elif uses_test_split:
                 implied_overrides[_SPLIT_KEY] = "test"
@@ -332,6 +336,20 @@ class _SweepFile:
 
     def _value_error(self, path: KeyPath, value: Any, expected: str) -> ConfigError:
         return ConfigError(f"{self._source_location(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
+
+
+def _check_tuning_of_loop(path: str, run: RunConfig) -> None:
+    add_working_directory_to_path()
+    if "held_out" not in signature(import_callable("loop", path)).parameters:
+        raise UserError(
+            f"tune: got {path} without the argument held_out, expected one, so that settings are not selected on the"
+            ' test set; evaluate on the split that it names ("validation" or "test"), or use `sweep`'
+        )
+    if run.train.monitor is not None:
+        raise UserError(
+            "tune: got train.monitor with `loop`, expected only one of them, because the best model cannot be tested"
+            " outside the loop; remove train.monitor"
+        )
 
 
 def _unquote(text: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.run_reader import FINISHED, RunData, Tuning
 from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch
+from gosgd.utils.errors import UserError
 
 
 class TuningResult(NamedTuple):
@@ -96,6 +97,8 @@ def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, 
         metric = _Metric(monitor.metric, monitor.direction == "max", is_monitored=True)
     else:
         metric = _Metric("accuracy", is_maximized=True) if "accuracy" in first_run.figures else loss_metric
+        if not {"accuracy", "loss"} & first_run.figures.keys():
+            raise UserError(f"tune: {first_run.name} reports neither loss nor accuracy; name its metric in `target`")
 
     def sort_key(index: int) -> tuple[float, ...]:
         runs = finished_trials[index]

@@ -34,7 +34,7 @@ def recommend(
     stragglers = _find_stragglers(dry_run)
     rules = [rule.filled_in(cluster) for rule in advice_for(cluster)]
     rules.sort(key=lambda rule: rule.stragglers not in (None, stragglers))
-    rules.sort(key=lambda rule: bool(rule.optimizers) and run.optimizer.name not in rule.optimizers)
+    rules.sort(key=lambda rule: bool(rule.optimizers) and getattr(run.optimizer, "name", None) not in rule.optimizers)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
     return {
         "bytes_per_s": bytes_per_s,

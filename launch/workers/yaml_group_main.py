@@ -12,11 +12,10 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
-from gosgd.launch.workers.yaml_worker import start_reporter
+from gosgd.launch.workers.yaml_worker import create_worker, start_reporter
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.replicated_trainer import run_ddp_follower
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
@@ -28,10 +27,10 @@ def main(arguments: Sequence[str]) -> NoReturn:
         add_working_directory_to_path()
         run = load(config_path, overrides, RunConfig).config
         directory = RunDirectory(Path(config_path).parent)
-        if run.train.replicate > 1:
+        if run.train.replicate > 1 and run.loop is None:
             run_ddp_follower(run, directory, job)
         else:
-            Worker(run, directory, job, resume_flag == "1").work()
+            create_worker(run, directory, job, resume_flag == "1").work()
         return DONE
 
     run_in_group(train)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import os
 import time
 import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.user_code_location import format_user_error, is_user_error, raised_in_user_code
+from gosgd.configs.user_code_location import calling_line, format_user_error, is_user_error, raised_in_user_code
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
@@ -20,6 +21,7 @@ from gosgd.launch.errors import (
     CHECKPOINT_FAILED,
     DONE,
     FAILED,
+    FAILED_AFTER_TRAINING,
     INVALID_INPUT,
     convert_path_errors,
     print_message,
@@ -30,6 +32,7 @@ from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar, format_summary
 from gosgd.launch.workers.group_processes import group_processes
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 from gosgd.utils.errors import ConfigError, UserError
@@ -90,11 +93,25 @@ def start_reporter(job: Job) -> Reporter | None:
     return reporter
 
 
+def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> Worker | LoopRunner:
+    def abort(error: UserError) -> None:
+        _reject(job, str(error))
+        os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
+
+    return Worker(run, directory, job, resume) if run.loop is None else LoopRunner(run, directory, job, resume, abort)
+
+
+def _reject(job: Job, message: str) -> None:
+    if job.supervised or job.directory.claim("said"):
+        print_message(message)
+    job.abort()
+
+
 def _train(
     run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
     """Run the training loop, and return (exit code, whether training ran to completion)."""
-    worker: Worker | None = None
+    worker: Worker | LoopRunner | None = None
     reporter: Reporter | None = None
     completed = True
     child_command = Command(
@@ -103,24 +120,29 @@ def _train(
     try:
         with group_processes(run.train.processes, job, child_command) as job:
             reporter = start_reporter(job)
-            worker = Worker(run, directory, job, resume)
+            worker = create_worker(run, directory, job, resume)
             completed = worker.work()
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except DivergedError as error:
         print_message(str(error))
         return FAILED, False
+    except AfterTrainingError:
+        traceback.print_exc()
+        return FAILED_AFTER_TRAINING if job.supervised else FAILED, True
     except Exception as error:
-        has_stepped = worker is not None and worker.exchange.status.process_steps > 0
-        if reporter is not None and worker is not None and has_stepped and raised_in_user_code(error):
-            reporter.record_exception(error, worker.exchange.steps)
-        if (has_stepped and not isinstance(error, ConfigError)) or not is_user_error(error):
+        has_stepped = isinstance(worker, Worker) and worker.exchange.status.process_steps > 0
+        is_loop = isinstance(worker, LoopRunner)
+        if reporter is not None and worker is not None and (has_stepped or is_loop) and raised_in_user_code(error):
+            reporter.record_exception(error, worker.exchange.steps if isinstance(worker, Worker) else worker.steps)
+        if is_loop:
+            if not isinstance(error, UserError):
+                raise
+        elif (has_stepped and not isinstance(error, ConfigError)) or not is_user_error(error):
             raise
         if job.supervised:
             traceback.print_exc()
-        if job.supervised or job.directory.claim("said"):
-            print_message(format_user_error(error))
-        job.abort()
+        _reject(job, f"{error}{calling_line(error)}" if is_loop else format_user_error(error))
         return INVALID_INPUT, False
     checkpoint_failed = job.supervised and worker is not None and worker.final_checkpoint_failed
     return CHECKPOINT_FAILED if checkpoint_failed else DONE, completed

@@ -8,6 +8,7 @@ import torch
 from safetensors.torch import load_file
 from support.commands import Command, environment, gosgd
 from support.gpus import Log, gosgd_with_forks
+from support.loop_jobs import SIMULATED, weights, write_jobs
 
 pytestmark = pytest.mark.gpu(devices=2)
 
@@ -65,3 +66,33 @@ def test_simulated_channels_on_gpus_match_cpu(tmp_path, method):
     train(tmp_path / "cpu", [*words, "run.device=cpu"])
     on_gpus, on_cpu = (load_file(tmp_path / name / "run/final/model.safetensors") for name in ("gpus", "cpu"))
     torch.testing.assert_close(on_gpus, on_cpu, rtol=1e-3, atol=1e-4)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        ["loop.name=loops:gan"],
+        ["loop={name: 'loops:classifier', kind: sam}", "exchange={method: gosgd, rho: 1}", SIMULATED],
+    ],
+    ids=["gan-ddp", "sam-gosgd"],
+)
+def test_a_loop_on_gpus_matches_cpu(tmp_path, settings):
+    for device in ("cuda", "cpu"):
+        (tmp_path / device).mkdir()
+        write_jobs(tmp_path / device)
+        train(tmp_path / device, ["loop.yaml", *settings, f"run.device={device}"])
+    torch.testing.assert_close(weights(tmp_path / "cuda/run"), weights(tmp_path / "cpu/run"))
+
+
+@pytest.mark.nightly
+def test_a_loop_with_an_nccl_collective_on_one_worker_ends_with_an_error(tmp_path):
+    write_jobs(tmp_path)
+    assert "on only one" in train(tmp_path, ["loop.yaml", "loop={name: 'loops:faulty', mistake: collective}"], 2)
+
+
+@pytest.mark.nightly
+@pytest.mark.gpu(devices=4)
+def test_a_loop_trains_with_two_gpus_per_worker(tmp_path):
+    write_jobs(tmp_path)
+    train(tmp_path, ["loop.yaml", "exchange.method=gosgd", "train.replicate=2", SIMULATED])
+    assert json.loads((tmp_path / "run/final/summary.json").read_text())["loss"] < math.log(3)

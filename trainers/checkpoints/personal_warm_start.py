@@ -63,7 +63,7 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
 
 def _partition_settings(config: dict[str, Any]) -> Any:
     """Return the settings that determine each rank's data shard."""
-    partition = config["data"].get("partition")
+    partition = (config["data"] or {}).get("partition")
     if not isinstance(partition, dict) or partition.get("name") == "own":
         return partition
     seed = config["seed"] if partition.get("seed") is None else partition["seed"]

@@ -95,14 +95,14 @@ class WarmStart:
         for difference in (*self._notes, *self._describe_skipped_tensors()):
             _log.info("train.init_from: %s", difference)
 
-    def describe(self, encoding: Encoding) -> list[str]:
+    def describe(self, encoding: Encoding | None) -> list[str]:
         """Return messages that list skipped tensors, and any class or preprocessing changes since the source run."""
         differences = list(self._describe_skipped_tensors())
         if len(differences) > _MAX_LISTED_TENSORS:
             differences[_MAX_LISTED_TENSORS:] = [
                 f"the workers' logs list {len(differences) - _MAX_LISTED_TENSORS:,} more tensors"
             ]
-        if (source_encoding := _stored_encoding(self.file)) is not None:
+        if encoding is not None and (source_encoding := _stored_encoding(self.file)) is not None:
             differences += _encoding_changes(source_encoding, encoding)
         num_loaded = len(self._model_state) - len(self._unloaded_keys())
         return [
@@ -154,7 +154,7 @@ def load_source_encoding(run: RunConfig) -> Encoding:
             f"train.keep_encoding: got train.init_from={source or 'null'}, expected a run of gosgd train that has"
             " stored its encoding; set train.init_from to such a run, or remove train.keep_encoding"
         )
-    source_options = read_source_run_config(file).get("data", {})
+    source_options = read_source_run_config(file).get("data") or {}
     fitted_options = type(run.data).model_fields.keys() & set(FITTED_OPTIONS)
     for option, value in run.data.model_dump(mode="json", include=fitted_options).items():
         if value != source_options.get(option, value):

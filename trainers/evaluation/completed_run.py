@@ -41,7 +41,7 @@ class CompletedRun:
     steps: int
 
 
-def load_config(directory: RunDirectory) -> RunConfig:
+def load_config(directory: RunDirectory, needs_model: bool = True) -> RunConfig:
     """Load the configuration of a run.
 
     Raises:
@@ -50,7 +50,10 @@ def load_config(directory: RunDirectory) -> RunConfig:
     directory.check_version()
     if not directory.resolved.is_file():
         raise UserError(f"got {directory.path} without {directory.resolved.name}, expected a run directory")
-    return regularizer_setup.with_legacy_defaults(load(directory.resolved, [], RunConfig).config)
+    run = load(directory.resolved, [], RunConfig).config
+    if needs_model:
+        run.require_built_in_trainer()
+    return regularizer_setup.with_legacy_defaults(run)
 
 
 def final_weights_path(directory: RunDirectory) -> Path:

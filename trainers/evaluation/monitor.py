@@ -70,7 +70,7 @@ def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
         return
     if conflict := monitor_conflict(run):
         yield conflict
-    if run.data.held_out != "validation":
+    if run.loop is None and run.data.held_out != "validation":
         yield (
             "train.monitor selects the model on the test set, so its test metrics will be too optimistic; set"
             " data.held_out=validation"

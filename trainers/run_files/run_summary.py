@@ -39,7 +39,7 @@ class RunSummary(TypedDict):
     steps: int
     epochs: float | None
     steps_total: int
-    samples_per_second: float
+    samples_per_second: float | None
     seconds: float
     mass_total: float | None  # total push-sum weight at the end, as a fraction of the initial total
     mass_lost: float | None  # push-sum weight that was lost with failed workers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Sequence
 from typing import Any
@@ -29,14 +30,45 @@ class _ModelWithExtraModules(nn.Module):
         return self.model(*inputs, **options)
 
 
+def _ddp_arguments(
+    model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup | None, find_unused_parameters: bool
+) -> dict[str, Any]:
+    return {
+        "module": _ModelWithExtraModules(model, others) if others else model,
+        "process_group": group,
+        "find_unused_parameters": find_unused_parameters,
+        "gradient_as_bucket_view": True,
+        **_NO_BUFFER_BROADCAST,
+    }
+
+
 def data_parallel(
     model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup | None, find_unused_parameters: bool
 ) -> DistributedDataParallel:
     """Wrap the model and any additional modules in DDP. `group=None` selects the default process group."""
-    return DistributedDataParallel(
-        _ModelWithExtraModules(model, others) if others else model,
-        process_group=group,
-        find_unused_parameters=find_unused_parameters,
-        gradient_as_bucket_view=True,
-        **_NO_BUFFER_BROADCAST,
-    )
+    return DistributedDataParallel(**_ddp_arguments(model, others, group, find_unused_parameters))
+
+
+class TransparentDDP(DistributedDataParallel):
+    """DDP with its model's attributes, for a training loop that also runs without DDP under other methods."""
+
+    def __init__(
+        self, model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup, find_unused_parameters: bool
+    ) -> None:
+        super().__init__(**_ddp_arguments(model, others, group, find_unused_parameters))
+        vars(self).update(_bare=model, state_dict=model.state_dict, load_state_dict=model.load_state_dict)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._bare, name) if self._belongs_to_model(name) else super().__getattr__(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if self._belongs_to_model(name):
+            setattr(self._bare, name, value)
+        else:
+            super().__setattr__(name, value)
+
+    def _belongs_to_model(self, name: str) -> bool:
+        return name != "module" and name not in vars(self) and hasattr(vars(self).get("_bare"), name)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return copy.deepcopy(self._bare, memo)

@@ -29,6 +29,12 @@ def gather(job: Job, name: str, value: Any, timeout_s: float = RENDEZVOUS_TIMEOU
     return list(json.loads(result.read_text()))
 
 
+def compare_with_neighbors(job: Job, name: str, value: Any) -> bool:
+    """Publish `value`, and return whether an adjacent rank has already published the same. This does not wait."""
+    _put(job, f"{name}-{job.rank}", value)
+    return any(_get(job, f"{name}-{rank}") == value for rank in (job.rank - 1, job.rank + 1))
+
+
 def _put(job: Job, key: str, value: Any) -> None:
     if job.hosts is None:
         write_shm_text(job.directory.path / key, json.dumps(value))

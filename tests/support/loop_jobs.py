@@ -1,0 +1,45 @@
+"""Runs the functions of loops.py as jobs in the working directory."""
+
+import json
+import shutil
+from pathlib import Path
+
+import torch
+import yaml
+from safetensors.torch import load_file
+from support import loops
+from support.commands import main
+
+SIMULATED = "simulate={step_time: 1, jitter: 0.5, bandwidth: 10kbit/s}"
+
+
+def write_jobs(folder):
+    shutil.copy(loops.__file__, folder)
+    common = {
+        "name": "job",
+        "exchange": {"method": "fully_sync"},
+        "train": {"steps": 14},
+        "run": {"workers": 2, "log_every": 4, "tensorboard": False},
+    }
+    (folder / "loop.yaml").write_text(yaml.dump(common | {"loop": {"name": "loops:imitation"}}))
+    (folder / "built_in.yaml").write_text(yaml.dump(common | loops.BUILT_IN))
+
+
+def train(run, *arguments, job="loop.yaml"):
+    assert main(["train", job, f"run.dir={run}", *arguments]) == 0
+
+
+def weights(run):
+    return load_file(f"{run}/final/model.safetensors")
+
+
+def summary(run):
+    return json.loads(Path(run, "final/summary.json").read_text())
+
+
+def column(file, key):
+    return [json.loads(line)[key] for line in Path(file).read_text().splitlines()]
+
+
+def assert_same_weights(first, second):
+    torch.testing.assert_close(weights(first), weights(second), rtol=0, atol=0)

@@ -1,0 +1,131 @@
+"""The batches, schedulers and state of a user's loop, in one process."""
+
+import copy
+from itertools import islice
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, ReduceLROnPlateau, SequentialLR
+from torch.utils.data import DataLoader, IterableDataset
+
+from gosgd.gossip.runtime.devices.data_parallel import TransparentDDP
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.gossip.weights.state_tree import from_tree, to_tree
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
+from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
+from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.loop.state import LoopState
+from gosgd.trainers.torch_settings.profiling import StepProfiler
+from gosgd.utils.errors import UserError
+
+CPU = torch.device("cpu")
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(range(40))
+
+
+def batches(data, rank=0, index=0, shard=None, **options):
+    return LoopBatches(data, BatchOptions.of(**options), SamplerSpec(rank, 2, 0), index, CPU, shard or Shard())
+
+
+def take(iterator, count):
+    return torch.cat(list(islice(iterator, count))).tolist()
+
+
+def test_an_epoch_has_every_sample_unconverted():
+    data = [{"pixel": torch.tensor(index, dtype=torch.uint8), "caption": str(index)} for index in range(8)]
+    batch = next(batches(data, batch_size=8))
+    assert batch["pixel"].dtype == torch.uint8
+    assert sorted(zip(batch["pixel"].tolist(), batch["caption"], strict=True)) == [(i, str(i)) for i in range(8)]
+
+
+def test_two_iterators_have_their_own_order_within_the_same_shard():
+    first, second = (
+        take(batches(range(40), index=index, batch_size=4, partition={"name": "iid"}), 5) for index in (0, 1)
+    )
+    assert first != second
+    assert sorted(first) == sorted(second)
+
+
+def test_workers_split_a_stream():
+    assert take(batches(Stream(), rank=1, batch_size=2), 2) == [1, 3, 5, 7]
+
+
+@pytest.mark.parametrize("data", [range(40), Stream(), DataLoader(range(40), 4, shuffle=True)])
+def test_batches_resume_and_split_among_processes(data):
+    whole, resumed = batches(data, batch_size=4), batches(data, batch_size=4)
+    halves = [take(batches(data, shard=Shard(index, 2), batch_size=4), 1) for index in range(2)]
+    assert halves[0] + halves[1] == take(whole, 1)
+    resumed.stream.load_state_dict(whole.stream.state_dict())
+    assert take(resumed, 12) == take(whole, 12)
+
+
+def scheduled(lr, steps):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr)
+    scheduler = SequentialLR(optimizer, [LinearLR(optimizer, total_iters=2), CosineAnnealingLR(optimizer, steps)], [2])
+    return LoopOptimizers([optimizer], [scheduler], model, [], str(steps))
+
+
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR of older torch versions
+@pytest.mark.parametrize(("lr", "steps"), [(0.1, 10), (0.1, 30), (0.5, 10)])
+def test_a_resumed_schedule_follows_the_new_settings(lr, steps):
+    saved, resumed = scheduled(0.1, 10), scheduled(lr, steps)
+    saved.advance(6)
+    resumed.load_state_dict(saved.state_dict())
+    resumed.advance(8)
+    resumed.check_schedulers()
+    assert resumed.all[0].param_groups[0]["lr"] == pytest.approx(lr * (1 + np.cos(np.pi * 6 / steps)) / 2)
+
+
+def test_attach_rejects_tensors_outside_the_model_and_schedulers_that_need_a_metric():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.raises(UserError, match="trains 2 tensors outside"):
+        LoopOptimizers([optimizer], [], nn.Linear(1, 1), [], "")
+    with pytest.raises(UserError, match="step it yourself"):
+        LoopOptimizers([optimizer], [ReduceLROnPlateau(optimizer)], model, [], "")
+
+
+class Memory(dict):
+    state_dict, load_state_dict = dict.copy, dict.update
+
+
+def state_with(memory):
+    return LoopState(nn.Linear(1, 1), [], scheduled(0.1, 10), {"memory": memory}, [], 10, CPU, StepProfiler())
+
+
+def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
+    saved, memory = state_with(Memory(rewards=np.arange(3.0), best=np.float32(2))), Memory()
+    saved.log({"loss": torch.tensor(1.0), "rare": 5})
+    resumed = state_with(memory)
+    resumed.load_state_dict(from_tree(*to_tree(saved.state_dict())))
+    resumed.log({"loss": np.float32(2)})
+    resumed.iterations += 1
+    assert resumed.figures() == {"samples": None, "loss": 1.5, "rare": 5}
+    assert (memory["rewards"].tolist(), type(memory["best"])) == ([0, 1, 2], np.float32)
+
+
+def test_state_that_cannot_be_saved_and_reserved_metrics_are_rejected():
+    with pytest.raises(UserError, match=r"builtins\.set in state\.memory\.seen"):
+        state_with(Memory(seen=set()))
+    with pytest.raises(UserError, match="got 'step'"):
+        state_with(Memory()).log({"step": 1})
+
+
+def test_the_ddp_wrapper_has_the_attributes_and_the_state_dict_of_its_model():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.Linear(2, 1)
+        model.temperature = 1
+        wrapper = TransparentDDP(model, [], dist.new_group(), False)
+        wrapper.temperature += 1
+        assert (model.temperature, type(copy.deepcopy(wrapper))) == (2, nn.Linear)
+        assert list(wrapper.state_dict()) == ["weight", "bias"]
+    finally:
+        dist.destroy_process_group()

@@ -1,0 +1,322 @@
+"""Connects the modules that a user's loop has attached to the exchange and to the worker's services."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.utils._pytree import tree_leaves, tree_map
+
+from gosgd.gossip import Exchange, FullySync, GoSGD
+from gosgd.gossip.methods.collective import Collective
+from gosgd.gossip.methods.fully_sync import FullySyncConfig
+from gosgd.gossip.methods.replication import Replication
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.lifecycle.gathering import compare_with_neighbors
+from gosgd.gossip.simulation.central_all_reduce import central_average_hook
+from gosgd.gossip.simulation.simulated_clock import SimulatedClock
+from gosgd.gossip.weights.optimizer_hooks import run_eagerly
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.regularizers import Regularizer
+from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
+from gosgd.trainers.checkpoints.warm_start import WarmStart
+from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
+from gosgd.trainers.local_step.regularizer_setup import exchanged_modules
+from gosgd.trainers.local_step.train_step import rebuild_from_checkpoints
+from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.collective_watch import CollectiveWatch
+from gosgd.trainers.loop.evaluator import LoopEvaluator
+from gosgd.trainers.loop.gradient_sync import GradientSync
+from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.loop.state import LoopState, ReplicatedLoopState
+from gosgd.trainers.replicated_trainer import build_replication
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.simulation import create_clock
+from gosgd.trainers.torch_settings.rng_state import seed_process
+from gosgd.trainers.worker.services import WorkerServices
+from gosgd.trainers.worker_setup import build_exchange, create_profiler, find_sampler_id, worker_options
+from gosgd.utils.errors import UserError
+
+_log = logging.getLogger("gosgd")
+
+
+class LoopStopped(BaseException):
+    """Leaves the user's function after a stop signal, because the code after its loop expects a trained model."""
+
+
+@dataclasses.dataclass(frozen=True)
+class LoopContext:
+    """What exists before `attach`. `cleanup` is closed when the user's function ends."""
+
+    run: RunConfig
+    directory: RunDirectory
+    job: Job
+    device: torch.device
+    resume: bool
+    abort: Callable[[UserError], None]
+    batches: list[LoopBatches] = dataclasses.field(default_factory=list)
+    cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+
+def _combine(modules: Any, device: torch.device) -> nn.Module:
+    """Return the module whose state dict is the final model: without regularizers and `torch.compile` wrappers."""
+    models = {}
+    for name, module in modules.items() if isinstance(modules, dict) else enumerate(tree_leaves(modules)):
+        if not isinstance(module, nn.Module):
+            raise UserError(
+                f"worker.attach: got the model {type(module).__name__}, expected a Module or a list of them"
+            )
+        if others := {parameter.device for parameter in module.parameters()} - {device}:
+            raise UserError(f"worker.attach: got a model on {others.pop()}, expected {device}; use .to(worker.device)")
+        if not isinstance(module, Regularizer):
+            models[str(name)] = getattr(module, "_orig_mod", module)
+    return next(iter(models.values())) if len(models) == 1 else nn.ModuleDict(models)
+
+
+class AttachedLoop:
+    """One process's side of a loop, from `attach` on. The followers of `train.replicate` have no exchange."""
+
+    def __init__(
+        self,
+        context: LoopContext,
+        modules: Any,
+        optimizers: Any,
+        evaluate: Callable[[Any], Any] | None,
+        schedulers: Any,
+        objects: Mapping[str, Any],
+    ) -> None:
+        self._context = context
+        run = context.run
+        assert run.loop is not None and run.train.steps is not None
+        if dist.is_initialized():
+            raise UserError("got a process group, expected gosgd to create it; remove init_process_group from the loop")
+        self.has_started = self.has_ended = False
+        self._has_updated = self._is_evaluating = self._has_own_collectives = False
+        self._evaluate = evaluate and partial(self._run_evaluation, partial(evaluate, modules))
+        model = _combine(modules, context.device)
+        regularizers = [module for module in tree_leaves(modules) if isinstance(module, Regularizer)]
+        self._modules = nn.ModuleList([model, *regularizers])
+        if run.train.init_from is not None:
+            warm_start = WarmStart(run, model, rebuild_from_checkpoints)
+            for line in warm_start.describe(None)[1:]:
+                _log.warning("%s", line.removeprefix("warning: "))
+            warm_start.load()
+        settings = repr((run.train.steps, sorted(run.loop.options().items())))
+        self._optimizers = LoopOptimizers(
+            tree_leaves(optimizers),
+            tree_leaves(schedulers),
+            self._modules,
+            [*regularizers, *objects.values()],
+            settings,
+        )
+        profile = create_profiler(run, context.directory, context.job)
+        state_class = LoopState if run.train.replicate == 1 else ReplicatedLoopState
+        self.state = state_class(
+            model, regularizers, self._optimizers, objects, context.batches, run.train.steps, context.device, profile
+        )
+
+        self.exchange: Exchange | None = None
+        self.services: WorkerServices | None = None
+        self._replication: Replication | None = None
+        self._join_job(exchanged_modules(run, model, regularizers))
+        self.gradient_sync = sync = self._create_gradient_sync()
+        self.wrapped = modules if sync is None else tree_map(partial(self._wrap, sync), modules)
+        self._watch: CollectiveWatch | None = None
+        if dist.is_initialized():
+            self._watch = CollectiveWatch(None if sync is None else sync.group, context.abort)
+            context.cleanup.callback(self._watch.stopped.set)
+
+    # ---- setup
+
+    def _join_job(self, modules: Sequence[nn.Module]) -> None:
+        run, job, device = self._context.run, self._context.job, self._context.device
+        if job.shard is not None and job.shard.index:
+            self._replication = build_replication(run, modules, job, device)
+        else:
+            job = dataclasses.replace(job, clock=create_clock(run, job, device, batch_size=1))
+            self.exchange, self._replication = build_exchange(run, self._context.directory, modules, job, device)
+            self.exchange.defer_start()
+            load_initial_personal_layers(run, modules[0], self.exchange.flat, job.rank)
+        owner = self._replication or self.exchange
+        assert owner is not None
+        self._flat = owner.flat
+        for optimizer in self._optimizers.all:
+            owner.overlap(optimizer)
+        if isinstance(owner, Replication) and isinstance(self.state, ReplicatedLoopState):
+            self.state.join(owner)
+        elif isinstance(owner, Collective) and job.workers > 1:
+            # On the default group, a stray collective of the user would be matched with one of ours.
+            owner.join_group()
+            owner.group = Shard().group_with_replicas(job.workers)
+
+    def _create_gradient_sync(self) -> GradientSync | None:
+        run, method = self._context.run, get_method_options(self._context.run)
+        size, find_unused, section = run.train.replicate, run.train.find_unused_parameters, "train"
+        if isinstance(method, FullySyncConfig):
+            size *= self._context.job.workers
+            find_unused, section = find_unused or method.find_unused_parameters, "exchange"
+        if isinstance(self.exchange, FullySync):
+            self.exchange.expect_averaged_gradients()
+        if size == 1:
+            return None
+        ranks = [list(range(first, first + size)) for first in range(0, dist.get_world_size(), size)]
+        weights = self._flat.vector[: self._flat.parameter_size]
+        return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters")
+
+    def _wrap(self, sync: GradientSync, module: nn.Module) -> nn.Module:
+        if isinstance(module, Regularizer):
+            return module
+        if type(module) is nn.ModuleDict:
+            return nn.ModuleDict({name: self._wrap(sync, child) for name, child in module.items()})
+        if type(module) is nn.ModuleList:
+            return nn.ModuleList(self._wrap(sync, child) for child in module)
+        layers = set(module.modules())
+        own = [one for one in self.state.regularizers if layers.intersection(one.layers.values())]
+        wrapper: Any = sync.wrap(module, exchanged_modules(self._context.run, module, own)[1:])
+        is_large = self._replication is None and self.exchange is not None and self.exchange.job.is_large_simulation
+        if is_large and wrapper is not module and self._flat.vector.is_cpu:
+            wrapper.register_comm_hook(sync.group, central_average_hook)
+        return wrapper  # type: ignore[no-any-return]
+
+    def _start(self) -> Iterator[int]:
+        """Seed this process, and return the positions of its steps."""
+        context, run = self._context, self._context.run
+        if run.train.sampling != "independent" and not context.batches:
+            raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
+        generation = 0 if self.exchange is None else find_sampler_id(context.directory, self.exchange).generation
+        if self._watch is not None:
+            self._watch.end_iteration()
+        if self._replication is not None:
+            generation = self._replication.share(generation)
+        seed_process(run.seed, context.job.rank, generation, (context.job.shard or Shard()).index)
+        for batches in context.batches:
+            batches.start(generation)
+        if self.exchange is None:
+            assert isinstance(self.state, ReplicatedLoopState)
+            return self.state.follow()
+        has_partition = any(batches.is_partitioned for batches in context.batches)
+        evaluator = LoopEvaluator(run, self.state.bare_model, self._modules, self._evaluate, has_partition)
+        options, writers = worker_options(run, context.directory), ShardWriters(Shard(), None)
+        self.services = WorkerServices(
+            options, context.directory, self.exchange, self.state, evaluator, writers, context.resume
+        )
+        context.cleanup.enter_context(self.services.running())
+        return self.services.steps()
+
+    # ---- steps
+
+    def steps(self) -> Iterator[int]:
+        self.has_started = True
+        with register_optimizer_step_post_hook(run_eagerly(self._after_update)):
+            for position in self._start():
+                self._begin_iteration(position)
+                with contextlib.nullcontext() if self.state.iterations else self._comparing_gradients():
+                    yield position
+                    if self._watch is not None:
+                        self._watch.end_iteration()
+                self._end_iteration(position)
+        self.has_ended = True
+        self._context.cleanup.close()
+        if self.services is None or not self.services.is_complete:
+            raise LoopStopped
+        if self._replication is not None:
+            self._replication.detach()
+
+    def _begin_iteration(self, position: int) -> None:
+        if isinstance(self.state, ReplicatedLoopState):
+            self.state.announce_step(position)
+        if isinstance(self.exchange, GoSGD):  # a loop such as SAM changes the weights before the optimizer does
+            self.exchange.finish_copies()
+        self.state.profile.begin()
+        self._optimizers.advance(position)
+
+    def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
+        if optimizer in self._optimizers.all:
+            self._has_updated = True
+            if self.gradient_sync is not None:
+                self.gradient_sync.check_update(optimizer)
+        elif not self._is_evaluating:
+            self._optimizers.check_foreign(optimizer, self.state.iterations)
+
+    def _end_iteration(self, position: int) -> None:
+        self.state.iterations += 1
+        self._optimizers.check_schedulers()
+        if self._watch is not None and not self._has_own_collectives and self._watch.count_own_collectives():
+            self._report_own_collectives()
+        if self.state.iterations == 1 and self.exchange is not None and self._context.job.local_rank == 0:
+            self._context.directory.update_env_file(samples_per_step=self.state.samples_per_step)
+        if self.gradient_sync is None:
+            return
+        if self._replication is not None:
+            self._replication.average_buffers()
+        if self.state.iterations.bit_count() == 1 or position + 1 == self.state.steps:
+            self._flat.check()
+            self.gradient_sync.check_replicas()
+        passes = self.gradient_sync.take_passes()
+        if isinstance(self.exchange, FullySync):
+            self.exchange.reduced_gradients = passes
+        if self.exchange is not None and isinstance(self.exchange.job.clock, SimulatedClock):
+            self.exchange.job.clock.set_backward_passes(passes)
+
+    def _report_own_collectives(self) -> None:
+        self._has_own_collectives = True
+        run = self._context.run
+        if not get_method_traits(run).steps_together:
+            raise UserError(
+                f"got a collective with the method {run.exchange.method}, expected none, because it reaches only this"
+                " worker's processes; remove it, or use a synchronous method"
+            )
+        _log.warning(
+            "the loop calls collectives of torch.distributed, which sent bytes and simulated time do not count"
+        )
+
+    @contextlib.contextmanager
+    def _comparing_gradients(self) -> Iterator[None]:
+        """Warn if this process's first gradient, before any all-reduce, equals that of another one."""
+        norms: dict[int, Tensor] = {}
+
+        def record(index: int, gradient: Tensor | None) -> None:
+            if gradient is not None and index not in norms and not self._has_updated:
+                norms[index] = gradient.detach().float().norm()
+
+        with contextlib.ExitStack() as hooks:
+            for index, parameter in enumerate(self._flat.parameters):
+                if parameter.requires_grad:
+                    hooks.enter_context(parameter.register_hook(partial(record, index)))  # type: ignore[no-untyped-call]
+            yield
+        total = math.fsum(map(float, norms.values()))
+        is_repeated = False
+        if self._replication is not None:
+            shard = self._replication.shard
+            is_repeated = len(set(shard.sum(*(total * (shard.index == index) for index in range(2))))) == 1
+        if self.exchange is None or self.exchange.steps or not 0 < total < math.inf:
+            return
+        if is_repeated or compare_with_neighbors(self.exchange.job, "first-gradient", total):
+            _log.warning(
+                "%s compute identical gradients, so they train on the same samples; use worker.batches, or draw the"
+                " samples inside the loop, where each process has its own seed",
+                "the processes of a worker" if is_repeated else "the workers",
+            )
+
+    def _run_evaluation(self, evaluate: Callable[[], Any]) -> Any:
+        samples = self.state.samples_per_step
+        self._is_evaluating = True
+        with contextlib.nullcontext() if self._watch is None else self._watch.evaluating():
+            metrics = evaluate()
+        self._is_evaluating = False
+        if self.state.samples_per_step != samples:
+            raise UserError(
+                "evaluate: got batches from worker.batches, expected a DataLoader, which repeats its samples"
+            )
+        return metrics

@@ -1,0 +1,95 @@
+"""Ends a job in which only some processes have called a collective, and which would otherwise hang.
+
+Processes that run the same program pass through the same values of (iteration, collectives issued). If each of two is
+ahead in one of these, they have diverged. So a slow link or a long step is never mistaken for a deadlock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch.distributed as dist
+
+from gosgd.utils.errors import UserError
+
+_POLL_S = 1.0
+
+
+def _counter(group: Any) -> Callable[[], int]:
+    """Return a function that counts the collectives that this process has issued on a group from now on."""
+    backends = {group._get_backend(device) for device in group._device_types}
+    initial = sum(backend._get_sequence_number_for_group() for backend in backends)
+    return lambda: sum(backend._get_sequence_number_for_group() for backend in backends) - initial
+
+
+def have_diverged(first: list[int], second: list[int]) -> bool:
+    """Compare two positions, each of the form [iteration, count at its start, count now]."""
+    earlier, later = sorted([first, second])
+    return earlier[1] != later[1] if earlier[0] == later[0] else earlier[2] > later[1]
+
+
+class CollectiveWatch:
+    """Watches the default group, which only the user's code uses, and DDP's group.
+
+    Args:
+        abort: ends the process from another thread.
+    """
+
+    def __init__(self, gradient_group: dist.ProcessGroup | None, abort: Callable[[UserError], None]) -> None:
+        groups = {"a collective of torch.distributed": dist.group.WORLD, "a backward pass with DDP": gradient_group}
+        self._counters = {name: _counter(group) for name, group in groups.items() if group is not None}
+        self._ranks = {name: dist.get_process_group_ranks(group) for name, group in groups.items() if group is not None}
+        self.count_own_collectives = next(iter(self._counters.values()))
+        self._count_before_evaluation: int | None = None
+        self._rank, self._size, self._abort = dist.get_rank(), dist.get_world_size(), abort
+        self._store = dist.PrefixStore("loop", dist.distributed_c10d._get_default_store())
+        self._iteration = 0, dict.fromkeys(self._counters, 0)
+        self.stopped = threading.Event()
+        threading.Thread(target=self._watch, name="gosgd-collectives", daemon=True).start()
+
+    def end_iteration(self) -> None:
+        self._iteration = self._iteration[0] + 1, {name: count() for name, count in self._counters.items()}
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        self._count_before_evaluation = self.count_own_collectives()
+        yield
+        self._count_before_evaluation = None
+
+    def _position(self) -> dict[str, list[int]]:
+        iteration, counts = self._iteration
+        return {name: [iteration, counts[name], count()] for name, count in self._counters.items()}
+
+    def _watch(self) -> None:
+        published = None
+        for offset in itertools.cycle(range(1, self._size)):
+            position, count_before_evaluation = self._position(), self._count_before_evaluation
+            if self.stopped.wait(_POLL_S):
+                return
+            if position != self._position():
+                continue
+            if count_before_evaluation not in (None, self.count_own_collectives()):
+                self._abort(
+                    UserError("evaluate: got a collective, expected none, because only one worker calls it; remove it")
+                )
+            with contextlib.suppress(RuntimeError):  # the store's host has exited
+                if position != published:
+                    self._store.set(str(self._rank), json.dumps(published := position))
+                self._compare(position, (self._rank + offset) % self._size)
+
+    def _compare(self, position: dict[str, list[int]], peer: int) -> None:
+        theirs = json.loads(self._store.get(str(peer))) if self._store.check([str(peer)]) else {}
+        for name in theirs:
+            if peer in self._ranks[name] and have_diverged(position[name], theirs[name]):
+                self._abort(
+                    UserError(
+                        f"got {name} on only one of the processes {min(self._rank, peer)} and {max(self._rank, peer)},"
+                        " expected the same calls on all workers in each step; remove the condition, `continue` or"
+                        " `break` that skips it"
+                    )
+                )

@@ -1,0 +1,147 @@
+"""The optimizers and learning rate schedulers of a user's loop."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Iterator, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils._pytree import tree_leaves
+
+from gosgd.trainers.optim.optimizers import param_group_options, restore
+from gosgd.utils.errors import UserError
+
+_log = logging.getLogger("gosgd")
+
+
+def trained_ids(optimizer: Optimizer) -> set[int]:
+    return {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+
+
+def _with_inner(optimizer: Optimizer) -> Iterator[Optimizer]:
+    """Yield a wrapper such as SAM after its base optimizer, which takes the steps and has its own state."""
+    if not isinstance(optimizer, Optimizer):
+        raise UserError(f"worker.attach: got the optimizer {type(optimizer).__name__}, expected a torch Optimizer")
+    for value in vars(optimizer).values():
+        if isinstance(value, Optimizer):
+            yield from _with_inner(value)
+    yield optimizer
+
+
+def _addresses(tree: Any) -> set[int]:
+    return {leaf.data_ptr() for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)}
+
+
+def _step_count(scheduler: Any) -> Any:
+    return scheduler.last_epoch if hasattr(scheduler, "last_epoch") else _step_count(scheduler._schedulers[0])
+
+
+class LoopOptimizers:
+    """Advances the schedulers, saves and restores both, and notices optimizers that were not attached.
+
+    Args:
+        modules: everything that is exchanged.
+        local_objects: regularizers and the values of `state`, whose state each worker keeps for itself.
+        settings: whatever the schedules may depend on.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[Any],
+        modules: nn.Module,
+        local_objects: Sequence[Any],
+        settings: str,
+    ) -> None:
+        self.all = list(dict.fromkeys(inner for optimizer in optimizers for inner in _with_inner(optimizer)))
+        self._schedulers, self._local_objects, self._settings = schedulers, local_objects, settings
+        self._parameter_ids = set(map(id, modules.parameters()))
+        self._check_attached()
+        self._initial_options = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
+        self._initial_counts = list(map(_step_count, schedulers))
+        self._position = 0
+        self._saved = [one for one in local_objects if isinstance(one, Optimizer)]
+        self._first_seen: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+
+    def _check_attached(self) -> None:
+        if not self.all:
+            raise UserError("worker.attach: got no optimizer, expected at least one")
+        for scheduler in self._schedulers:
+            if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+                raise UserError(
+                    f"worker.attach: got the scheduler {type(scheduler).__name__}, expected an LRScheduler that depends"
+                    ' only on the step; pass it as state={"scheduler": ...}, and step it yourself'
+                )
+            vars(scheduler.optimizer)["_opt_called"] = True  # torch would warn when a worker starts at a later step
+        scheduled = [getattr(one, "optimizer", None) for one in (*self._schedulers, *self._local_objects)]
+        for optimizer in self.all:
+            name = type(optimizer).__name__
+            if outside := trained_ids(optimizer) - self._parameter_ids:
+                raise UserError(
+                    f"worker.attach: {name} trains {len(outside)} tensors outside the attached modules, expected none;"
+                    " attach all trained modules and regularizers as a list, and make single tensors parameters of one"
+                )
+            if hasattr(optimizer.step, "_wrapped_by_lr_sched") and optimizer not in scheduled:
+                _log.warning(
+                    "%s has a scheduler that is not attached, so it counts only this worker's steps and starts again"
+                    " after a resume; pass it as worker.attach(..., schedulers=[scheduler]), and do not step it",
+                    name,
+                )
+
+    def check_foreign(self, optimizer: Optimizer, iteration: int) -> None:
+        """Reject a step of an optimizer that was not attached, unless it is temporary, as in a search for inputs."""
+        is_temporary = self._first_seen.setdefault(optimizer, iteration) == iteration
+        if trained_ids(optimizer) & self._parameter_ids or not (is_temporary or self._is_saved(optimizer)):
+            raise UserError(
+                f"got a step of an optimizer ({type(optimizer).__name__}) that was not attached, expected all to be;"
+                " pass lists, as in worker.attach([generator, critic], [optimizer_g, optimizer_c])"
+            )
+
+    def _is_saved(self, optimizer: Optimizer) -> bool:
+        """Return whether a local object checkpoints this optimizer, as a regularizer does for its critic."""
+        if optimizer not in self._saved:
+            tensors = _addresses(list(optimizer.state.values())) or _addresses(optimizer.param_groups)
+            if tensors & _addresses([one.state_dict() for one in self._local_objects]):
+                self._saved.append(optimizer)
+        return optimizer in self._saved
+
+    def advance(self, position: int) -> None:
+        while self._position < position:
+            self._position += 1
+            for scheduler in self._schedulers:
+                scheduler.step()
+
+    def check_schedulers(self) -> None:
+        for scheduler, initial_count in zip(self._schedulers, self._initial_counts, strict=True):
+            if _step_count(scheduler) != initial_count + self._position:
+                raise UserError(
+                    f"the loop steps the attached scheduler {type(scheduler).__name__}, expected only worker.steps() to"
+                    " advance it; remove scheduler.step()"
+                )
+
+    def state_dict(self) -> dict[str, Any]:
+        states = [optimizer.state_dict() for optimizer in self.all]
+        return {
+            "states": states,
+            "given": self._initial_options,
+            "position": self._position,
+            "settings": self._settings,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        """Return whether all parameter groups matched. Schedulers are replayed, so a longer run gets a longer one."""
+        self.advance(state["position"])
+        replayed = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
+        is_changed = state["settings"] != self._settings or state["given"] != self._initial_options
+        results = []
+        for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
+            results.append(restore(optimizer, saved, given, current if is_changed else given))
+            for group, options in zip(optimizer.param_groups, current, strict=True):
+                if is_changed and any(scheduler.optimizer is optimizer for scheduler in self._schedulers):
+                    group.update(lr=options["lr"], initial_lr=options["initial_lr"])
+        return all(results)

@@ -1,0 +1,191 @@
+"""`gosgd.Worker`, which a user's training loop gets as its first argument."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar, cast
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from gosgd.configs.user_code_location import calling_line, raised_in_user_code
+from gosgd.configs.user_components import import_object
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
+from gosgd.trainers.local_step.device_and_threads import choose_device
+from gosgd.trainers.loop.attached import AttachedLoop, LoopContext, LoopStopped
+from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.torch_settings.rng_state import seed_all
+from gosgd.utils.errors import UserError
+
+Modules = TypeVar("Modules")
+_PROCESS_GROUP_ERRORS = re.compile("[Dd]efault process group|env:// rendezvous")
+
+
+class Worker:
+    """The first argument of a `loop` function. It exchanges, logs, evaluates and checkpoints between the steps.
+
+    Attributes:
+        rank: this worker's rank. The processes of `train.replicate` share it.
+        workers: the initial number of workers.
+        device: where the model belongs.
+        total_steps: `train.steps`, the length of the learning rate schedule.
+    """
+
+    def __init__(self, context: LoopContext) -> None:
+        assert context.run.train.steps is not None
+        self.rank: int = context.job.rank
+        self.workers: int = context.job.workers
+        self.device: torch.device = context.device
+        self.total_steps: int = context.run.train.steps
+        self._context = context
+        self._loop: AttachedLoop | None = None
+
+    def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:
+        """Return an endless, resumable iterator over this worker's shuffled batches, on its device.
+
+        Args:
+            dataset: a `Dataset`, an `IterableDataset` or a `DataLoader`.
+            options: `batch_size`, `partition`, `loader_workers`, `train_samples` and `shard`, as in a `data` section.
+        """
+        if self._loop is not None and self._loop.has_started:
+            raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
+        run, job, created = self._context.run, self._context.job, self._context.batches
+        spec = SamplerSpec(self.rank, self.workers, run.seed, 0, run.train.sampling)
+        created.append(
+            LoopBatches(dataset, BatchOptions.of(**options), spec, len(created), self.device, job.shard or Shard())
+        )
+        return created[-1]
+
+    def attach(
+        self,
+        model: Modules,
+        optimizer: Optimizer | Sequence[Optimizer],
+        *,
+        evaluate: Callable[[Modules], Mapping[str, Any]] | None = None,
+        schedulers: Sequence[LRScheduler] = (),
+        state: Mapping[str, Any] | None = None,
+    ) -> Modules:
+        """Register what the loop trains. Return the modules to call, which are wrapped in DDP if the job needs that.
+
+        Args:
+            model: a module on `device`, or a list or dictionary of modules and regularizers.
+            optimizer: one optimizer or a list.
+            evaluate: gets `model` with the consensus weights, in evaluation mode, and returns a dict of numbers.
+            schedulers: `steps` advances them, so the loop must not.
+            state: other objects to checkpoint, such as a `GradScaler`. They need `state_dict` and `load_state_dict`.
+        """
+        if self._loop is not None:
+            raise UserError("got a second worker.attach(), expected one; pass all modules and optimizers as lists")
+        if not isinstance(state, Mapping | None):
+            raise UserError(f'worker.attach: got a {type(state).__name__} as state, expected {{"name": object}}')
+        self._loop = AttachedLoop(self._context, model, optimizer, evaluate, schedulers, state or {})
+        return cast(Modules, self._loop.wrapped)
+
+    def steps(self) -> Iterator[int]:
+        """Restore the checkpoint, if any, and yield each step's position in the learning rate schedule, from 0.
+
+        With asynchronous workers of unequal speed, a position can repeat or be skipped. After a stop signal, the
+        function is left without running the code after the loop.
+        """
+        loop = self._attached("steps")
+        if loop.has_started:
+            raise UserError(
+                "got a second worker.steps(), expected one loop over all steps; remove the loop over epochs"
+            )
+        return loop.steps()
+
+    def log(self, **values: Any) -> None:
+        """Average numbers or scalar tensors until the next line of metrics, without waiting for the device."""
+        loop = self._attached("log")
+        if loop.has_ended:
+            raise UserError(
+                "got worker.log() after the last step, expected it in the loop; return results from evaluate"
+            )
+        loop.state.log(values)
+
+    @contextlib.contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Accumulate gradients without an all-reduce. As with DDP, enclose the forward and the backward pass."""
+        sync = self._attached("no_sync").gradient_sync
+        with contextlib.ExitStack() as contexts:
+            for wrapper in () if sync is None else sync.wrappers:
+                contexts.enter_context(wrapper.no_sync())
+            yield
+
+    def _attached(self, method: str) -> AttachedLoop:
+        if self._loop is None:
+            raise UserError(
+                f"got worker.{method}() first, expected `model = worker.attach(model, optimizer)` before it"
+            )
+        return self._loop
+
+
+class AfterTrainingError(Exception):
+    """The code after a loop has raised an error, which is the cause of this one. A restart would not help."""
+
+
+class LoopRunner:
+    """Calls the function of a `loop` section in this process. `abort` ends the process from another thread."""
+
+    def __init__(
+        self, run: RunConfig, directory: RunDirectory, job: Job, resume: bool, abort: Callable[[UserError], None]
+    ) -> None:
+        self._context = LoopContext(run, directory, job, choose_device(run, job), resume, abort)
+        self._worker = Worker(self._context)
+
+    @property
+    def steps(self) -> int:
+        loop = self._worker._loop
+        return 0 if loop is None or loop.exchange is None else loop.exchange.steps
+
+    @property
+    def final_checkpoint_failed(self) -> bool:
+        loop = self._worker._loop
+        return loop is not None and loop.services is not None and loop.services.final_checkpoint_failed
+
+    def work(self) -> bool:
+        """Return whether the training is complete."""
+        with contextlib.suppress(LoopStopped), self._context.cleanup:
+            self._call_function()
+            loop = self._worker._loop
+            if loop is None or not loop.has_started:
+                raise UserError(
+                    "the loop's function has returned without training, expected `model = worker.attach(model,"
+                    " optimizer)` and `for step in worker.steps():`"
+                )
+            if not loop.has_ended:
+                raise UserError(
+                    f"worker {self._worker.rank} has left its loop after {self.steps} steps, expected worker.steps() to"
+                    " end it; remove the `break` or `return`, and set train.steps, or train.monitor for early stopping"
+                )
+            return True
+        return False
+
+    def _call_function(self) -> None:
+        run = self._context.run
+        assert run.loop is not None
+        seed_all(0)  # the import may draw random numbers
+        function = import_object(run.loop.path)
+        seed_all(run.seed)
+        try:
+            function(self._worker, **run.loop.options())
+        except SystemExit as end:
+            if end.code or not raised_in_user_code(end):
+                raise
+        except Exception as error:
+            if self._worker._loop is not None and self._worker._loop.has_ended:
+                raise AfterTrainingError("the training is complete, but the code after the loop has failed") from error
+            if isinstance(error, ValueError) and _PROCESS_GROUP_ERRORS.search(str(error)):
+                raise UserError(
+                    f"got a call of torch.distributed{calling_line(error)}, expected none: gosgd creates a process"
+                    " group in worker.attach, and only for several synchronous workers; remove init_process_group and"
+                    " collectives, and use worker.rank, worker.workers, worker.batches and worker.log"
+                ) from error
+            raise
