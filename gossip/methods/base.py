@@ -41,6 +41,8 @@ from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.runtime.traits.flags import legacy_flags, with_flags
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.loaded_weights import LoadWatch
+from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
 from gosgd.utils.errors import UserError
 
@@ -119,6 +121,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     one worker, or on one worker of every host if hosts can join the job (`--listen`)."""
     missing_workers: Sequence[int] = ()
     """On the worker that holds the final model, the ranks whose last weights did not arrive completely."""
+    watches_loads = True
+    """If only the optimizer changes the weights, all workers can clear this before `start`, which saves a little."""
+    _load_watch: LoadWatch | None = None
 
     # ---- Abstract methods
 
@@ -158,6 +163,18 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._start_hook.remove()
         self.flat.write_back()
         self.tracer.place(self.steps)
+        if self._load_watch is not None:
+            self._load_watch.close()
+        if self.watches_loads and self._remembers_weights():
+            self._load_watch = LoadWatch(self.flat, self.job.rank)
+
+    def _remembers_weights(self) -> bool:
+        """Return whether the method has state or messages in flight that a load of other weights would outdate."""
+        return False
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        """Adapt that state to `LoadWatch.loads`, and return the tensors for which this was possible."""
+        return []
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exchange's checkpoint state, which excludes model weights, messages and push-sum weight."""
@@ -225,10 +242,21 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 " exchange.flat.write_back() after every change"
             )
         self.flat.check()
+        self._settle_loads()
         self.steps += 1
         self._process_steps += 1
         self._runtime.after_step(self.steps, self._process_steps, self.exchanges_further_tensors)
         self._consensus.publish_if_due()
+
+    def _settle_loads(self, ends_step: bool = True, is_last: bool = False) -> None:
+        if (watch := self._load_watch) is None:
+            return
+        loads = watch.take(is_last)
+        adopted = [] if self.tracer.on else self._adopt_loads(loads, is_last)  # a replay knows only updates
+        if any(loads[index] for index in loads.keys() - adopted):
+            watch.warn(f"weights were loaded at step {self.steps}")
+        if ends_step:
+            watch.end_step(is_last)
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """After changing `flat.vector`, update the model's tensors and log the operation `do` for `gosgd replay`."""
@@ -368,6 +396,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         self._runtime.guard.recovery.optimizers.add(optimizer)
         self.watch(optimizer)
+        self._hooks += [
+            register_eager_pre_hook(optimizer, lambda *_: self.flat.before_write()),
+            register_eager_post_hook(optimizer, lambda *_: self.flat.after_write()),
+        ]
 
     def watch(self, optimizer: Optimizer) -> None:
         """Register an optimizer, so that tensors it trains outside the model are averaged too, or cause a warning.
@@ -541,6 +573,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
         """Load the result of any worker's `copy_weights` into the model. This also works after `close`."""
         (vector,) = vectors
+        if self._load_watch is not None:
+            self._load_watch.before_load({index: vector[span] for index, span in enumerate(self.flat.spans)})
         self.flat.load(vector)
 
     # ---- Evaluation of the consensus model
@@ -666,6 +700,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.job.clock.finish()
         if not self.status.started:
             self.start()
+        self._settle_loads(is_last=True)
         if not self.check_weights() and not self._gets_weights_while_it_stays():
             self.abandon()
             return False
@@ -692,6 +727,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._closed = True
         for hook in self._hooks:
             hook.remove()
+        if self._load_watch is not None:
+            self._load_watch.close()
+            self._load_watch = None
         self._runtime.release(last, self._close_transport)
 
     def _close_transport(self) -> None:

@@ -8,6 +8,7 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any, ClassVar
 from weakref import WeakSet
 
@@ -20,6 +21,7 @@ from gosgd.gossip.communication.membership.published_weights import PublishedWei
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.runtime.load_vote import LoadVote
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.weights.consensus_error import Consensus
@@ -44,6 +46,7 @@ class Collective(Exchange):
     _keeps_group = False
     _is_leaving = False
     _collective_op_count = 0
+    _saved_loads: Mapping[int, bool] = {}
     _mean: Consensus | None = None  # in a multi-host job, the mean weights all-reduced by the last `publish`
     group: dist.ProcessGroup | None = None
     """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
@@ -102,6 +105,45 @@ class Collective(Exchange):
             else:
                 dist.barrier(self.group)  # no worker may save a checkpoint before all workers have read theirs
         return super().start(steps, interrupted)
+
+    def _weights_ready(self) -> None:
+        super()._weights_ready()
+        if self._load_watch is not None:
+            self._load_watch.loads.update(self._saved_loads)
+
+    @cached_property
+    def _load_vote(self) -> LoadVote:
+        return LoadVote(self.job, self.status, self.view, self.options.collective_timeout())
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        """Adopt the tensors that all workers have loaded. Any other choice would make replicated state differ."""
+        if not self._load_vote.is_unanimous(bool(loads)):
+            return []
+        indices = range(len(self.flat.tensors))
+        loaded, changed = self.sum([i in loads for i in indices]), self.sum([loads.get(i, False) for i in indices])
+        if adopted := [i for i in indices if loaded[i] == self.job.workers and changed[i]]:
+            self.flat.check()
+            self._restart_tensors(adopted)
+        return adopted
+
+    def _restart_tensors(self, indices: Sequence[int]) -> None:
+        """Override this to make the method forget the earlier values of these `flat.tensors`, on all workers."""
+
+    def _unsettled_loads(self) -> dict[str, Any]:
+        """Return an entry for a `state_dict` that is saved between a load and the next step."""
+        self.flat.before_write()
+        return {"loads": dict(self._load_watch.loads)} if self._load_watch and self._load_watch.loads else {}
+
+    def _restore_loads(self, state: dict[str, Any]) -> None:
+        self._saved_loads = state.get("loads", {})
+        if self._load_watch is not None:
+            self._load_watch.saved_loads = dict(self._saved_loads)
+
+    def _mean_in_step(self, vector: Tensor) -> Tensor:
+        """Return the mean over the workers, without cancellation. `vector` may be overwritten."""
+        if self.job.workers == 1 or (self.job.hosts is not None and len(set(self.gather(digest(vector)))) == 1):
+            return vector
+        return self._all_reduce(vector.to(summation_dtype(vector.dtype))).div_(self.job.workers).to(vector.dtype)
 
     def _hosts_have_equal_weights(self) -> bool:
         """Compare digests, if the job has several hosts. Within one host, sending the weights is just as fast."""

@@ -115,6 +115,12 @@ class Downpour(ServerBased):
         if fetch_due:
             self._fetch()
 
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        adopted = super()._adopt_loads(loads, is_last)
+        for span in (self.flat.spans[index] for index in adopted):
+            self._update_baseline[span] = self.flat.vector[span]
+        return adopted
+
     def _push(self) -> None:
         weights, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
         update = self._update_baseline.neg_().add_(weights)

@@ -7,6 +7,7 @@ values. Workers apply it at the same step (sync) or independently (async).
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any, ClassVar, Literal
 
@@ -133,6 +134,16 @@ class EASGD(Exchange):
             self._elastic_update_count += 1
         self._save_pre_step_weights()
 
+    def _remembers_weights(self) -> bool:
+        return True
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        adopted = super()._adopt_loads(loads, is_last)
+        if self._pre_step_trace_fields:
+            for span in (self.flat.spans[index] for index in adopted):
+                self._elastic_input[span] = self.flat.vector[span]
+        return adopted
+
     def _save_pre_step_weights(self) -> None:
         if self._pre_step_trace_fields and (self.steps + 1) % self.options.tau == 0:
             self._elastic_input.copy_(self.flat.vector)
@@ -180,6 +191,10 @@ class EASGDSync(EASGD, Collective):
                 self.job.clock.all_reduce(self._center.nbytes)
         self._record_center(self._center)
 
+    def _restart_tensors(self, indices: Sequence[int]) -> None:
+        for span in (self.flat.spans[index] for index in indices):
+            self._center[span] = self._mean_in_step(self.flat.vector[span].clone())
+
     def central(self) -> Tensor:
         return self._center
 
@@ -210,11 +225,12 @@ class EASGDSync(EASGD, Collective):
         return self._leave_group()
 
     def state_dict(self) -> dict[str, Any]:
-        return {"center": self._center}
+        return {"center": self._center} | self._unsettled_loads()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._check_state(state, "center")
         self._center.copy_(state["center"])
+        self._restore_loads(state)
         self._center_restored = True
 
 

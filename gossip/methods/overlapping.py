@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from functools import cached_property, partial
 from pathlib import Path
@@ -163,6 +163,16 @@ class Overlapping(Collective):
         """Override this to describe a block's exchange, if a round ends `lead` steps from now."""
         return None
 
+    def _remembers_weights(self) -> bool:
+        return self._rules is not None or "overlap" in self.side_groups
+
+    def _restart_tensors(self, indices: Sequence[int]) -> None:
+        if isinstance(self._mixing, DelayedMixing):
+            self._mixing.cancel([self.flat.spans[index] for index in indices])
+        elif self._rules is not None:
+            for runner in self._rules.runners.values():
+                runner.restart_tensors(indices, self._mean_in_step)
+
     def _apply_transfer(self, only_if_due: bool = False) -> None:
         for lead, transfer in list(self._mixing.in_flight.items()):
             if self.steps >= transfer.due or not only_if_due:
@@ -185,6 +195,7 @@ class Overlapping(Collective):
 
     def average(self) -> None:
         """Average all models. A background exchange is applied first, or it would later make them differ again."""
+        self._settle_loads(ends_step=False)
         self._apply_transfer()
         super().average()
 
@@ -200,14 +211,16 @@ class Overlapping(Collective):
             state["rule"] = self._rules.state_dict() if self.status.started else self._saved_rule_state
         if network_state := self.job.clock.network_state():
             state[_NETWORK_KEY] = network_state
-        return state
+        return state | self._unsettled_loads()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this worker's `state_dict`. After `start` this is a collective, so all workers must call it."""
-        super().load_state_dict({key: state[key] for key in state if key not in (*_STATE_KEYS, _NETWORK_KEY, "rule")})
+        own_keys = (*_STATE_KEYS, _NETWORK_KEY, "rule", "loads")
+        super().load_state_dict({key: state[key] for key in state if key not in own_keys})
         self._load_transfer(state)
 
     def _load_transfer(self, state: dict[str, Any]) -> None:
+        self._restore_loads(state)
         if _NETWORK_KEY in state:
             self.job.clock.load_network_state(state[_NETWORK_KEY])
         self._saved_transfer = {key: state[key] for key in _STATE_KEYS if key in state}

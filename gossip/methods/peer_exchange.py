@@ -7,6 +7,8 @@ from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from torch import Tensor
+
 from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason, WorkerId
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
@@ -17,6 +19,7 @@ from gosgd.gossip.methods.base import Exchange, log
 from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import oversubscription_factor
 
@@ -44,6 +47,7 @@ class PeerExchange(Exchange):
     after_late_answer: Callable[[], None] | None = None
     _final_model_sharing: FinalModelSharing | None = None
     _averaged_along_chain: Sequence[WorkerId] = ()
+    _last_loads: Sequence[tuple[slice, Tensor]] = ()
 
     @abstractmethod
     def _maintain(self) -> None:
@@ -166,7 +170,9 @@ class PeerExchange(Exchange):
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
         elif self.status.state != State.JOINING or expects_weights:
-            return self._leave_and_find_missing_workers(timeout_s, stay)
+            if self._leave_and_find_missing_workers(timeout_s, stay):
+                self._restore_last_loads()
+            return self.holds_consensus
         self.abandon()
         return False
 
@@ -195,6 +201,34 @@ class PeerExchange(Exchange):
                 return False
         has_stopped = status.finish in (StopReason.ALL_STEPS_DONE, self.status.finish)
         return was_present or (has_stopped and status.process_steps > 0)
+
+    def _remembers_weights(self) -> bool:
+        return self.transport.capacity > 1
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        """Keep what was loaded after the last step. Before that, asynchronous workers have no step in common."""
+        if not (is_last and loads):
+            return []
+        self.flat.check()
+        spans = [self.flat.spans[index] for index in sorted(loads)]
+        self._last_loads = [(span, self.flat.vector[span].to("cpu", copy=True)) for span in spans]
+        fingerprint = abs(hash(tuple((span.start, digest(values)) for span, values in self._last_loads)))
+        self.status.set_load_notice(fingerprint & ~1 | any(loads.values()))  # odd if the load has changed anything
+        return list(loads)
+
+    def _restore_last_loads(self) -> None:
+        """If all workers have ended by loading the same weights, undo the effect of the older messages on them."""
+        if self._load_watch is None:
+            return
+        statuses = [self.view.status(worker) for worker in self.view.members()]
+        notices = {status.load_notice for status in statuses if status.finish == StopReason.ALL_STEPS_DONE}
+        if all(notice | 1 == self.status.load_notice | 1 for notice in notices):
+            for span, values in self._last_loads:
+                self.flat.vector[span] = values
+            self.flat.reshard()
+        elif any(notice & 1 for notice in notices):
+            self._load_watch.warn("weights were loaded before close(), but not the same on all workers")
+        self._last_loads = ()
 
     def _stay(self, timeout_s: float) -> None:
         """Process messages until all workers have finished, or until none has taken a step for `timeout_s`.

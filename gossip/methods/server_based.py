@@ -141,6 +141,19 @@ class ServerBased(Exchange):
         self._record_move("fetch", at=version)
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
 
+    def _remembers_weights(self) -> bool:
+        return True
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        """Overwrite the central weights. As an update, the change would be added once for each worker."""
+        changed = [index for index in loads if loads[index]]
+        if not changed or not self._may_send() or (center := self.central()) is None:
+            return []
+        self.flat.check()
+        for span in (self.flat.spans[index] for index in changed):
+            center[span] = self.flat.vector[span]
+        return [] if self.client.elastic(center, alpha=1.0) is None else changed
+
     def _may_send(self) -> bool:
         """Return False if the weights had diverged. The GPU sync is free, since a server request needs one anyway."""
         recoveries_before = self._runtime.guard.recovery.count

@@ -10,7 +10,7 @@ steps, so the full correction would overshoot, and could make a variance negativ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -133,6 +133,18 @@ class DelayedMixing(BlockMixing):
             if transfer.check is not None:
                 transfer.check()
             self._buckets[lead][-1].wait()
+
+    def cancel(self, spans: Sequence[slice]) -> None:
+        """Make the transfers in flight leave the current values of these tensors unchanged."""
+        self.wait()
+        weights, offset = self._flat.vector, self._flat.parameter_size
+        for span in spans:
+            if span.start >= offset:
+                self._mix_result[span] = self._buffer_snapshot[span.start - offset : span.stop - offset]
+                continue
+            for lead, transfer in self.in_flight.items():
+                part = slice(max(span.start, self._blocks[lead].start), min(span.stop, self._blocks[lead].stop))
+                torch.mul(weights[part], 1 - transfer.mass_ratio, out=self._mix_result[part])
 
     def state_dict(self) -> dict[str, Any]:
         """Return a CPU copy of the results of the transfers in flight, or an empty dict if there are none."""

@@ -11,7 +11,7 @@ import hashlib
 import itertools
 import logging
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -111,6 +111,9 @@ class FlatParameters:
         parameter_starts: offset of each parameter in the vector.
         parameter_shapes: shapes by name, in vector order. A shard's shape includes FSDP2's padding.
         fingerprint: 63-bit hash of names, shapes, dtype and layout. It matches iff two vectors can be averaged.
+        tensors, spans: the exchanged parameters and then the buffers, and their elements of the vector.
+        is_replaced: whether `replaced` has swapped in other weights.
+        before_write, after_write: callbacks, which let an observer tell gosgd's changes from the script's.
 
     Raises:
         UserError: the model is wrapped for data parallelism, has no floating-point parameters, mixes devices, is
@@ -150,8 +153,12 @@ class FlatParameters:
         sizes = [-(-entry.padded_shape.numel() // align_numel) * align_numel for entry in entries]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
-        self.parameters = [entry.tensor for entry in parameters]
-        self.parameter_starts = [0, *itertools.accumulate(sizes[: len(parameters) - 1])]
+        self.tensors = entries
+        self.spans = [slice(*bounds) for bounds in itertools.pairwise([0, *itertools.accumulate(sizes)])]
+        self.is_replaced = False
+        self.before_write: Callable[[], None] = lambda: None
+        self.after_write: Callable[[], None] = lambda: None
+        self.parameter_starts = [span.start for span in self.spans[: len(parameters)]]
         self.parameter_shapes = {entry.name: entry.padded_shape for entry in parameters}
         # FSDP2 with CPU offload needs pinned memory, and would otherwise copy the weights out of the flat vector.
         pin_memory = parameters[0].sharded and template.is_pinned()
@@ -175,6 +182,7 @@ class FlatParameters:
         self.model = model
         if shards:
             sharded_replicas.replace_shard_storage(model, shards)
+        self.parameters = [sharded_replicas.local_part(entry.whole) for entry in parameters]
         self._find_parts_of_whole(entries, sizes, align_numel)
         self._views: list[_FlatView] = []
         self._mirrors: list[_FlatView] = []  # parameters that keep their storage and are copied to and from the vector
@@ -290,6 +298,7 @@ class FlatParameters:
             if elements is None or (start < elements.stop and elements.start < start + mirror.part.numel()):
                 mirror.tensor.data.copy_(mirror.part)
         self._version = self.vector._version
+        self.after_write()
 
     def _undo_buffer_overflow(self, start: int, stop: int) -> None:
         """Restore buffer values whose sum over the workers has overflowed, such as a mask of `finfo(dtype).min`."""
@@ -416,10 +425,13 @@ class FlatParameters:
     @contextlib.contextmanager
     def replaced(self, vector: Tensor) -> Iterator[None]:
         """Swap the model's weights with `vector` for the duration of the context."""
+        self.before_write()
         self._swap(vector)
+        was_replaced, self.is_replaced = self.is_replaced, True
         try:
             yield
         finally:
+            self.is_replaced = was_replaced
             self._swap(vector)
 
     def load(self, vector: Tensor) -> None:

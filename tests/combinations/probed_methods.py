@@ -1,10 +1,14 @@
 """Every method, rule and compressor, with what its mathematics predicts for the model in probe.py."""
 
+import re
 from collections.abc import Callable
 from statistics import fmean
 from typing import NamedTuple
 
 from probe import LR
+from support.commands import ROOT
+
+EXAMPLES = [path for path in ROOT.glob("examples/*.py") if re.search(r"\(gosgd\.\w+Rule\)", path.read_text())]
 
 
 class Variant(NamedTuple):

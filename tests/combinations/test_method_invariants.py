@@ -4,20 +4,18 @@ import inspect
 import json
 import re
 import runpy
-import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
 from probe import CONSTANTS, DIRECTION, LR, MOVING_STEPS, STEPS, read_records, start_of
-from probed_methods import VARIANTS
+from probed_methods import EXAMPLES, VARIANTS
 from safetensors.numpy import load_file
-from support.commands import ROOT, main
+from support.commands import main
 
 import gosgd
 from gosgd.gossip.compression.loading import COMPRESSORS
 
-EXAMPLES = [path for path in ROOT.glob("examples/*.py") if re.search(r"\(gosgd\.\w+Rule\)", path.read_text())]
 IN_CI = [
     *(f"{name}-2-equal" for name in ("ad_psgd", "pairs", "gosgd_adopting", "fully_sync", "streamed_persyn", "easgd")),
     *(f"{name}-2-unequal" for name in ("none", "balanced_sync", "push_sum", "downpour", "async_diloco", "diloco")),
@@ -137,16 +135,6 @@ CHECKS = [
     check_evaluated_steps,
     check_rates,
 ]
-
-
-@pytest.fixture
-def documented_rules(tmp_path, monkeypatch):
-    """A working directory with the rules of the examples and the manual."""
-    monkeypatch.chdir(tmp_path)
-    for path in EXAMPLES:
-        shutil.copy(path, tmp_path)
-    page = (ROOT / "docs/extending/asynchronous_rules.md").read_text()
-    Path("my_pairs.py").write_text(page.partition("# my_pairs.py\n")[2].partition("```")[0])
 
 
 @pytest.mark.slow

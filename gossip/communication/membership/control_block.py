@@ -79,7 +79,8 @@ IN_FINAL_AVERAGE = 39  # 1 once that average is committed
 RANGE_REQUESTS = 40  # a `RangeRequest` of two bits for each block
 RELAYED_ELEMENTS = 41  # number of leading weights of the final model that the worker has downloaded
 HANDED_OVER = 42  # 1 once a peer has received all the last weights of this leaving worker
-SNAPSHOT_METADATA = 43  # start of the metadata of each entry in the ring buffer of published weights
+LOAD_NOTICE = 43  # tells the peers that the script has loaded weights (see load_vote.py and peer_exchange.py)
+SNAPSHOT_METADATA = 44  # start of the metadata of each entry in the ring buffer of published weights
 SNAPSHOT_METADATA_SIZE = 6
 HEADER_SIZE = (SNAPSHOT_METADATA + SNAPSHOT_METADATA_SIZE * (MAX_BLOCKS + 1) + 7) // 8 * 8  # whole cache lines
 

@@ -124,6 +124,10 @@ class WorkerStatus:
         """Heartbeat counter. It advances only if the exchange method uses the failure detector."""
         return self._control_block[control_block.HEARTBEAT]
 
+    @property
+    def load_notice(self) -> int:
+        return self._control_block[control_block.LOAD_NOTICE]
+
     # ---- long transfers between hosts
 
     @property
@@ -427,6 +431,9 @@ class OwnStatus(WorkerStatus):
     def advance_heartbeat(self) -> None:
         """Increment the heartbeat counter. Only one thread may call this."""
         self._control_block[control_block.HEARTBEAT] += 1
+
+    def set_load_notice(self, notice: int) -> None:
+        self._control_block[control_block.LOAD_NOTICE] = notice
 
     def set_steps(self, step: int, process_steps: int) -> None:
         header = self._control_block

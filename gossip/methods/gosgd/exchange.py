@@ -254,7 +254,7 @@ class GoSGD(VectorGossip):
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
         for exchange, vector in zip((self, *self._tensor_groups.exchanges), vectors, strict=True):
-            exchange.flat.load(vector)
+            VectorGossip.load_weights(exchange, [vector])
 
     # ---- shutdown
 
@@ -264,6 +264,8 @@ class GoSGD(VectorGossip):
         for group in self._tensor_groups.exchanges:
             group.leave_after_main_exchange(is_last, timeout_s)
         self._tensor_groups.warn_about_unbound()
+        if self._load_watch is not None and self._last_loads and self._tensor_groups.groups:
+            self._load_watch.warn("weights were loaded into a model with tensors that were added or unfrozen later")
         return is_last
 
     def release(self, last: bool) -> None:

@@ -27,6 +27,8 @@ class GroupGossip(VectorGossip):
         announced: whether this worker detected the tensors first, and therefore starts with all the push-sum weight.
     """
 
+    watches_loads = False  # the script does not know this module
+
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
         self._main_exchange = leader
         self._created_group = announced

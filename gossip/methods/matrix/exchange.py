@@ -7,7 +7,7 @@ the central variable, kept by worker 0. A column-stochastic matrix runs as push-
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -206,6 +206,7 @@ class MatrixExchange(Overlapping):
             self.start()
         self._rules.begin_step(self.steps)
         if self._rules.main_runner.overrides("gradient"):
+            self._settle_loads(ends_step=False)
             last_step = self._schedule.next_due(self.steps)
             self._rules.change_gradient(self._round_mixing_op(last_step))
 
@@ -256,6 +257,15 @@ class MatrixExchange(Overlapping):
             mass_ratio=float(local_mass / masses.values[self.job.rank]),
             masses=masses.values.tolist(),
         )
+
+    def _remembers_weights(self) -> bool:
+        return self._may_use_center or super()._remembers_weights()
+
+    def _restart_tensors(self, indices: Sequence[int]) -> None:
+        super()._restart_tensors(indices)
+        if 0 in self._vectors_by_row:
+            for span in (self.flat.spans[index] for index in indices):
+                self._vectors_by_row[0][span] = self.flat.vector[span]
 
     def _end_round(self, mixing_op: Mix) -> None:
         self._exchange_count += 1
@@ -346,6 +356,7 @@ class MatrixExchange(Overlapping):
 
     def average(self) -> None:
         """Replace every worker's model with the mean of all models, weighted by push-sum weight."""
+        self._settle_loads(ends_step=False)
         self._apply_transfer()
         if self._masses.are_equal:
             super().average()

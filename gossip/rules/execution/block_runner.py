@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.rules.base import UpdateRule
@@ -86,6 +86,44 @@ class BlockRunner(RuleRunner):
         """Initialize the state again, from the workers' mean weights."""
         if self.overrides("init"):
             self._initialize(average(self._vectors.weights()))
+
+    @torch.no_grad()
+    def restart_tensors(self, indices: Sequence[int], average: Callable[[Tensor], Tensor]) -> None:
+        """Drop the state, error feedback and exchange in flight of the `flat.tensors` that all workers have loaded."""
+        self.wait()
+        pending, offset = self._pending, self._buffer_span.start
+        for span in (self._flat.spans[index] for index in indices if pending):
+            part = slice(max(0, span.start - offset), max(0, span.stop - offset))
+            pending["mixed_buffers"][part] = pending["buffers"][part]
+        loaded = self._vectors.mask({self._flat.tensors[index].name for index in indices})
+        if not loaded.any():
+            return
+        if isinstance(self._vectors, MasterWeights):
+            self._vectors.remainder.masked_fill_(loaded, 0)
+        for name in pending.keys() & {"change", "result", "snapshot"}:
+            pending[name] = torch.where(loaded, 0 if name == "change" else self._vectors.weights(), pending[name])
+        self._restart_state(loaded, average)
+        if self._compression is None:
+            return
+        if not self.overrides("exchange"):
+            self.start_compression(average)
+        elif loaded.all():
+            self.start_compression(lambda weights: weights)
+        else:
+            for error in filter(self._is_elementwise, tree_leaves(self._compression.live_state())):
+                error.masked_fill_(loaded.to(error.device), 0)
+
+    def _restart_state(self, loaded: Tensor, average: Callable[[Tensor], Tensor]) -> None:
+        """Call `init` again. If the state has only numbers and vectors like the weights, other tensors keep theirs."""
+        old, self._state = self._state, {}
+        self.start_from_mean(average)
+        new = self._state
+        vectors = [key for key in old if self._is_elementwise(old[key]) and self._is_elementwise(new.get(key))]
+        if all(key in vectors or isinstance(old[key], int | float) for key in old):
+            self._state = old | {key: new[key].where(loaded.to(new[key].device), old[key]) for key in vectors}
+
+    def _is_elementwise(self, value: object) -> bool:
+        return isinstance(value, Tensor) and value.shape == (self._vectors.size,)
 
     def _update_attributes(self) -> None:
         if self._wait is None:

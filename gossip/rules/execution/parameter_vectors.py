@@ -41,6 +41,13 @@ class ParameterVectors:
         """Return a flattened copy of the parameters."""
         return self._join(self._parameters())
 
+    def mask(self, names: set[str]) -> Tensor:
+        """Return which elements belong to the parameters with these names."""
+        mask = self._flat.vector.new_empty(self.size, dtype=torch.bool)
+        for name, part in zip(self.shapes, self._split(mask), strict=True):
+            part.fill_(name in names)
+        return mask
+
     def copy_weights_to(self, vector: Tensor) -> None:
         torch._foreach_copy_(self._split(vector), self._parameters())
 

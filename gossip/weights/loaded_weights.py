@@ -1,0 +1,146 @@
+"""Notices when a script loads weights, so that state from before the load does not undo or amplify the change."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.optimizer_hooks import run_eagerly
+from gosgd.gossip.weights.sharded_replicas import local_part
+from gosgd.gossip.weights.tensor_pieces import checksum
+from gosgd.gossip.weights.weight_jumps import JumpDetector
+
+_log = logging.getLogger("gosgd")
+_MAX_CONSECUTIVE_LOADS = 2
+"""If a tensor is loaded in more steps in a row, as for clipping, its loads count as part of the local update."""
+
+
+class _UncopiedHook(partial[None]):
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give copies and pickles of the model a function without effect, which they can load without gosgd."""
+        return partial, ("".format,)
+
+
+class LoadWatch:
+    """Tracks `load_state_dict` on a model and its submodules, and warns about other abrupt changes.
+
+    Attributes:
+        loads: for each loaded tensor, by its index in `flat.tensors`, whether its values have changed.
+        saved_loads: replaces `loads` if the script has also loaded the exchange's state, which matches the weights.
+    """
+
+    def __init__(self, flat: FlatParameters, rank: int) -> None:
+        self._flat, self._rank = flat, rank
+        self._jumps = JumpDetector(flat)
+        self.loads: dict[int, bool] = {}
+        self.saved_loads: dict[int, bool] | None = None
+        self._has_warned = False
+        self._checksums: dict[int, int | None] = {}  # before the first load; None after a write in place
+        self._buffer_checksums: dict[int, Tensor] = {}  # as loaded, since the next forward pass changes buffers
+        self._disturbed: set[int] = set()  # tensors whose samples the script had changed before it loaded them
+        self._streaks: Counter[int] = Counter()
+        self._loaded_in_step: set[int] = set()
+        self._update_hook: RemovableHandle | None = None
+        keys: dict[int, dict[str, int]] = {}
+        for index, tensor in enumerate(flat.tensors):
+            for store, key in tensor.places:
+                keys.setdefault(id(store), {})[key] = index
+        self._hooks = []
+        for module in flat.model.modules():
+            if indices := keys.get(id(module._parameters), {}) | keys.get(id(module._buffers), {}):
+                hook = _UncopiedHook(self._before_module_load, indices)
+                self._hooks.append(module.register_load_state_dict_pre_hook(hook))  # type: ignore[no-untyped-call]
+        flat.before_write, flat.after_write = self.observe, self.skip
+        self.skip()
+
+    def _before_module_load(
+        self, indices: Mapping[str, int], module: object, state: Mapping[str, Any], prefix: str, *_: Any
+    ) -> None:
+        self.before_load({index: state[prefix + key] for key, index in indices.items() if prefix + key in state})
+
+    def before_load(self, values: Mapping[int, Any]) -> None:
+        if self._flat.is_replaced:
+            return
+        self._jumps.observe()
+        for index, value in values.items():
+            if index >= len(self._flat.parameters) and isinstance(value, Tensor):
+                self._buffer_checksums[index] = checksum(value.to(self._flat.vector.dtype))
+            self._loaded_in_step.add(index)
+            if index not in self._checksums and self._streaks[index] < _MAX_CONSECUTIVE_LOADS:
+                # A state dict shares the model's memory, so editing it has already changed the weights.
+                was_written = index < len(self._versions) and self._versions[index] != self._version(index)
+                self._checksums[index] = None if was_written else self._checksum(index)
+                if self._has_moved(index):
+                    self._disturbed.add(index)
+        if self._update_hook is None:  # the exchange may not know the optimizer
+            self._update_hook = register_optimizer_step_pre_hook(run_eagerly(lambda *_: self.observe()))
+
+    def _version(self, index: int) -> int:
+        return self._flat.tensors[index].whole._version
+
+    def _checksum(self, index: int) -> int:
+        return int(checksum(local_part(self._flat.tensors[index].whole)))
+
+    def _has_moved(self, index: int) -> bool:
+        return index < len(self._jumps.change) and bool(self._jumps.change[index].any())
+
+    def observe(self) -> None:
+        """Examine the script's changes. Weights that it has put back, as after the evaluation of an EMA, are none."""
+        self._jumps.observe()
+        for index, before in self._checksums.items():
+            after = int(self._buffer_checksums[index]) if index in self._buffer_checksums else self._checksum(index)
+            has_changed = self._has_moved(index) or (index not in self._disturbed and before != after)
+            self.loads[index] = has_changed or self.loads.get(index, False)
+        self._checksums, self._disturbed = {}, set()
+
+    def skip(self) -> None:
+        """Call this after the optimizer or the exchange has changed the weights."""
+        self._jumps.skip()
+        self._versions = [tensor.whole._version for tensor in self._flat.tensors[: len(self._flat.parameters)]]
+
+    def take(self, is_last: bool) -> dict[int, bool]:
+        """Return and clear `loads`."""
+        self.observe()
+        loads, self.loads = self.loads, {}
+        if is_last:
+            loads = dict.fromkeys(self._loaded_in_step, True) | loads
+        self._jumps.forget(loads)
+        saved_loads, self.saved_loads = self.saved_loads, None
+        return loads if saved_loads is None else saved_loads
+
+    def end_step(self, is_last: bool) -> None:
+        self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
+        self._loaded_in_step = set()
+        self._remove_update_hook()
+        if name := self._jumps.end_step(is_last):
+            self.warn(f"{name!r} was changed abruptly outside the optimizer")
+
+    def warn(self, event: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "worker %d: %s. The exchange takes that for a local update, and may undo or amplify it; set weights"
+                " before the first step or after close(), or with a synchronous method, call load_state_dict on all"
+                " workers at the same step",
+                self._rank,
+                event,
+            )
+
+    def _remove_update_hook(self) -> None:
+        if self._update_hook is not None:
+            self._update_hook.remove()
+            self._update_hook = None
+
+    def close(self) -> None:
+        self._flat.before_write = self._flat.after_write = lambda: None
+        self._remove_update_hook()
+        for hook in self._hooks:
+            hook.remove()

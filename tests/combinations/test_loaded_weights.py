@@ -1,0 +1,172 @@
+"""Weights that all workers load stay loaded, and other changes outside the optimizer work or get a warning."""
+
+import copy
+import pickle
+
+import numpy as np
+import pytest
+import torch
+from probed_methods import VARIANTS
+from scripted_worker import ScriptedWorker, values
+from support.workers import Team
+
+DILOCO = {"method": "diloco", "tau": 4, "blocks": 3, "overlap_steps": 3}
+EXCHANGES = {name: variant.exchange for name, variant in VARIANTS.items()} | {
+    **{f"diloco_with_{name}": DILOCO | {"compress": name} for name in ("sign", "topk")},
+    "diloco_alpha": DILOCO | {"alpha": 0.5},
+    "overlapped_push_sum": VARIANTS["push_sum"].exchange | {"overlap_steps": 1},
+    "overlapped_modulo": {"method": "matrix", "schedule": "complete", "compress": "modulo", "overlap_steps": 1},
+    "choco_from_weights": VARIANTS["choco_sign"].exchange | {"rule": {"name": "gosgd:ChocoSign", "start": "weights"}},
+    "easgd_before_gradient": {"method": "easgd", "tau": 1, "order": "before_gradient"},
+    "central_variable": {"method": "matrix", "schedule": "test_loaded_weights:elastic"},
+}
+del EXCHANGES["fully_sync"], EXCHANGES["balanced_sync"]  # they exchange only gradients
+WITHOUT_COMMON_STEPS = ("gosgd", "p2p", "async_diloco")
+IN_CI = ("streaming_diloco", "streamed_persyn", "scaffold", "easgd", "downpour", "gosgd", "async_diloco")
+
+
+def elastic(step, workers):
+    matrix = np.diag([1 - 0.2 * workers] + [0.8] * workers)
+    matrix[0, 1:] = matrix[1:, 0] = 0.2
+    return matrix
+
+
+@pytest.fixture
+def start(documented_rules, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    teams = []
+
+    def start(exchange, workers=2, **arguments):
+        options = dict(exchange)
+        teams.append(Team(options.pop("method"), workers, options, worker=ScriptedWorker, **arguments))
+        return teams[-1]
+
+    yield start
+    for team in teams:
+        team.end()
+
+
+def distance(models, expected):
+    return max(np.abs(model[name] - np.asarray(expected[name])).max() for model in models if model for name in expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("load", "workers"), [("load_state_dict", 2), ("load_weights", 3), ("load_head", 2)])
+@pytest.mark.parametrize("name", EXCHANGES)
+@pytest.mark.in_ci(*(f"{name}-load_state_dict-2" for name in IN_CI), "diloco_with_sign-*")
+def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
+    def loaded(seed):
+        return {key: value for key, value in values(seed).items() if load != "load_head" or "head" in key}
+
+    team = start(EXCHANGES[name], workers)
+    team.ask("train", 12)
+    team.ask(load, 1)
+    models = [model for _ in range(12) for model in team.ask("train", 1, 0.0)]
+    with subtests.test("during training"):
+        if EXCHANGES[name]["method"] in WITHOUT_COMMON_STEPS:
+            assert all(team.ask("warnings"))
+        else:
+            # A compressor spreads the error of the other tensors' updates, of about 0.1, over the whole block.
+            shares_noise = load == "load_head" and any(word in str(EXCHANGES[name]) for word in ("compress", "Choco"))
+            assert distance(models, loaded(1)) < (0.3 if shares_noise else 1e-4)
+            assert not any(team.ask("warnings"))
+    team.ask("train", 12)
+    team.ask(load, 2)
+    with subtests.test("at the end"):
+        assert distance(team.ask("close"), loaded(2)) < 1e-5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", EXCHANGES)
+@pytest.mark.in_ci("streaming_diloco", "gosgd")
+def test_habits_get_no_warning_and_a_reset_works_or_gets_one(start, name):
+    team = start(EXCHANGES[name])
+    for habit in ("clip", "prune", "perturb_and_restore", "evaluate_other_weights"):
+        team.ask("train", 16, 1.0, habit)
+    assert not any(team.ask("warnings"))
+    team.ask("train", 4, 0.0)
+    team.ask("reset")
+    team.ask("train", 4, 0.0)
+    assert distance(team.ask("close"), {"head.weight": 0}) < 1e-5 or all(team.ask("warnings"))
+
+
+@pytest.mark.slow
+def test_a_load_leaves_the_other_tensors_alone_and_so_does_putting_weights_back(start):
+    plain, loading = start(DILOCO), start(DILOCO)
+    loading.ask("train", 5)
+    loading.ask("evaluate_other_weights")
+    loading.ask("train", 2)
+    loading.workers[0].ask("evaluate_other_weights")
+    loading.ask("train", 2)
+    loading.ask("load_head", 1)
+    for model, expected in zip(loading.ask("train", 11), plain.ask("train", 20), strict=True):
+        assert distance([model], {"body.weight": expected["body.weight"]}) == 0
+    assert not any(loading.ask("warnings"))
+
+
+@pytest.mark.slow
+def test_workers_that_load_different_weights_meet_at_their_mean(start):
+    team = start(DILOCO)
+    team.ask("train", 9)
+    for seed, worker in enumerate(team.workers):
+        worker.ask("load_state_dict", seed)
+    assert (
+        distance(team.ask("train", 12, 0.0), {key: (one + values(1)[key]) / 2 for key, one in values(0).items()}) < 1e-4
+    )
+
+
+@pytest.mark.slow
+def test_a_load_on_one_worker_gets_a_warning_and_the_workers_still_agree(start):
+    team = start({"method": "diloco", "tau": 4})
+    team.ask("train", 3)
+    team.workers[1].ask("load_state_dict", 1)
+    first, second = team.ask("train", 5)
+    assert distance([first], second) < 1e-5
+    assert [len(lines) for lines in team.ask("warnings")] == [0, 1]
+
+
+@pytest.mark.slow
+def test_gossip_warns_if_the_workers_end_with_different_loads(start):
+    team = start({"method": "gosgd", "rho": 1})
+    team.ask("train", 3)
+    team.workers[1].ask("load_state_dict", 1)
+    team.ask("close")
+    assert any(team.ask("warnings"))
+
+
+@pytest.fixture
+def alone():
+    worker = ScriptedWorker("diloco", 0, {"tau": 2})
+    with worker.exchange:
+        worker.train(5)
+        yield worker
+
+
+@pytest.mark.parametrize("loads_first", [False, True])
+def test_weights_that_are_loaded_with_the_exchange_state_continue_exactly(alone, loads_first):
+    if loads_first:
+        alone.load_head(1)
+    alone.save()
+    expected = alone.train(6)
+    alone.restore()
+    assert distance([alone.train(6)], expected) == 0
+
+
+def test_an_edit_of_the_state_dict_stays_loaded(alone):
+    alone.edit_state_dict()
+    assert alone.train(6, 0.0)["head.weight"][7] == 50
+
+
+def test_loading_in_every_step_keeps_the_outer_momentum(alone):
+    alone.train(3, 1.0, "clip_by_loading")
+    alone.save()
+    expected = alone.train(8, 1.0, "clip_by_loading")
+    alone.restore()
+    assert distance([alone.train(8, 1.0, "clip")], expected) == 0
+
+
+def test_copies_of_the_model_do_not_refer_to_gosgd(alone):
+    assert b"gosgd" not in pickle.dumps(alone.model)
+    duplicate = copy.deepcopy(alone.model)
+    duplicate.load_state_dict(values(1))
+    assert torch.equal(duplicate.statistic, values(1)["statistic"])
