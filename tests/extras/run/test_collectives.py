@@ -133,3 +133,10 @@ def test_the_consensus_is_the_mean_and_keeps_constants_and_counters(run):
         else:
             assert mean.equal(own[0][name]), name
     assert not own[0]["module.large"].allclose(own[1]["module.large"])
+
+
+def test_a_rank_adds_its_weights_only_once_to_the_consensus_that_another_one_saves(run):
+    """It would otherwise connect again, and wait for ranks that are done."""
+    run.under_gosgd("../distributed/saves_on_rank_0", options=["--restarts", "0"], method="async_diloco")
+    assert list(run.work.glob("connected-meeting-*-1"))
+    assert (run.work / "model.pt").exists()

@@ -245,19 +245,21 @@ class ConsensusMeeting:
             self.state.synchronize()
         if has_mean:
             weighted_mean(team, contributions, tensors, in_place=wants)
-        if not wants:
-            return False
         wanting = {rank: entry for rank, entry in team.entries.items() if entry.about.wants}
         lower = [rank for rank, entry in wanting.items() if rank < ranks.rank and entry.host == ranks.own.host]
+        # Without the record, a rank that only serves would attend the same meeting again, and find nobody there.
+        writers = lower if wants else wanting
         ranks.wait(
             lambda: (
                 self._board.has(met_record(position))
                 or team.has_failed()
-                or not any(team.has(rank, ranks.status(rank)) for rank in lower)
+                or not any(team.has(rank, ranks.status(rank)) for rank in writers)
             )
         )
         if self._board.has(met_record(position)):
-            return has_mean
+            return wants and has_mean
+        if not wants:
+            raise GroupBrokenError("no rank has recorded the consensus")
         others = {rank: status for rank, status in ranks.others().items() if status is not None and not status.ended}
         silent = [rank for rank, one in others.items() if rank not in team.ranks and one.has_weights and one.in_step]
         if silent := [rank for rank in silent if ranks.responds(rank, others[rank])]:
