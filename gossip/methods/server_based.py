@@ -103,7 +103,7 @@ class ServerBased(Exchange):
         """Start the server if this worker is responsible for it, wait for all workers, and fetch the central weights.
 
         On resume, each worker keeps its local weights and sends the central weights from its checkpoint to the server,
-        which uses the newest version.
+        which uses the newest version. If the server's host has lost them, a worker's local weights take their place.
         """
         check_socket_path(self.job.directory.path.parent)
         self.flat.synchronize()
@@ -113,6 +113,9 @@ class ServerBased(Exchange):
         self._interrupted = interrupted
         self.client = CentralClient(self.transport, self.flat.parameter_size, address, wait_for_restart, snapshot_s)
         initial_center = self._loaded.get("center", self.flat.vector)
+        if "center" not in self._loaded and "updates" in self._loaded:  # they will be pushed
+            initial_center = initial_center - self._loaded["updates"].to(initial_center.device)
+        self.client.is_resumed = steps > 0
         self._joined = self.client.join(initial_center, self._loaded.get("version", 0), lambda: self._interrupted())
         was_restarted = self.me.generation > 0
         if was_restarted:

@@ -149,6 +149,7 @@ class CentralClient:
         version: number of updates and fetches that the server had handled at the last response.
         before: counters that `join` restores after a worker restart: (this rank's last step, its steps in this job,
             total steps of all workers before the job was resumed).
+        is_resumed: set this before `join`, so that the server prefers these weights to fresh ones of equal version.
         job_step: set by `join` to the global step of the snapshot that the server resumed from, if any.
         requests, waited_s: number of requests, and their total duration.
     """
@@ -176,6 +177,7 @@ class CentralClient:
         self.before = (0, 0, 0)  # step counters from before this worker was restarted; set by `join`
         path = transport.directory.tensors / protocol.buffer_file_name(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
+        self.is_resumed = False
         self.version = 0
         self.requests = 0
         self.job_step = 0
@@ -190,7 +192,7 @@ class CentralClient:
             interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
-        fields = {"version": version, "parameters": self._num_parameters}
+        fields = {"version": version, "parameters": self._num_parameters, "is_resumed": self.is_resumed}
         if isinstance(self._address, RemoteAddress):
             response = self._join_by_digest(vector, fields)
         else:

@@ -55,6 +55,7 @@ class _Client:
     channel: SocketChannel
     reconnect_by: float = math.inf  # infinite while the worker is connected
     proposal: Snapshot | None = None  # this worker's candidate for the initial central weights
+    is_resumed: bool = False  # whether `proposal` comes from a checkpoint
     has_uploaded: bool = True  # False if the weights of `proposal` are still on the worker's host
     remote: RemoteWorker | None = None  # local proxy, if the worker runs on another host
 
@@ -400,6 +401,7 @@ class Server:
 
         Return without central weights if this worker has the newest ones, and must upload them first.
         """
+        client.is_resumed = message.get("is_resumed", False)
         client.has_uploaded = not message.get("omits_weights")
         client.proposal = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._central is None:
@@ -416,7 +418,8 @@ class Server:
                 )
                 # Connected workers do not count as failed, because they may still be uploading their weights.
                 self._failed_ranks |= missing_ranks - {*self._clients}
-            rank, snapshot = max(proposals.items(), key=lambda proposal: (proposal[1].version, -proposal[0]))
+            rank = max(proposals, key=lambda rank: (proposals[rank].version, self._clients[rank].is_resumed, -rank))
+            snapshot = proposals[rank]
             source = f"worker {rank}'s vector"
             needs_upload = not self._clients[rank].has_uploaded
             if needs_upload and self._clients[rank] is not client:  # that worker's thread decides

@@ -369,3 +369,32 @@ def test_joining_transfers_only_the_weights_that_the_other_side_lacks(cluster, m
         assert all(pool.map(lambda worker, value: worker.join(torch.full((D,), value), 0), workers, (1.0, 1.0, 2.0)))
     assert all(worker.buffer.eq(1).all() for worker in workers)
     assert transfers == ["upload", "download"]
+
+
+def test_trained_weights_replace_central_weights_that_are_lost(cluster):
+    job = cluster(2)
+    fresh, resumed = job.worker(1), job.worker(2)
+    resumed.is_resumed = True
+    with ThreadPoolExecutor(2) as pool:
+        assert all(pool.map(lambda worker: worker.join(torch.full((D,), float(worker is resumed)), 0), job.clients))
+    assert fresh.buffer.eq(1).all()
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_worker_knows_whether_a_push_that_it_has_cancelled_was_applied(cluster, monkeypatch, has_arrived):
+    job = cluster(1)
+    (worker,) = job.joined(1)
+    deadline, send = job.elsewhere[0].deadline, SocketChannel.send
+    deadline.has_checkpoints = True
+
+    def send_at_deadline(channel, message, vector=None):
+        is_response = message.get("number") == 1 and "request" not in message
+        if is_response if has_arrived else message.get("do") == "flush":
+            deadline.limit(0)
+        if not is_response:
+            send(channel, message, vector)
+
+    monkeypatch.setattr(SocketChannel, "send", send_at_deadline)
+    assert worker.flush(torch.ones(D), 0.5) == (1 if has_arrived else None)
+    assert job.server._central.vector.eq(int(has_arrived)).all()
+    assert worker.leave()
