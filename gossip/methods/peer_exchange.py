@@ -183,8 +183,8 @@ class PeerExchange(Exchange):
         present = {peer.member for peer in peers if not self.transport.dead(peer.member)}
         if super().leave(timeout_s, stay):
             missing = {one.rank for one in self.transport.members() if self._is_missing(one, one in present)}
-            counts = (self.job.shard or Shard()).sum(*(rank in missing for rank in range(self.transport.capacity)))
-            self.missing_workers = [rank for rank, count in enumerate(counts) if count]
+            shard = self.job.shard or Shard()
+            self.missing_workers = [rank for rank in range(self.transport.capacity) if shard.any(rank in missing)]
             if missing and not self.transport.deadline.has_checkpoints:
                 log.warning("the final model lacks the last weights of workers %s", self.missing_workers)
         return self.holds_consensus
