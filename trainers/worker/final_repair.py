@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -11,8 +9,6 @@ from gosgd.trainers.checkpoints.consensus import CheckpointConsensus
 from gosgd.trainers.checkpoints.selection import load_for_consensus
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import RunSummary
-
-_log = logging.getLogger("gosgd")
 
 
 def repair_final_model(exchange: Exchange, directory: RunDirectory, summary: RunSummary) -> None:
@@ -39,6 +35,8 @@ def repair_final_model(exchange: Exchange, directory: RunDirectory, summary: Run
     flat.reshard()
     summary["repaired_workers"], summary["missing_workers"] = repaired, lost
     if shard.index == 0 and repaired:
-        _log.warning("the final average lacked workers %s, and was repaired from the checkpoints", repaired)
+        directory.add_notice(f"the final average lacked workers {repaired}, and was repaired from the checkpoints")
     if shard.index == 0 and lost:
-        _log.warning("the final model lacks the last weights of workers %s; no checkpoint here has them", lost)
+        directory.add_notice(
+            f"warning: the final model lacks the last weights of workers {lost}; no checkpoint here has them"
+        )
