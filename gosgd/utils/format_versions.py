@@ -63,10 +63,10 @@ class Format:
         return version
 
 
-CHECKPOINT = Format("checkpoint", 1)
+CHECKPOINT = Format("checkpoint", 2)
 SNAPSHOT = Format("central variable", 2)
 TRACE = Format("trace", 3)
 JOURNAL = Format("journal", 2)
 SUMMARY = Format("summary", 2)
-RUN_DIRECTORY = Format("run directory", 10)
+RUN_DIRECTORY = Format("run directory", 11)
 SWEEP = Format("sweep", 3)

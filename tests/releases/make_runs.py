@@ -79,6 +79,13 @@ RUNS = {
     ],
     "diloco_int2": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: int2}}"],
     "diloco_sign": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: sign, {AVERAGING}}}"],
+    "diloco_sharded": [
+        "digits",
+        *DIGITS,
+        f"exchange={{method: diloco, {OVERLAPPED}, compress: int4}}",
+        "train.shard=2",
+    ],
+    "loop": ["loop.yaml", *COMMON],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
     "personal_events": ["digits", *DIGITS, "exchange={method: gosgd, rho: 1, trace: events}", *PERSONAL, EQUAL_STEPS],
@@ -152,7 +159,7 @@ def main():
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         path, program = extract(given.commit, folder / "code")
-        for file in [STORED / "text.txt", STORED / "table.csv", STORED / "tuned_sweep.yaml", *STORED.glob("*.py")]:
+        for file in [STORED / "text.txt", STORED / "table.csv", *STORED.glob("*.yaml"), *STORED.glob("*.py")]:
             shutil.copy(file, folder)
         environment = os.environ | {"PYTHONPATH": str(path), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
         environment.pop("PYTHONDONTWRITEBYTECODE", None)

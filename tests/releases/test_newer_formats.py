@@ -36,7 +36,7 @@ def newer_checkpoint(run):
     """Only the label is like today's. It is the older checkpoint, which the next one would replace."""
     path = min((run / "checkpoints/worker-0").iterdir())
     save_file({"other": torch.ones(1)}, path, {"format": "gosgd checkpoint 17"})
-    return path, 1
+    return path, 2
 
 
 def newer_snapshot(run):
@@ -101,10 +101,10 @@ def test_a_command_refuses_a_newer_file_and_changes_nothing(make_newer, command,
 def test_a_worker_does_not_fall_back_to_an_older_checkpoint():
     run = copy_of("3d812c8/gosgd")
     path = newest_checkpoint(run, 0)
-    path.write_bytes(path.read_bytes().replace(b"gosgd checkpoint 1", b"gosgd checkpoint 2"))
+    path.write_bytes(path.read_bytes().replace(b"gosgd checkpoint 1", b"gosgd checkpoint 3"))
     own = Checkpoints(run / "checkpoints", 0)
     for read in (own.newest, lambda: own.read(12, 0), lambda: find_common_step(run / "checkpoints", 2)):
-        with pytest.raises(UserError, match="format version 2, expected at most 1"):
+        with pytest.raises(UserError, match="format version 3, expected at most 2"):
             read()
 
 

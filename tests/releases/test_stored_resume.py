@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import os
+import runpy
 import shutil
 from pathlib import Path
 
@@ -10,8 +11,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.run_files import lines
-from support.stored_runs import RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
+from support.stored_runs import LOOP_RUNS, RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
 
+import gosgd
 from gosgd.gossip.analysis import replay
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.cli.main import main
@@ -152,6 +154,20 @@ def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_relea
     torch.testing.assert_close(
         load_file(run / "final/model.safetensors"), load_file(released / "model.safetensors"), rtol=1e-4, atol=1e-5
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LOOP_RUNS)
+def test_a_loop_opens_from_its_checkpoints_and_resumes_from_step_8_to_its_final_model(name):
+    run = copy_of(name)
+    released = load_file((run / "final").rename("released") / "model.safetensors")
+    model = gosgd.open_run(run).load_model(model=torch.nn.ModuleList(runpy.run_path("stored_loop.py")["modules"]()))
+    torch.testing.assert_close(dict(model.state_dict()), released)
+    for file in run.glob("checkpoints/*/step-000000012*"):
+        file.unlink()
+    assert "exchange.rule.remainder" in load_file(newest_checkpoint(run, 0))
+    assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
+    torch.testing.assert_close(load_file(run / "final/model.safetensors"), released)
 
 
 @pytest.mark.slow

@@ -122,7 +122,7 @@ def test_checkpoint_is_safetensors_file_with_metadata_and_checksum(tmp_path):
         told = file.metadata()
         assert set(file.keys()) == {"vector", "local.optimizer.0"}
         assert torch.equal(file.get_tensor("vector"), torch.arange(64.0))
-    assert (told["format"], told["method"], told["workers"]) == ("gosgd checkpoint 1", "gosgd", "3")
+    assert (told["format"], told["method"], told["workers"]) == ("gosgd checkpoint 2", "gosgd", "3")
     content = path.read_bytes()
     assert told["sha256"] == hashlib.sha256(content.replace(told["sha256"].encode(), b"0" * 64)).hexdigest()
     assert json.loads(told["packages"])["torch"] == torch.__version__
@@ -207,7 +207,7 @@ def test_handcrafted_valid_checkpoint_loads(tmp_path):
         ({"step": "-1"}, {}, 16),
         ({"step": '"1"'}, {}, 16),
         ({"packages": "[]"}, {}, 16),
-        ({"format": "gosgd checkpoint 2"}, {}, 16),
+        ({"format": "gosgd checkpoint 3"}, {}, 16),
         ({"dimension": "5"}, {}, 16),
         ({"other_dtypes": '{"vector": ["_dynamo", [4]]}'}, {}, 16),
         ({"other_dtypes": '{"vector": ["float32", [9223372036854775807, 4]]}'}, {}, 16),
