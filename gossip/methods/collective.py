@@ -180,7 +180,7 @@ class Collective(Exchange):
         piece_bytes = weights.nbytes / (_FINAL_PIECES if self._is_leaving else _PIECES)
         piece_bytes = min(max(piece_bytes, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES)
         piece_s = 0.0
-        for piece in weights.split(math.ceil(piece_bytes / weights.itemsize)):
+        for piece in torch.split(weights, math.ceil(piece_bytes / weights.itemsize)):
             start_time = time.monotonic()
             votes = torch.tensor([int(deadline.remaining_s <= piece_s)], device=weights.device)
             work = dist.all_reduce(votes, group=self.group, async_op=True)

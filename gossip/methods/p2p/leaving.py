@@ -129,7 +129,9 @@ class Shutdown:
         remote_peers = sum(not self._transport.same_host(self._transport.me, peer.member) for peer in peers)
         with show_progress("the last weights", remote_peers * vector.nbytes, enabled=remote_peers > 0):
             self._wait_for(lambda: self._peers(State.LEAVING))
-        self._flat.load(self._mean)
+        if self._senders_by_start:
+            vector.copy_(self._mean)
+            self._flat.write_back()
 
     def add_to_mean(self, start: int, values: Tensor) -> None:
         self._senders_by_start[start] += 1
