@@ -1,0 +1,62 @@
+"""A model of 3 MB whose weights count the steps, and which shows in files what its worker is doing.
+
+While the file `preemptible` exists, steps and checkpoints take a moment, and an evaluation never returns.
+"""
+
+import os
+import time
+import traceback
+from pathlib import Path
+
+import torch
+from torch import nn
+
+
+def is_worker():
+    """The launcher takes a trial step, too."""
+    return any(frame.f_globals["__name__"].endswith("yaml_worker") for frame, _ in traceback.walk_stack(None))
+
+
+def reach(phase, seconds):
+    if is_worker() and Path("preemptible").exists():
+        Path(f"{phase}-{os.environ['RANK']}").touch()
+        time.sleep(seconds)
+
+
+def completed_steps(folder, rank):
+    path = folder / f"completed-{rank}"
+    return [*map(int, path.read_text().split())] if path.exists() else []
+
+
+class Model(nn.Module):
+    def __init__(self, differs):
+        super().__init__()
+        self.weight = nn.Parameter(torch.full((750_000,), float(differs and os.environ.get("RANK", 0))))
+
+    def forward(self, inputs):
+        if not self.training and any(Path().glob("completed-*")):
+            reach("evaluation", 1e4)
+        return inputs.flatten(1)[:, :10] + self.weight[:10]
+
+
+class Counter(torch.optim.Optimizer):
+    """Adds 1 to each weight, and logs the number of the step, which only a checkpoint can restore."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+        reach("start", 0)
+
+    def step(self, closure=None):
+        reach("steps", 0.2)
+        (weight,) = self.param_groups[0]["params"]
+        weight.data.add_(1)
+        weight.data[-1] += int(os.environ["RANK"])  # equal weights would not be sent
+        step = self.state[weight]["count"] = self.state[weight].get("count", 0) + 1
+        if is_worker():
+            with Path(f"completed-{os.environ['RANK']}").open("a") as file:
+                print(step, file=file)
+
+    def state_dict(self):
+        if self.state:
+            reach("checkpoint", 1)
+        return super().state_dict()
