@@ -13,6 +13,7 @@ from gosgd.gossip.methods.matrix.exchange import MatrixExchange
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.rules.diloco import DiLoCo
+from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.schedules.streaming import MAX_BLOCKS
 
 
@@ -75,3 +76,4 @@ class StreamingDiLoCo(MatrixExchange):
     """DiLoCo, which with `blocks`, `overlap_steps` and `compress` is Streaming DiLoCo (Douillard et al. 2025)."""
 
     Options = DiLoCoConfig
+    kind = LockstepTraits(shards=True)

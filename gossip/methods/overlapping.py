@@ -17,7 +17,6 @@ from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.rules.execution.rule_mixing import RuleMixing
 from gosgd.gossip.runtime.devices.transfer_pipeline import needs_pipeline
-from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing
 from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
@@ -100,8 +99,19 @@ class Overlapping(Collective):
 
     @cached_property
     def _block_slices(self) -> dict[int, slice]:
+        """A rule gets this process's part of the unsharded blocks, so that sharding does not change its results."""
+        flat = self.flat
+        if not (self.job.shard and isinstance(self.options, OverlappingConfig) and self.options.block_rule()):
+            return self._blocks_of(flat.dimension)
+        parts = {
+            lead: slice(flat.local_index(block.start), flat.local_index(block.stop))
+            for lead, block in self._blocks_of(flat.whole(flat.vector).shape.numel()).items()
+        }
+        return {lead: part for lead, part in parts.items() if part.start < part.stop or lead == 0}  # 0 ends a round
+
+    def _blocks_of(self, dimension: int) -> dict[int, slice]:
         rate = 0 if self._streamed_rule is None else self._streamed_rule.rate
-        return blocks_by_lead(self.flat.dimension, self.options.streamed_blocks(), rate)
+        return blocks_by_lead(dimension, self.options.streamed_blocks(), rate)
 
     def _lead_at(self, step: int) -> int:
         """Return the lead that a block must have to be due after this zero-based step."""
@@ -114,11 +124,6 @@ class Overlapping(Collective):
             return {}
         # NCCL runs asynchronous operations on the group's own stream, where they would wait for the model's kernels.
         return {"overlap": shard.group_with_replicas(workers, timeout=options.collective_timeout(), high_priority=True)}
-
-    def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
-        if shard is not None and self.kind.shards and isinstance(self.options, OverlappingConfig):
-            self.options.check_sharding()
-        return super()._find_job(given, shard)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         _check_traceable(self.options)
@@ -263,7 +268,7 @@ class Overlapping(Collective):
             self._show(
                 f"warning: the rule's state is initialized again at step {self.steps}, with no error feedback or"
                 f" exchange in flight, because {num_missing} workers have no saved state for this rule, topology and"
-                " number of workers and blocks"
+                " number of workers and blocks, and for this sharding"
             )
 
     def _mean_of(self, vector: Tensor) -> Tensor:

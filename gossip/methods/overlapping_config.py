@@ -66,13 +66,6 @@ class OverlappingConfig(CollectiveConfig):
         elif type(rule) is ChocoTopK and rule.fraction != ChocoTopK().fraction:
             raise UserError(f"{got}, which replaces the rule's fraction={rule.fraction}, expected only one of them")
 
-    def check_sharding(self) -> None:
-        if compression := self.message_compression():
-            raise UserError(
-                f"got compress={compression.name} with a sharded model, expected only one of them, because a checkpoint"
-                " holds the error feedback of only one shard; use train.replicate, or the method gosgd"
-            )
-
     def warnings(self, workers: int) -> list[str]:
         compression, rule = self.message_compression(), self.update_rule()
         momentum = getattr(rule, "outer_momentum", 0) if isinstance(rule, DiLoCo) else 0

@@ -167,11 +167,9 @@ class FlatParameters:
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():
             for entry, segment in zip(entries, torch.split(self.vector, sizes), strict=True):
-                segment = (
-                    segment[: entry.padded_shape.numel()]
-                    if entry.sharded
-                    else _alias_storage(segment[: entry.padded_shape.numel()])
-                )
+                segment = segment[: entry.padded_shape.numel()]
+                if not pin_memory:  # also for shards, because `deepcopy` fails on a DTensor with a storage offset
+                    segment = _alias_storage(segment)
                 padded_view = segment.as_strided(entry.padded_shape, _dense_strides(entry.tensor))
                 flat_views.append(padded_view[tuple(map(slice, entry.tensor.shape))])
                 flat_views[-1].copy_(entry.tensor)
@@ -248,6 +246,13 @@ class FlatParameters:
     def part(self, whole: Tensor) -> Tensor:
         """Extract this rank's shard from the unsharded model's flat vector. This is the inverse of `whole`."""
         return self._copy_part(whole, torch.zeros_like(self.vector))
+
+    def local_index(self, index: int) -> int:
+        """Return the first element of this rank's vector that is not before `index` in the unsharded vector."""
+        for start, local_slice in self._parts:
+            if index - start < local_slice.stop - local_slice.start:
+                return local_slice.start + max(0, index - start)
+        return self.dimension
 
     def load_part(self, whole: Tensor) -> None:
         """Load this rank's shard of the unsharded model's flat vector into `self.vector`."""

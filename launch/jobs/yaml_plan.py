@@ -21,7 +21,6 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.methods.replication import supports_replication
 from gosgd.gossip.runtime.devices.device_assignment import require_gpu
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_free_space, shared_memory
@@ -633,7 +632,7 @@ def _check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodC
             f"exchange.local needs one process per worker, but got train.{run.train.processes_key}"
             f" {run.train.processes}; set it to 1"
         )
-    if num_shards > 1 and isinstance(exchange, GoSGDConfig | OverlappingConfig):
+    if num_shards > 1 and isinstance(exchange, GoSGDConfig):
         exchange.check_sharding()
     if num_shards > 1 and run.regularizers:
         raise UserError(

@@ -15,6 +15,7 @@ from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
 from gosgd.trainers.checkpoints.selection import Checkpoint, Checkpoints, estimate_global_step, find_common_step
+from gosgd.trainers.checkpoints.shard_states import describe_shard_states
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.vector_layout import describe_layout, describe_masses
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
@@ -55,6 +56,7 @@ class WorkerCheckpoints:
         self._options = options
         self._directory = directory
         self._exchange = exchange
+        self._shard = writers.shard
         self._trainer = local
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self.files = Checkpoints(
@@ -82,6 +84,8 @@ class WorkerCheckpoints:
         """
         exchange = self._exchange
         method_state = exchange.state_dict()  # first, because it may bring the global step up to date
+        if "rule" in method_state and self._shard.count > 1:
+            method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
         global_step = exchange.job_step
         trainer = self._trainer
         full_vector = exchange.flat.whole(exchange.flat.vector)
@@ -231,6 +235,8 @@ class WorkerCheckpoints:
         trainer.load_state_dict(
             trainer_state, optimizer=metadata.optimizer == trainer.optimizer_name, own=saved_by_this_worker
         )
+        if isinstance(shard_states := state["exchange"].get("rule"), list):  # the rule rejects another sharding's
+            state["exchange"]["rule"] = shard_states[self._shard.index % len(shard_states)]
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
 

@@ -95,7 +95,7 @@ class RuleMixing(BlockMixing):
             lead: BlockRunner(instance, flat, job, self._neighbours, show, block, context, seed)
             for instance, (lead, block) in zip(rules, blocks.items(), strict=True)
         }
-        self.main_runner = next(runner for runner in reversed(self.runners.values()) if runner.has_parameters)
+        self.main_runner = max(reversed(self.runners.values()), key=lambda runner: runner.has_parameters)
 
     def _workspace(self, vector: Tensor) -> Workspace:
         # Never compile: the kernels round differently, and a resumed job would switch to them at another step.

@@ -57,6 +57,7 @@ class RuleRunner:
         rule.rank, rule.workers, rule.shapes = job.rank, job.workers, dict(self._vectors.shapes)
         self._name = type(rule).__name__
         self._flat = flat
+        self._shard = [f"shard {job.shard.index} of {job.shard.count}"] if job.shard and job.shard.count > 1 else []
         self._neighbours = neighbours
         self._show = show
         self._identity = Mix(range(job.workers + 1), np.eye(job.workers + 1))
@@ -291,7 +292,7 @@ class RuleRunner:
     @property
     def _owner(self) -> list[object]:
         block = [] if self._block == slice(0, self._flat.dimension) else [self._block.start, self._block.stop]
-        return [self._name, self._rule.rank, self._rule.workers, *block]
+        return [self._name, self._rule.rank, self._rule.workers, *block, *self._shard]
 
     def _split_state(self) -> tuple[Any, dict[str, Any]]:
         try:

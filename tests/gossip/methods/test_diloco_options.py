@@ -1,4 +1,4 @@
-"""How the method `diloco` fits in with overrides, the registry, sharding and `explain`."""
+"""How the method `diloco` fits in with overrides, the registry and `explain`."""
 
 from typing import Literal
 
@@ -28,12 +28,6 @@ def test_a_program_may_still_register_its_own_diloco(monkeypatch):
     monkeypatch.setattr(gosgd.METHODS, "_entries", dict(gosgd.METHODS._entries))
     gosgd.METHODS.register(Options)(gosgd.PerSyn)
     assert gosgd.METHODS.config("diloco") is Options
-
-
-@pytest.mark.parametrize(("method", "reason"), [("persyn", "error feedback of only one"), ("diloco", "sharded models")])
-def test_sharding_is_rejected(method, reason, capsys):
-    assert main(["validate", "digits", f"exchange={{method: {method}, {STREAMED}}}", "train.shard=2"]) == 2
-    assert reason in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -50,3 +50,11 @@ def test_tensor_parallel_model_is_rejected():
             find_shard([model])
     finally:
         dist.destroy_process_group()
+
+
+@pytest.mark.slow
+def test_sharded_diloco_and_compressed_persyn_resume_and_keep_loaded_weights():
+    options = ["--standalone", "--nproc-per-node=4", str(Path(__file__).parent / "sharded_diloco_loop.py")]
+    with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
+        _, error = job.communicate()
+    assert job.returncode == 0, error

@@ -140,7 +140,10 @@ def test_worker_restarts_all_shards_and_rejoins_after_one_is_killed(job):
             ["data.batch_size=31"],
             "got train.shard 2 with data.batch_size 31, expected a batch size that is a multiple of 2",
         ),
-        (["exchange={method: downpour}"], "downpour, expected async_diloco, easgd, fully_sync, gosgd or persyn"),
+        (
+            ["exchange={method: downpour}"],
+            "downpour, expected async_diloco, diloco, easgd, fully_sync, gosgd or persyn",
+        ),
         (
             ["regularizers=[{name: vcl}]"],
             "got train.shard 2 with regularizers, which need the activations of a whole batch",
