@@ -27,10 +27,20 @@ def _counter(group: Any) -> Callable[[], int]:
     return lambda: sum(backend._get_sequence_number_for_group() for backend in backends) - initial
 
 
-def have_diverged(first: list[int], second: list[int]) -> bool:
-    """Compare two positions, each of the form [iteration, count at its start, count now]."""
-    earlier, later = sorted([first, second])
-    return earlier[1] != later[1] if earlier[0] == later[0] else earlier[2] > later[1]
+def _is_ahead(first: list[int], second: list[int]) -> bool:
+    """Return whether `first` has issued more than `second` did. Each is [iteration, count at its start, count now]."""
+    if first[0] == second[0]:
+        return first[1] > second[1]
+    return first[0] < second[0] and first[2] > second[1]
+
+
+def find_mismatch(first: dict[str, list[int]], second: dict[str, list[int]]) -> str | None:
+    """Return the kind of call that only one of two processes has made, given their positions for each kind."""
+    for name in second:
+        if _is_ahead(first[name], second[name]) or _is_ahead(second[name], first[name]):
+            return name
+    leads = [first[name][2] - second[name][2] for name in second]
+    return " or ".join(second) if min(leads) < 0 < max(leads) else None
 
 
 class CollectiveWatch:
@@ -83,13 +93,14 @@ class CollectiveWatch:
                 self._compare(position, (self._rank + offset) % self._size)
 
     def _compare(self, position: dict[str, list[int]], peer: int) -> None:
-        theirs = json.loads(self._store.get(str(peer))) if self._store.check([str(peer)]) else {}
-        for name in theirs:
-            if peer in self._ranks[name] and have_diverged(position[name], theirs[name]):
-                self._abort(
-                    UserError(
-                        f"got {name} on only one of the processes {min(self._rank, peer)} and {max(self._rank, peer)},"
-                        " expected the same calls on all workers in each step; remove the condition, `continue` or"
-                        " `break` that skips it"
-                    )
+        if not self._store.check([str(peer)]):
+            return
+        theirs = json.loads(self._store.get(str(peer)))
+        if call := find_mismatch(position, {name: theirs[name] for name in theirs if peer in self._ranks[name]}):
+            self._abort(
+                UserError(
+                    f"got {call} on only one of the processes {min(self._rank, peer)} and {max(self._rank, peer)},"
+                    " expected the same calls on all workers in each step; remove the condition, `continue` or `break`"
+                    " that skips it"
                 )
+            )

@@ -29,6 +29,7 @@ MISTAKES = {
     "break-gosgd": (GOSGD, "remove the `break`"),
     "continue": ([], "a backward pass with DDP on only one of the processes 0 and 1"),
     "collective": (PERSYN, "a collective of torch.distributed on only one of the processes 0 and 1"),
+    "collective-ddp": ([], "on only one of the processes 0 and 1"),
     "collective-gosgd": (GOSGD, "only for several synchronous workers"),
     "collective_in_evaluate": (["run.eval_every=2"], "only one worker calls it"),
 }

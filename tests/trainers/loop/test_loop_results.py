@@ -19,9 +19,9 @@ from gosgd.regularizers import Regularizer
 
 EXCHANGES = {row: {"method": name_of(row), **options} for row, options in OPTIONS.items()} | {
     "diloco": {"method": "diloco", "tau": 4, "blocks": 2, "overlap_steps": 1, "compress": "int4"},
-    "matrix": {"method": "matrix", "schedule": "ring", "rule": "gradient_tracking"},
+    "matrix": {"method": "matrix", "schedule": "ring", "rule": "gosgd:GradientTracking"},
     "modulo": {"method": "gosgd", "rho": "auto", "compress": "modulo"},
-    "personalized": {"method": "persyn", "tau": 3, "local": ["4"]},
+    "personalized": {"method": "persyn", "tau": 3, "local": ["4.*"]},
 }
 KINDS = {"gan": {"name": "loops:gan"}} | {
     kind: {"name": "loops:classifier", "kind": kind} for kind in ("sam", "accumulation", "scaler", "shade")
