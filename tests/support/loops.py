@@ -57,6 +57,7 @@ def imitation(worker, lr=0.1, partition=None, stop_at=None, kill_at=None, held_o
     for step in worker.steps():
         signal_once(worker, step, stop_at)
         signal_once(worker, step, kill_at, signal.SIGKILL)
+        time.sleep(0.1 * Path("slowly").exists())
         inputs, labels = next(batches)
         optimizer.zero_grad()
         loss = cross_entropy(model(inputs), labels)

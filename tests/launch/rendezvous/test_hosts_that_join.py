@@ -11,6 +11,7 @@ from safetensors.torch import load_file
 from support.commands import gosgd
 from support.hosts import why_no_network, why_no_nixl
 from support.launching import PARTS, processes, until
+from support.loop_jobs import write_jobs
 from support.run_files import lines
 from support.separate_host import SECRET
 from torch.distributed import TCPStore
@@ -116,6 +117,24 @@ def test_host_that_joins_a_p2p_job_ends_with_the_same_model(host, address):
     a.ends()
     b.ends()
     assert a.summary()["loss"] == b.summary()["loss"]
+
+
+@pytest.mark.slow
+def test_host_that_joins_a_loop_job_follows_its_schedule(host, address):
+    a, b = host("a"), host("b")
+    for one in (a, b):
+        write_jobs(one.folder)
+    settings = ["run.dir=runs/own", "exchange.method=gosgd", "train.steps=1500", "run.log_every=1"]
+    a.start("train", "loop.yaml", "--listen", address, "--workers", "1", *settings)
+    a.trains((0, 0))
+    b.start("train", "--join", address, "run.dir=runs/own")
+    b.trains((1, 0))
+    a.hurry()
+    b.hurry()
+    a.ends()
+    b.ends()
+    assert a.summary()["loss"] == b.summary()["loss"]
+    assert lines(b.run / "workers/1/metrics.jsonl")[0]["learning_rate"] < 0.1
 
 
 def with_short_lease(arguments):
