@@ -14,7 +14,7 @@ def weights(model):
     state = {
         name: one.full_tensor() if hasattr(one, "full_tensor") else one for name, one in model.state_dict().items()
     }
-    return {name: one.cpu().clone() for name, one in state.items()}
+    return {name: one.cpu().clone() for name, one in state.items() if torch.is_tensor(one)}
 
 
 def observed_save(self, *arguments, **options):
@@ -48,3 +48,21 @@ class Network(nn.Module):
     def forward(self, images):
         features = self.body(images.to(self.body[0].weight.dtype))
         return self.head(features.to(self.head.weight.dtype)).float()
+
+
+class Unfreezing(Network):
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+        self.head.requires_grad_(False)
+
+    def forward(self, images):
+        self.calls += self.training
+        self.head.requires_grad_(self.calls > 3)
+        return super().forward(images)
+
+    def get_extra_state(self):
+        return {"calls": self.calls}
+
+    def set_extra_state(self, state):
+        self.calls = state["calls"]

@@ -101,6 +101,17 @@ def test_evaluate_and_init_from_use_the_checkpoints(freeze, caplog):
     assert second.metrics[0]["test_loss"] == loss
 
 
+@pytest.mark.slow
+def test_a_layer_that_was_unfrozen_is_averaged_and_extra_state_is_restored():
+    train_workers("model={name: 'observed_saves:Unfreezing'}", "exchange={method: gosgd, rho: 0}", "train.stop=each")
+    remove_final_model()
+    model = gosgd.open_run("run").load_model()
+    heads = torch.stack([torch.load(f"seen-{rank}.pt")["weights"]["head.weight"] for rank in range(3)])
+    assert heads.std(0).max() > 0.001
+    torch.testing.assert_close(model.head.weight, heads.mean(0))
+    assert model.calls >= 14
+
+
 def test_the_training_data_is_not_needed():
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x},{3 * x + 100}\n" for x in range(50)))
     run = train("digits", "data={name: table, path: rows.csv}", "model={name: mlp}", "task={name: regression}")
