@@ -11,6 +11,7 @@ from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.methods.p2p.options import PeerToPeerConfig
+from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.launch.jobs.prediction.asynchronous import packet_bytes
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 
@@ -33,9 +34,10 @@ def _finish_copies(dry_run: DryRun, options: MethodConfig) -> float | None:
     """Return the copies of the weights that the busiest link carries for the final model."""
     cluster = dry_run.cluster
     remote_workers = cluster.workers - cluster.workers_per_node
+    widening = summation_dtype(dry_run.flat.vector.dtype).itemsize / dry_run.flat.vector.itemsize
     match options:
         case GoSGDConfig() | PeerToPeerConfig():  # a pipelined chain through the hosts
-            return 1 + (cluster.nodes - 2) / (8 * max(1, cluster.nodes - 1))
+            return widening * (1 + (cluster.nodes - 2) / (8 * max(1, cluster.nodes - 1)))
         case AsyncDiLoCoConfig():  # a last update from every worker to every other
             update_bytes = sum(packet_bytes(dry_run, bits=2 if options.bits == 2 else 1))
             return (
@@ -44,12 +46,10 @@ def _finish_copies(dry_run: DryRun, options: MethodConfig) -> float | None:
                 * update_bytes
                 / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
             )
-        case DownpourConfig():  # the central weights for the last checkpoint, and the last push
-            return 2 * remote_workers
-        case EASGDConfig(mode="async"):
+        case DownpourConfig():  # the last push
             return remote_workers
-        case FullySyncConfig() | BalancedSyncConfig() | EASGDConfig():  # every worker has the final model
+        case FullySyncConfig() | BalancedSyncConfig() | EASGDConfig():  # worker 0's host has the final model
             return 0
         case OverlappingConfig():  # an all-reduce, unless the last step leaves equal weights
-            return 2 * (cluster.workers - 1) / cluster.workers
+            return widening * 2 * (cluster.workers - 1) / cluster.workers
     return None

@@ -155,6 +155,7 @@ def test_launch_does_not_count_compressed_updates_as_float32(period):
         ("persyn, tau: 8", [0, 1.5]),
         ("gosgd", [0, 1.08]),
         ("async_diloco", [0, 0.097]),
+        ("downpour", [0, 3]),
     ],
 )
 def test_start_and_finish_are_shown(explain, method, copies):
