@@ -161,6 +161,9 @@ def run_in_fork(words: Sequence[str], environment: Mapping[str, str], own_sessio
         if own_session:
             os.setsid()
         _drop_descriptors()
+        if job := sys.modules.get("gosgd.gossip.runtime.job"):  # the number of stores is part of a job's keys
+            _SCRIPT_GLOBALS.append({"stores": job._stores})
+            job._stores = []
         resource_tracker._resource_tracker._fd = None  # otherwise it writes to /dev/null
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
             if signal.getsignal(number) is not signal.SIG_IGN:  # as after exec
