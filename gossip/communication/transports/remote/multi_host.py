@@ -6,6 +6,7 @@ A worker is local if its lock file is in this host's shared-memory directory.
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -521,6 +522,8 @@ class MultiHost(SharedMemory):
         """Send this worker's final state to the other hosts, and release all resources."""
         if self._registrar is not None:
             self._registrar.ended.set()
+        if self._agent is not None and self.deadline.at < math.inf:  # a stopping worker does not wait for its readers
+            self._agent.keep_until_exit()
         if self._network is not None and self._network.is_alive():
             self._network.stop()
         elif self._agent is not None:

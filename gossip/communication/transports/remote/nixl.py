@@ -6,6 +6,7 @@ below are tuned for unreliable connections, and never override variables set by 
 
 from __future__ import annotations
 
+import ctypes
 import importlib.util
 import math
 import mmap
@@ -173,6 +174,10 @@ class Agent:
 
     def release(self, handle: Any) -> None:
         self._call("release_xfer_handle", handle)
+
+    def keep_until_exit(self) -> None:
+        """Never destroy the serving agent. UCX crashes in its destructor if replies to reads are still queued."""
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._server))  # a Python reference would end with the interpreter
 
     def close(self) -> None:
         """Drop the references to the NIXL agents, which destroys them and their threads."""
