@@ -40,7 +40,7 @@ class ReplicatedExchange(Replication):
         self._has_stepped = False
         self._closed = False
         # All DDP ranks must call `start` together, so this hook has to run before that of rank 0's inner `Exchange`.
-        self._start_hook = before_training_pass(self._modules[0], self.start)
+        self._start_hook = before_training_pass(self.modules[0], self.start)
         self._hooks.append(self._start_hook)
 
     def watch(self, optimizer: Optimizer) -> None:
@@ -91,7 +91,7 @@ class ReplicatedExchange(Replication):
 
     def _check_gradients(self) -> None:
         """Reject a training loop without DDP, in which only the first process's samples would affect the model."""
-        parameters = (parameter for module in self._modules for parameter in module.parameters())
+        parameters = (parameter for module in self.modules for parameter in module.parameters())
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
         local_norm = float(get_total_norm(gradients))
         first_process_norm = self.share(local_norm)
