@@ -76,6 +76,7 @@ class Worker:
         data_shards.sync_epoch_length(batches)
         profile = create_profiler(run, directory, job)
         task = tasks.build(run.task, self.data)
+        self.exchange.watches_loads = ":" in run.model.name or not type(task).__module__.startswith("gosgd.")
         self.local: LocalTrainer
         if self.exchange.kind.divides_batches:
             balanced_sync = cast(gossip.BalancedSync, self.exchange)

@@ -208,6 +208,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Return the flat central weights (such as a parameter server's), or None if the method has none."""
         return None
 
+    def global_weights(self) -> Tensor | None:
+        """Return the flat weights that `consensus_weights` loads instead of the workers' mean, if any."""
+        return self.central()
+
     def answer(self) -> None:
         """Override this no-op to handle peers' messages while training is paused. It may change the weights."""
 

@@ -28,12 +28,13 @@ from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import digest, iter_chunks
 from gosgd.gossip.weights.weight_means import all_reduce_bytes, summation_dtype
-from gosgd.gossip.weights.weight_sample import sample_stride, sample_weights
+from gosgd.gossip.weights.weight_sample import count_sketch, sample_stride, sample_weights
 from gosgd.utils.errors import UserError
 
 _PIECES, _FINAL_PIECES = 32, 8
 """Each piece costs latency. The final average has fewer, because no checkpoint waits for its cancellation."""
 _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 32 << 10, 32 << 20
+_SHORT_BYTES = 32
 
 
 class Collective(Exchange):
@@ -216,6 +217,8 @@ class Collective(Exchange):
     def _estimate_consensus_error(self) -> float:
         self.flat.check()
         sample = sample_weights(self.flat).double()
+        if self.options.evaluates_global_weights():  # the sample may be larger than a compressed exchange
+            sample = count_sketch(sample)
         mean = self._all_reduce(sample.clone()).div_(self.job.workers)
         return sample_stride(self.flat) * float(self._all_reduce((sample - mean).square().sum()))
 
@@ -253,7 +256,7 @@ class Collective(Exchange):
 
     def consensus(self) -> Consensus | None:
         """Return the averaged model and the workers' squared distance from it, as of the last `publish`."""
-        if self.job.hosts is None:
+        if self.job.hosts is None and self._mean is None:
             return super().consensus()
         consensus = self._mean if self.evaluates() else None
         self._mean = None
@@ -289,14 +292,19 @@ class Collective(Exchange):
         """All-gather one value per worker. It is sent as JSON, because unpickling would run the sender's code."""
         if self.job.workers == 1:
             return [value]
-        payload = json.dumps(value).encode() + b","
-        lengths = self.sum([len(payload) if rank == self.job.rank else 0 for rank in range(self.job.workers)])
-        gathered = torch.zeros(sum(lengths), dtype=torch.uint8, device=self.flat.vector.device)
-        gathered.narrow(0, sum(lengths[: self.job.rank]), len(payload)).copy_(
-            torch.frombuffer(bytearray(payload), dtype=torch.uint8)
-        )
-        self._all_reduce(gathered)
-        return list(json.loads(b"[" + gathered[:-1].cpu().numpy().tobytes() + b"]"))
+        self.join_group()
+        payload = json.dumps(value).encode()
+        # Most values fit into the first round. A longer one only announces its length there.
+        rows = self._gather_bytes(payload if len(payload) <= _SHORT_BYTES else b"#%d" % len(payload), _SHORT_BYTES)
+        if lengths := [int(row[1:]) for row in rows if row.startswith(b"#")]:
+            rows = self._gather_bytes(payload, max(lengths))
+        return [json.loads(row) for row in rows]
+
+    def _gather_bytes(self, payload: bytes, width: int) -> list[bytes]:
+        rows = self.flat.vector.new_zeros(self.job.workers, width, dtype=torch.uint8)
+        rows[self.job.rank].copy_(torch.frombuffer(bytearray(payload.ljust(width)), dtype=torch.uint8))
+        self._all_reduce(rows.view(-1))
+        return [row.tobytes() for row in rows.cpu().numpy()]
 
     def gather_at_step(self, value: Any) -> list[Any]:
         return self.gather(value)

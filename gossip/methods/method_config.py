@@ -118,6 +118,13 @@ class MethodConfig(Config):
         """Return the number of blocks that a synchronous method exchanges at different steps."""
         return 1
 
+    def has_global_weights(self) -> bool:
+        """Return whether the method accepts `evaluate: global`."""
+        return False
+
+    def evaluates_global_weights(self) -> bool:
+        return False
+
     def collective_timeout(self) -> timedelta | None:
         """Return the timeout of the method's process groups, or None to keep that of the default group."""
         return None

@@ -21,6 +21,7 @@ from gosgd.gossip.schedules.block_mixing import BlockMixing, PendingTransfer
 from gosgd.gossip.schedules.delayed_mixing import DelayedMixing
 from gosgd.gossip.schedules.neighbour_exchange import communicates_via_cpu
 from gosgd.gossip.schedules.streaming import blocks_by_lead
+from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.utils.errors import UserError
@@ -62,6 +63,7 @@ class Overlapping(Collective):
 
     _saved_transfer: dict[str, Any] | None = None
     _saved_rule_state: dict[str, Any] | None = None
+    _rule_start_step = 0  # when the state was last initialized
 
     @cached_property
     def _rules(self) -> RuleMixing | None:
@@ -204,6 +206,35 @@ class Overlapping(Collective):
         self._apply_transfer()
         super().average()
 
+    # ---- `evaluate: global`
+
+    def global_weights(self) -> Tensor | None:
+        """Return a copy of the global parameters, with this worker's buffers and any weights that were just loaded."""
+        if self._rules is None or not self.options.evaluates_global_weights():
+            return super().global_weights()
+        flat, weights = self.flat, self.flat.vector.clone()
+        with flat.replaced(weights):  # swaps, so `weights` gets what the runners write
+            for runner in self._rules.runners.values():
+                runner.load_global_weights()
+        for index, has_changed in self._unsettled_loads().get("loads", {}).items():
+            if has_changed:
+                weights[flat.spans[index]] = flat.vector[flat.spans[index]]
+        return weights
+
+    def publish_global_weights(self) -> list[int]:
+        """Like `publish`, but only buffers are averaged. Return the step of each block's last outer update."""
+        weights, error = self.global_weights(), self.error_before_exchange()
+        assert weights is not None and error is not None
+        if len(buffers := weights[self.flat.parameter_size :]):
+            mean = self._mean_in_step(buffers.clone())
+            buffers.copy_(mean.where(mean.isfinite(), buffers))  # the sum of a mask may overflow
+        self._mean = Consensus(weights if self.evaluates() else weights.cpu(), error, [self.steps] * self.job.workers)
+        rule, start = self.options.exchanges(self.job.workers)[0], self._rule_start_step
+        return [
+            next((step for step in range(self.steps, start, -1) if rule.due(step - 1 + lead)), start)
+            for lead in self._blocks_of(self.flat.whole(weights).shape.numel())
+        ]
+
     # ---- Checkpointing
 
     def state_dict(self) -> dict[str, Any]:
@@ -260,6 +291,7 @@ class Overlapping(Collective):
         if saved_state is not None and not num_missing:
             rules.restore(saved_state)
             return
+        self._rule_start_step = self.steps
         if rules.rule.needs_equal_start and self.job.workers > 1:
             self._apply_transfer()
             for runner in rules.runners.values():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from typing import Any, Literal
 
 from gosgd.gossip.compression.loading import NO_COMPRESSION, Compression
 from gosgd.gossip.methods.method_config import CollectiveConfig
@@ -15,12 +15,27 @@ from gosgd.utils.errors import UserError
 
 _MAX_DELAYED_MOMENTUM = 0.5
 _STATE_COPIES = {DiLoCo: 2, Choco: 2, MeanUpdate: 1, FedProx: 1, GradientTracking: 2, Scaffold: 3}
+COSTLY_SHARE = 0.1
+"""If evaluations take more of a job's time, `evaluate: global` is advised."""
+
+
+def global_evaluation_advice(share: float) -> str:
+    return (
+        f"warning: evaluations take {share:.0%} of the time, and can send the whole model; set"
+        " exchange.evaluate=global to evaluate the global weights, which all workers already have"
+    )
 
 
 class OverlappingConfig(CollectiveConfig):
-    """Base of the options of the synchronous methods that stream, overlap and compress."""
+    """Base of the options of the synchronous methods that stream, overlap and compress.
+
+    Attributes:
+        evaluate: what is evaluated during training: the `mean` of the workers' weights, or the `global` weights of
+            DiLoCo or compressed PerSyn, which need no transfer.
+    """
 
     compress: Any = None
+    evaluate: Literal["mean", "global"] = "mean"
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -42,8 +57,19 @@ class OverlappingConfig(CollectiveConfig):
         except UserError as error:
             raise UserError(f"exchange.compress: {error}") from error
 
+    def has_global_weights(self) -> bool:
+        return type(self.block_rule()) in (DiLoCo, MeanUpdate)
+
+    def evaluates_global_weights(self) -> bool:
+        return not self._is_custom_option("evaluate") and self.evaluate == "global"
+
     def check_compression(self) -> None:
         """Raise `UserError` if the compressor does not suit what this method sends."""
+        if self.evaluates_global_weights() and not self.has_global_weights():
+            raise UserError(
+                "exchange.evaluate: got global, expected mean, because only DiLoCo and persyn with compress keep global"
+                " weights; remove evaluate"
+            )
         compression, rule = self.message_compression(), self.block_rule()
         if compression is None or rule is None:
             return

@@ -8,6 +8,7 @@ from torch import Tensor
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _STRIDE, _MIN_ELEMENTS, _MAX_ELEMENTS = 64, 1 << 14, 1 << 18
+_SKETCH_SIZE = 256
 
 
 def sample_stride(flat: FlatParameters) -> int:
@@ -26,6 +27,13 @@ def sample_indices(parameters: int) -> Tensor:
     indices = torch.arange(0, parameters, stride, device="cpu")
     indices += torch.randint(stride, indices.shape, generator=torch.Generator().manual_seed(0), device="cpu")
     return indices[indices < parameters]
+
+
+def count_sketch(sample: Tensor) -> Tensor:
+    """Project a vector linearly to 256 numbers, which keeps squared distances with a standard deviation under 9%."""
+    signs = torch.randint(2, sample.shape, generator=torch.Generator().manual_seed(1), device="cpu") * 2 - 1
+    padded = torch.nn.functional.pad(sample * signs.to(sample), (0, -len(sample) % _SKETCH_SIZE))
+    return padded.view(-1, _SKETCH_SIZE).sum(0)
 
 
 def sample_weights(flat: FlatParameters) -> Tensor:

@@ -107,10 +107,10 @@ RULES = [
         optimizers=("adamw", "sgd"),
     ),
     Recommendation(
-        f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers without FSDP",
+        f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers",
         "`exchange: {method: diloco, compress: sign, tau: N, blocks: N, overlap_steps: 1, outer_lr: 1,"
-        " outer_momentum: 0}`",
-        lambda cluster: _suits_diloco(cluster) and not cluster.is_sharded and _one_bit_period(cluster) <= _MAX_PERIOD,
+        " outer_momentum: 0, evaluate: global}`",
+        lambda cluster: _suits_diloco(cluster) and _one_bit_period(cluster) <= _MAX_PERIOD,
         f"[First with Muon]({_LANGUAGE_MODEL}#equal-workers)",
         stragglers="none",
         n=_one_bit_period,

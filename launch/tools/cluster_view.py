@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Iterator
 from typing import Any
 
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.methods.overlapping_config import COSTLY_SHARE, OverlappingConfig, global_evaluation_advice
 from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
@@ -52,6 +54,7 @@ def estimate_costs(
         dry_run = DryRun(run, method, options, flat)
         if knows_step_time:
             row["start_s"], row["finish_s"] = start_and_finish_s(dry_run, method) or (None, None)
+            row["evaluation_s"] = _evaluation_s(method, dry_run.flat, row["finish_s"])
         try:
             cost = ddp_cost if method == ddp else step_cost(dry_run, method)
         except UserError as error:
@@ -59,6 +62,8 @@ def estimate_costs(
             return row
         if knows_step_time and key == "this":
             notes.extend(_warnings(method, cost, row["finish_s"] or 0.0))
+            if row["evaluation_s"] and 0 < run.run.eval_every < (run.train.steps or math.inf):
+                notes.extend(_evaluation_notes(method, row["evaluation_s"], run.run.eval_every, cost.step_s))
         return row | {
             "inter_node_bytes": cost.node_bytes if model_bytes else None,
             "relative_bytes": cost.node_bytes / ddp_cost.node_bytes if ddp_cost.node_bytes else None,
@@ -99,6 +104,25 @@ def _warnings(method: MethodConfig, cost: StepCost, finish_s: float) -> Iterator
             f"warning: a transfer of this job takes {format_seconds(transfer_s)} s, and may time out after"
             f" {timeout_of(method):g} s; {fix}"
         )
+
+
+def _evaluation_s(method: MethodConfig, flat: FlatParameters, finish_s: float) -> float | None:
+    """Return how long `persyn`, `matrix` or `diloco` wait for an evaluation's all-reduce, which is that of the end."""
+    if not isinstance(method, OverlappingConfig):
+        return None
+    buffer_share = 1 - flat.parameter_size / flat.dimension
+    return finish_s * buffer_share if method.evaluates_global_weights() else finish_s
+
+
+def _evaluation_notes(method: MethodConfig, transfer_s: float, interval: int, step_s: float) -> Iterator[str]:
+    total_s = step_s + transfer_s / interval
+    yield (
+        f"an evaluation transfers weights for up to {format_seconds(transfer_s)} s; with run.eval_every={interval},"
+        f" this job then takes {format_seconds(total_s)} s per step"
+    )
+    share = 1 - step_s / total_s
+    if share > COSTLY_SHARE and method.has_global_weights() and not method.evaluates_global_weights():
+        yield global_evaluation_advice(share)
 
 
 def format_seconds(seconds: float) -> str:

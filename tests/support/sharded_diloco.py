@@ -28,7 +28,8 @@ def results(run):
 
 
 def check_equals_unsharded(train):
-    whole, parts = train("whole", words("diloco")), train("parts", words("diloco", SHARDED))
+    given = words("diloco, evaluate: global")
+    whole, parts = train("whole", given), train("parts", [*given, SHARDED])
     torch.testing.assert_close(results(parts), results(whole), rtol=1e-5, atol=1e-6)
 
 

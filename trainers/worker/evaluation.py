@@ -19,6 +19,8 @@ from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.easgd import EASGDSync
+from gosgd.gossip.methods.overlapping import Overlapping
+from gosgd.gossip.methods.overlapping_config import COSTLY_SHARE, global_evaluation_advice
 from gosgd.gossip.methods.server_based import ServerBased
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
@@ -76,7 +78,12 @@ class ConsensusEvaluation:
         self._consensus_step, self._consensus_time = 0, 0.0  # global step and Unix time of the evaluated weights
         self._final_samples: FinalSamples | None = None
         self._missing_workers = 0  # in the evaluated weights
-        self._sample_is_partial = self._shard.any(exchange.job.hosts is not None and sample_stride(exchange.flat) > 1)
+        self._block_steps: list[int] = []  # of the global weights that are being evaluated
+        self._training_start = self._evaluation_s = 0.0
+        evaluates_global = exchange.options.evaluates_global_weights()
+        self._may_advise_global = exchange.options.has_global_weights() and not evaluates_global
+        is_partial = evaluates_global or sample_stride(exchange.flat) > 1
+        self._sample_is_partial = self._shard.any(exchange.job.hosts is not None and is_partial)
         self.monitor = (
             None
             if options.monitor is None
@@ -196,11 +203,24 @@ class ConsensusEvaluation:
 
         If the workers cannot split the test set, the lowest rank evaluates alone, and asynchronous peers keep training.
         """
+        start_time = time.monotonic()
+        self._begin(step)
+        self._block_steps = []
+        self._evaluation_s += time.monotonic() - start_time
+        share, job = self._evaluation_s / (time.monotonic() - self._training_start), self._exchange.job
+        if self._may_advise_global and share > COSTLY_SHARE and job.hosts and job.rank == self._shard.index == 0:
+            self._may_advise_global = False
+            self._directory.add_notice(global_evaluation_advice(share))
+
+    def _begin(self, step: int) -> None:
         exchange = self._exchange
         self._evaluate_pending()  # the previous evaluation may still be waiting for a slow worker's weights
         self._sent_bytes.share()  # a gossip worker also sends while it evaluates
         self._sent_bytes.gather()
-        self._publish(needs_mean=not isinstance(exchange, EASGDSync | ServerBased))  # these evaluate central weights
+        if isinstance(exchange, Overlapping) and exchange.options.evaluates_global_weights():
+            self._block_steps = exchange.publish_global_weights()
+        else:
+            self._publish(needs_mean=not isinstance(exchange, EASGDSync | ServerBased))  # these have central weights
         options = self._options.run  # checkpoints also replace the snapshots
         exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
@@ -354,8 +374,8 @@ class ConsensusEvaluation:
             **{f"test_{name}": value for name, value in test_metrics.items()},
             **self._consensus_error_metrics(consensus),
             "workers": len(consensus.steps),
-            "oldest_step": min(consensus.steps),
-            "newest_step": max(consensus.steps),
+            "oldest_step": min(self._block_steps or consensus.steps),
+            "newest_step": max(self._block_steps or consensus.steps),
             **self._simulation.consensus_time_metrics(),
         }
         if self._missing_workers:
@@ -363,6 +383,8 @@ class ConsensusEvaluation:
         if not self._exchange.job.clock.simulated:
             metrics["weights_step"] = self._consensus_step
             metrics["weights_age_s"] = time.time() - self._consensus_time
+        if self._block_steps:
+            metrics["weights_step"] = max(self._block_steps)
         if self._consensus_sent_bytes is not None:
             metrics["sent_bytes_per_worker"] = self._consensus_sent_bytes
         if mass_audit:
@@ -427,6 +449,7 @@ class ConsensusEvaluation:
         }
 
     def begin_training(self) -> None:
+        self._training_start = time.monotonic()
         if (budget := self._exchange.publishing.budget) is not None:
             budget.start_interval(time.monotonic())  # the link was idle during the start
 

@@ -17,6 +17,7 @@ from gosgd.gossip.rules.execution.block_compression import BlockCompression
 from gosgd.gossip.rules.execution.loading import NO_OVERLAPPED_MIX_MESSAGE, has_apply_hook, is_built_in
 from gosgd.gossip.rules.execution.master_weights import MasterWeights, uses_master_weights
 from gosgd.gossip.rules.execution.mixer import Mixer, NoMixer
+from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.gossip.runtime.devices.background_queue import BackgroundQueue, use_on_current_stream
 from gosgd.gossip.runtime.job import Job
@@ -194,6 +195,13 @@ class BlockRunner(RuleRunner):
         # Stop comparing the workers' calls: a built-in rule repeats them, and with NCCL the host would have to wait.
         if is_built_in(self._rule):
             self.wait_for_end()
+
+    @torch.no_grad()
+    def load_global_weights(self) -> None:
+        """Write DiLoCo's x into the model, with the exchange in flight, and without touching the master weights."""
+        self.wait()
+        if self.has_parameters:
+            ParameterVectors(self._flat, self._block).set_weights(self._state["x"])
 
     def wait(self) -> None:
         """Wait for the exchange in the background, without applying it."""

@@ -45,7 +45,7 @@ class ConsensusSource(Protocol):
 
     def check_weights(self) -> bool: ...
 
-    def central(self) -> Tensor | None: ...
+    def global_weights(self) -> Tensor | None: ...
 
     def published(self, block: int = 0) -> list[PublishedWeights]: ...
 
@@ -159,7 +159,7 @@ class ConsensusReader:
                 "consensus_weights() was called on a worker that has not received weights since it joined or diverged;"
                 " call it later, after more training steps"
             )
-        central = exchange.central()
+        central = exchange.global_weights()
         if central is not None:
             return central.clone(), []
         if exchange.kind.servers:

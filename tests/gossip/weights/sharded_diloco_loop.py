@@ -1,6 +1,8 @@
-"""Two replicas of two ranks train with `attach`, resume from their own states, and load weights."""
+"""Two hosts with two shards each train with `attach`, resume from their own states, and load weights."""
 
 import copy
+import os
+import sys
 
 import torch
 import torch.distributed as dist
@@ -12,6 +14,7 @@ import gosgd
 
 dist.init_process_group("gloo")
 mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
+os.environ["GOSGD_SHM_DIR"] = sys.argv[1 + dist.get_rank() // 2]
 
 
 def attach(outputs, method):
@@ -35,6 +38,7 @@ for case in ((5, "diloco"), (1, "persyn")):  # with one output, the second shard
     model, exchange, train = attach(*case)
     initial = copy.deepcopy(model.state_dict())
     with exchange:
+        assert exchange.job.hosts
         train(6)
         weights, state = copy.deepcopy((model.state_dict(), exchange.state_dict()))
         expected = train(6)

@@ -3,6 +3,7 @@
 import json
 import re
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch.distributed as dist
@@ -55,6 +56,10 @@ def test_tensor_parallel_model_is_rejected():
 @pytest.mark.slow
 def test_sharded_diloco_and_compressed_persyn_resume_and_keep_loaded_weights():
     options = ["--standalone", "--nproc-per-node=4", str(Path(__file__).parent / "sharded_diloco_loop.py")]
-    with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
+    with (
+        TemporaryDirectory(dir=root()) as first,
+        TemporaryDirectory(dir=root()) as second,
+        Command(Path.cwd(), [*options, first, second], environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job,
+    ):
         _, error = job.communicate()
     assert job.returncode == 0, error
