@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -16,7 +16,6 @@ def describe_shard_states(state: Any, shard: Shard) -> list[Any]:
     """Return the states of all processes, of which each writes only its own tensors. This is a collective call."""
     group = shard.group or dist.group.WORLD
     assert group is not None
-    own: dict[str, Any]
     own_tree, own = to_tree(state)
     own_types = {name: (tuple(one.shape), str(one.dtype).removeprefix("torch.")) for name, one in own.items()}
     states = []
@@ -24,7 +23,7 @@ def describe_shard_states(state: Any, shard: Shard) -> list[Any]:
         tree, types = broadcast_plain((own_tree, own_types), group, source)
         tensors: dict[str, Any] = {}
         for name, (shape, dtype) in types.items():
-            parts = [TensorSlice(0, own[name])] if source == shard.index else []
+            parts = [TensorSlice(0, cast(torch.Tensor, own[name]))] if source == shard.index else []
             tensors[name] = ShardedTensorSlices(torch.Size(shape), getattr(torch, dtype), parts)
         states.append(from_tree(tree, tensors))
     return states

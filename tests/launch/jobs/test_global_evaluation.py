@@ -17,6 +17,17 @@ GLOBAL = "exchange.evaluate=global"
 STREAMED = "exchange={method: diloco, tau: 8, blocks: 2, overlap_steps: 3, compress: int4}"
 
 
+def train_on_two_hosts(job, *given):
+    Path("job.yaml").write_text(json.dumps({key: JOB[key] for key in JOB if key != "simulate"}))
+    cluster = Cluster(job, 2)
+    try:
+        cluster.start_all("job.yaml", *given, "run.workers=2")
+        assert cluster.ended() == [0, 0], cluster.errors(0)
+        return cluster.errors(0)
+    finally:
+        cluster.end()
+
+
 def evaluations(name):
     return {line["step"]: line for line in lines(Path(name, "metrics.jsonl"))}
 
@@ -39,19 +50,18 @@ def test_an_evaluation_shows_the_last_outer_step_and_leaves_the_training_alone(m
 def test_hosts_get_the_numbers_of_one_host_with_buffers_and_blocks_in_flight(job):
     given = STREAMED, GLOBAL, "model={name: mlp, hidden: [64], normalization: batch}"
     train("one", *given, "run.workers=2")
-    Path("job.yaml").write_text(json.dumps({key: JOB[key] for key in JOB if key != "simulate"}))
-    cluster = Cluster(job, 2)
-    try:
-        cluster.start_all("job.yaml", *given, "run.workers=2")
-        assert cluster.ended() == [0, 0], cluster.errors(0)
-    finally:
-        cluster.end()
+    train_on_two_hosts(job, *given)
     for step, block_steps in ((5, (0, 4)), (10, (4, 8)), (15, (8, 12))):
         line, expected = evaluations("run")[step], evaluations("one")[step]
         assert (line["oldest_step"], line["weights_step"]) == block_steps
         assert line["test_loss"] == pytest.approx(expected["test_loss"], rel=1e-4)
         assert line["consensus_error"] == pytest.approx(expected["consensus_error"], rel=0.3)
         assert line["consensus_error_estimated"]
+
+
+@pytest.mark.slow
+def test_hosts_that_evaluate_after_every_step_get_the_advice_once(job):
+    assert train_on_two_hosts(job, STREAMED, "run.eval_every=1").count(GLOBAL) == 1
 
 
 def test_consensus_weights_are_the_global_ones_or_those_just_loaded():
