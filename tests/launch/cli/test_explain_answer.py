@@ -70,11 +70,11 @@ def test_a_huge_period_costs_no_time(explain, options):
     [
         ("--workers=32", "gosgd"),
         ("--workers=4 train.replicate=8", "diloco"),
-        ("train.shard=2 train.channels_last=false", "gosgd"),
+        ("train.shard=2 train.channels_last=false", "diloco"),
         ("simulate.jitter=0.7 simulate.step_time=1", "gosgd"),
     ],
 )
-def test_diloco_is_advised_for_few_equal_workers_without_sharding(explain, layout, method):
+def test_diloco_is_advised_for_few_equal_workers(explain, layout, method):
     assert explain("cifar10", "--model-size=4GB", *LINK, *layout.split()).startswith(f"exchange: {{method: {method}")
 
 
