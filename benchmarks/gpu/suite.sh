@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# All tests and benchmarks that need a GPU, in stages of less than ten minutes each; results and logs are written to $OUT.
+# All tests and benchmarks that need a GPU, in parts of less than ten minutes each; results and logs are written to $OUT.
 #
 #   OUT=results bash benchmarks/gpu/suite.sh                 all stages
 #   OUT=results bash benchmarks/gpu/suite.sh about transport some of them
@@ -57,22 +57,35 @@ run() {
     echo "== $name: $*"
     timeout --signal=INT --kill-after=20 "$limit" "$@" 2>&1 | tee "$OUT/$name.log"
     code=${PIPESTATUS[0]}
-    if ((code)); then
+    if ((code && code != ${ALSO_PASSES:-0})); then
         note "FAILED: $name (exit $code after $((SECONDS - began)) s), see $name.log"
         worst=1
     else
         echo "== $name: done in $((SECONDS - began)) s"
     fi
 }
+stage_of() {
+    case $1 in
+    tests/gossip/communication/* | */test_cuda_driver.py) echo transport ;;
+    tests/system/*) echo hosts ;;
+    */test_scripts_on_gpus.py | */test_jobs_on_gpus.py | */test_stand_in.py) echo scripts ;;
+    *) echo methods ;;
+    esac
+}
+# Runs the current stage's share of all tests with the marker `gpu`.
 tests() {
-    local name=$1
-    shift
-    run "$name" "$LIMIT" "$PYTHON" -m pytest -q -p no:cacheprovider -ra -W default "$@"
-    for reason in "too few GPUs here" "nixl is not installed"; do
-        if grep -q "$reason" "$OUT/$name.log"; then
-            note "SKIPPED: $name, or some of it: $reason"
-            worst=1
-        fi
+    local file name
+    for file in $(grep -rl --include 'test_*.py' 'mark\.gpu' tests | sort); do
+        [[ $(stage_of "$file") == "$stage" ]] || continue
+        name=$(basename "$file" .py)
+        # pytest exits with 5 if all tests of the file are only for the emulator.
+        ALSO_PASSES=5 run "$name" 540 "$PYTHON" -m pytest -q -p no:cacheprovider -ra -W default -m gpu "$file"
+        for reason in "too few GPUs here" "nixl is not installed"; do
+            if grep -q "$reason" "$OUT/$name.log"; then
+                note "SKIPPED: $name, or some of it: $reason"
+                worst=1
+            fi
+        done
     done
 }
 
@@ -107,20 +120,14 @@ PYTHON_END
         ;;
     transport)
         # Transport contract over CUDA IPC, including kills; mappings after the death of their owner.
-        LIMIT=120
-        tests mapping tests/gossip/communication/test_gpu_memory.py tests/gpu/test_cuda_driver.py
-        LIMIT=420
-        tests transport tests/gossip/communication/test_transports.py
+        tests
         ;;
     hosts)
         # Separate job directories emulate hosts; members read GPU memory registered with NIXL.
-        LIMIT=300
-        tests hosts tests/system/test_transports_between_hosts.py
+        tests
         ;;
     methods)
-        LIMIT=540
-        tests methods tests/gossip/methods/test_on_devices.py tests/gossip/methods/async_diloco/test_base_weights.py tests/trainers/data/test_data_build.py \
-            tests/gpu/test_local_step_on_gpu.py
+        tests
         ;;
     progress)
         # Fails unless the consensus moves as far per step as with DDP, wherever the loop waits for its GPU.
@@ -142,8 +149,7 @@ PYTHON_END
         ;;
     scripts)
         # Unchanged scripts beside torchrun, with kills and nearly full memory. Two GPUs are needed, for some tests three.
-        LIMIT=540
-        tests scripts tests/gpu/test_scripts_on_gpus.py tests/gpu/test_jobs_on_gpus.py tests/gpu/test_stand_in.py
+        tests
         run script_memory 540 "$PYTHON" -m benchmarks.gpu.script_memory --json "$OUT/gpu_script_memory.json" "${quick[@]}"
         ;;
     steps)
@@ -167,7 +173,8 @@ PYTHON_END
             note "SKIPPED: CIFAR-10 (set CIFAR to the folder of its python batches); digits instead"
         fi
         runs=()
-        for method in "gosgd, rho: 0.1" "persyn, tau: 10" "easgd, tau: 10" "fully_sync" "balanced_sync"; do
+        for method in "gosgd, rho: 0.1" "persyn, tau: 10" "easgd, tau: 10" "fully_sync" "balanced_sync" \
+            "diloco, tau: 8, blocks: 4, overlap_steps: 2, compress: int4, outer_momentum: 0.5"; do
             name=${method%%,*}
             rm -rf "$OUT/run_$name"
             run "train_$name" 105 "$PYTHON" -m gosgd train "$config" --workers 4 "${data[@]}" "exchange={method: $method}" \

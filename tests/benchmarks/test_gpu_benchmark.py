@@ -1,6 +1,8 @@
 """The parts of the GPU benchmark run at a small size on the CPU, report their results and clean up."""
 
 import json
+import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -77,3 +79,10 @@ def test_the_suite_names_its_stages_and_refuses_others():
     wrong = subprocess.run([*suite, "nonsense"], capture_output=True, text=True, check=False)
     assert wrong.returncode == 2
     assert "got stage nonsense, expected one of: about" in wrong.stderr
+
+
+def test_the_suite_runs_every_file_with_gpu_tests(tmp_path):
+    suite = ["bash", ROOT / "benchmarks/gpu/suite.sh", "transport", "hosts", "methods", "scripts"]
+    subprocess.run(suite, env=os.environ | {"PYTHON": "echo", "OUT": str(tmp_path)}, capture_output=True, check=True)
+    marked = {path.stem for path in ROOT.glob("tests/**/test_*.py") if re.search(r"mark\.gpu", path.read_text())}
+    assert {path.stem for path in tmp_path.glob("test_*.log")} == marked

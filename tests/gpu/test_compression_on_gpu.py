@@ -1,11 +1,17 @@
-"""Compressed gossip between GPU workers in one process."""
+"""Compressed gossip between GPU workers, compressed exchanges over NCCL, and compiled kernels."""
 
 import threading
 
+import numpy as np
 import pytest
 import torch
 from support.compressors import Half
+from support.fixtures import team  # noqa: F401
 from support.gossip_in_process import gossip_workers, make_model, push
+from support.streamed_training import StreamedWorker
+
+from gosgd.gossip.compression.base import Placement, Workspace
+from gosgd.gossip.compression.loading import Compression
 
 pytestmark = pytest.mark.gpu
 
@@ -41,3 +47,40 @@ def test_messages_need_no_host_sync_and_give_the_weights_of_a_cpu(compress):
     (on_gpu, gpu_failures), (on_cpu, cpu_failures) = exchange("cuda", compress), exchange("cpu", compress)
     assert gpu_failures == cpu_failures
     assert (on_gpu - on_cpu).abs().median() < 1e-4
+
+
+@pytest.mark.gpu(devices=2)
+@pytest.mark.parametrize(("compress", "dtype"), [("int2", torch.float32), ("int4", torch.bfloat16)], ids=str)
+def test_compressed_diloco_over_nccl_delivers_the_mean_update(team, stand_in_log, compress, dtype):  # noqa: F811
+    options = {"tau": 2, "blocks": 2, "overlap_steps": 2, "outer_lr": 1, "outer_momentum": 0, "compress": compress}
+    workers = team("diloco", 2, options, worker=StreamedWorker, dtype=dtype, device="cuda", gpus=2)
+    workers.ask("drift", 1, 0.1)
+    expected = np.mean(workers.ask("weights"), 0)
+    workers.ask("drift", 24, 0.0)
+    np.testing.assert_allclose(workers.ask("weights"), [expected] * 2, rtol=torch.finfo(dtype).eps, atol=1e-4)
+    assert not stand_in_log.events("race")
+
+
+def test_int8_rounds_a_large_shard_without_bias():
+    vector, compressor = torch.randn(2**21 + 100, device="cuda"), Compression("int8").create()
+    compressor.bind(vector, Placement.of(vector), Workspace(vector))
+    compressor.start_synchronous(vector)
+    error = compressor.decode(compressor.encode(vector), vector) - vector
+    assert error.abs().max() < vector.abs().max() / 125
+    assert error.mean().abs() < 1e-3
+
+
+@pytest.mark.gpu(only="real")
+@pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated", "ignore:TensorFloat32")
+@pytest.mark.parametrize("name", ["modulo", "int8"])
+def test_triton_kernels_are_as_accurate_as_eager_ones(name, caplog):
+    own = 0.02 * torch.randn(2**22, device="cuda")
+    sent, errors = own + 1e-3 * torch.randn_like(own), []
+    for compile_after in 1 << 60, 0:
+        compressor, merged = Compression(name).create(), own.clone()
+        compressor.bind(own, Placement.of(own), Workspace(own, compile_after=compile_after))
+        compressor.reset(own)
+        compressor.merge(compressor.encode(sent), merged, 1.0)
+        errors.append(float((merged - sent).norm()))
+    assert "could not be compiled" not in caplog.text
+    assert errors[1] == pytest.approx(errors[0], rel=0.02)
