@@ -17,6 +17,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 from gosgd import __version__
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
@@ -44,6 +45,7 @@ _REPORTED_ENV_VARS = (
     "NCCL_DEBUG",
     "NCCL_P2P_DISABLE",
     "NCCL_IB_DISABLE",
+    "TORCH_DIST_USE_NCCL2",
     "UCX_NET_DEVICES",
     "UCX_TLS",
 )
@@ -150,11 +152,20 @@ def devices() -> Iterator[CheckResult]:
     yield CheckResult("gloo", "in this build of torch" if has_gloo else "not in this build of torch", not has_gloo)
     if dist.is_nccl_available():
         version = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
-        yield CheckResult("NCCL", ".".join(map(str, version)))
+        yield check_nccl(".".join(map(str, version)), torch.__version__)
     else:
         yield CheckResult("NCCL", "not in this build of torch", num_gpus > 0, "install torch for CUDA" * (num_gpus > 0))
     yield _check_rdma()
     yield _check_tcp()
+
+
+def check_nccl(version: str, torch_version: str) -> CheckResult:
+    """Say if the backend `nccl` selects torch's rewritten process group, which is the default from 2.15 on."""
+    release, choice = Version(torch_version).release, os.environ.get("TORCH_DIST_USE_NCCL2")
+    if (release >= (2, 15) and choice != "0") or (release >= (2, 14) and choice == "1"):
+        advice = "overlap, recovery and hang reports are untested with it; TORCH_DIST_USE_NCCL2=0 selects the old one"
+        return CheckResult("NCCL", f"{version}, through torch's new process group nccl2", False, advice)
+    return CheckResult("NCCL", version)
 
 
 def _check_rdma() -> CheckResult:

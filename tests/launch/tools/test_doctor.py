@@ -150,3 +150,15 @@ def test_failed_checks_are_marked_and_show_suggested_fix():
         "",
         "broken: a: two",
     ]
+
+
+@pytest.mark.parametrize(
+    ("version", "choice", "is_untested"),
+    [("2.13.0", "1", False), ("2.14.0", "1", True), ("2.15.0.dev1+cu130", None, True), ("2.15.0", "0", False)],
+)
+def test_the_new_nccl_process_group_is_reported_as_untested(monkeypatch, version, choice, is_untested):
+    monkeypatch.delenv("TORCH_DIST_USE_NCCL2", raising=False)
+    if choice:
+        monkeypatch.setenv("TORCH_DIST_USE_NCCL2", choice)
+    result = checks.check_nccl("2.29.7", version)
+    assert ("untested" in result.advice, result.broken) == (is_untested, False)
