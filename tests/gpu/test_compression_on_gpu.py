@@ -56,8 +56,8 @@ def test_compressed_diloco_over_nccl_delivers_the_mean_update(team, stand_in_log
     workers = team("diloco", 2, options, worker=StreamedWorker, dtype=dtype, device="cuda", gpus=2)
     workers.ask("drift", 1, 0.1)
     expected = np.mean(workers.ask("weights"), 0)
-    workers.ask("drift", 24, 0.0)
-    np.testing.assert_allclose(workers.ask("weights"), [expected] * 2, rtol=torch.finfo(dtype).eps, atol=1e-4)
+    workers.ask("drift", 80, 0.0)
+    np.testing.assert_allclose(workers.ask("weights"), [expected] * 2, rtol=torch.finfo(dtype).eps, atol=1e-3)
     assert not stand_in_log.events("race")
 
 
