@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
+from gosgd.gossip.rules.execution.master_weights import uses_master_weights
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 from gosgd.trainers.config import RunConfig, get_method_traits
@@ -59,15 +60,18 @@ def memory_per_worker(
     publishes_snapshot = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
     # If communication overlaps with compute, a checkpoint copies the in-flight weights twice (state_dict and writer).
     in_flight_bytes = 2 * weight_bytes if exchange.exchange_delay() else 0
-    if isinstance(exchange, OverlappingConfig) and exchange.block_rule():  # and likewise the state of a rule
-        in_flight_bytes = round(2 * exchange.checkpointed_copies() * weight_bytes)
+    copy_bytes, remainder_bytes = weight_bytes, 0
+    if isinstance(exchange, OverlappingConfig) and (rule := exchange.block_rule()):  # and likewise the state of a rule
+        if uses_master_weights(rule, exchange.message_compression() is not None, flat):
+            copy_bytes = remainder_bytes = 4 * flat.dimension
+        in_flight_bytes = round(2 * (exchange.checkpointed_copies() * copy_bytes + remainder_bytes))
     keeps_earlier_weights = run.simulate and run.run.eval_every and not get_method_traits(run).steps_together
     return {
         "weights": weight_bytes,
         **({"frozen weights": frozen_bytes} if frozen_bytes else {}),
         "gradients": gradient_bytes,
         "optimizer": optimizer_bytes,
-        "exchange": round(exchange.copies(flat.dimension) * weight_bytes),
+        "exchange": round(exchange.copies(flat.dimension) * copy_bytes) + remainder_bytes,
         "evaluation": weight_bytes + weight_bytes // num_blocks if publishes_snapshot else 0,
         **({"simulation": weight_bytes} if keeps_earlier_weights else {}),
         "checkpoint": weight_bytes + optimizer_bytes + in_flight_bytes if run.run.checkpoint_every else 0,
