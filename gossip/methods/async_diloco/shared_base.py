@@ -66,6 +66,15 @@ class SharedBase:
             requests=1 + requested_bytes * num_blocks // base.nbytes,
         )
 
+    def _undo_rounding(self, block: int) -> None:
+        """With mixed dtypes, narrow parameters hold the global weights rounded, which must not count as an update."""
+        flat, bounds = self._flat, self.weights.blocks[block].parameters
+        for start, parameter in zip(flat.parameter_starts, flat.parameters, strict=True):
+            if parameter.dtype != flat.vector.dtype and bounds.start - parameter.numel() < start < bounds.stop:
+                span = slice(max(start, bounds.start), min(start + parameter.numel(), bounds.stop))
+                weights, base = flat.vector[span], self.weights.vector[span]
+                weights.copy_(weights.to(parameter.dtype)).sub_(base.to(parameter.dtype)).add_(base)
+
     def _write_back_block(self, block: int) -> None:
         for span in self.weights.blocks[block]:
             if span.start < span.stop:
@@ -81,6 +90,7 @@ class SharedBase:
 
     def send(self, block: int, header: Header, rule: OuterRule) -> None:
         """Compress a weight block's outer update. On a GPU, it is applied and sent after its copy to host memory."""
+        self._undo_rounding(block)
         packet = self.weights.make_packet(block, header, rule)
         self._write_back_block(block)
         self._completions.add(self.backend.record(), partial(self._send_unless_diverged, block, packet))
@@ -123,6 +133,7 @@ class SharedBase:
     # ---- callbacks through which `Delivery` reads and updates the global weights
 
     def add(self, block: int, packet: Bytes) -> None:
+        self._undo_rounding(block)
         self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
         self._write_back_block(block)
 
