@@ -9,7 +9,7 @@ from pydantic import Field
 from gosgd.configs.schema_base import Config
 from gosgd.utils.errors import UserError
 
-_DEFAULT_MAX_WORKERS, _MAX_WORKERS_LIMIT = 64, 1024
+_DEFAULT_MAX_WORKERS, MAX_WORKERS = 64, 1024
 
 
 class RunOptions(Config):
@@ -42,7 +42,7 @@ class RunOptions(Config):
     workers: int = Field(default=1, ge=1)
     device: Literal["auto", "cpu", "cuda"] = "auto"
     workers_per_device: Literal["auto"] | Annotated[int, Field(ge=1)] = "auto"
-    max_workers: int = Field(default=_DEFAULT_MAX_WORKERS, ge=1, le=_MAX_WORKERS_LIMIT)
+    max_workers: int = Field(default=_DEFAULT_MAX_WORKERS, ge=1, le=MAX_WORKERS)
     restarts: int = Field(default=3, ge=0)
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
@@ -62,8 +62,8 @@ class RunOptions(Config):
         return max(self.workers, _DEFAULT_MAX_WORKERS)
 
     def check_workers(self) -> None:
-        if not 1 <= self.workers <= _MAX_WORKERS_LIMIT:
-            raise UserError(f"got {self.workers} workers, expected 1 to {_MAX_WORKERS_LIMIT}")
+        if not 1 <= self.workers <= MAX_WORKERS:
+            raise UserError(f"got {self.workers} workers, expected 1 to {MAX_WORKERS}")
         if self.workers > self.capacity:
             raise UserError(
                 f"got {self.workers} workers, expected at most run.max_workers = {self.max_workers}; raise"

@@ -150,10 +150,12 @@ def _load_job(args: Namespace) -> tuple[LoadedConfig[RunConfig], bool]:
     """Return the configuration, and whether the user has given a step time."""
     from gosgd.configs.error_messages import MISSING_TEXT
     from gosgd.launch.jobs.load_config import read_run_config
+    from gosgd.trainers.run_options import MAX_WORKERS
 
     config, overrides, workers = args.config, args.overrides, args.workers
-    if args.hosts is not None and args.hosts < 1:
-        raise UserError(f"got --hosts {args.hosts}, expected at least 1")
+    for flag, count in (("--hosts", args.hosts), ("--workers", workers)):
+        if count is not None and not 1 <= count <= MAX_WORKERS:
+            raise UserError(f"got {flag} {count}, expected 1 to {MAX_WORKERS}")
     if config is None:
         if args.plot or not (args.model_size and args.bandwidth and (args.hosts or workers)):
             alternative = "for --plot" if args.plot else "or else --model-size, --hosts and --bandwidth"
@@ -183,15 +185,19 @@ def _predict(
     """Return the recommendation, if bandwidth and model size are known, and the costs on the cluster."""
     from gosgd.gossip.methods.custom_code import custom_class
     from gosgd.launch.tools.cluster_view import estimate_costs
-    from gosgd.launch.tools.recommendation import recommend, recommended_options
+    from gosgd.launch.tools.recommendation import recommend
 
-    link = recommended = None
+    link = advised_job = None
     bytes_per_s = args.bandwidth or simulate.bytes_per_s
     if math.isfinite(bytes_per_s) and (flat or simulate.model_bytes):
-        link = recommend(job, simulate, flat, bytes_per_s)
-        recommended = recommended_options(link)
+        link, advised_job = recommend(job, simulate, flat, bytes_per_s, has_data=args.config is not None)
     custom = custom_class(method)
-    cluster = estimate_costs(job, None if custom or args.config is None else exchange, simulate, flat, recommended)
+    cluster = estimate_costs(job, None if custom or args.config is None else exchange, simulate, flat)
+    if advised_job is not None:
+        assert advised_job.simulate is not None
+        advised = estimate_costs(advised_job, None, advised_job.simulate, flat, advised_job.exchange)
+        cluster["recommended"] = advised["recommended"]
+        cluster["notes"] = list(dict.fromkeys(cluster["notes"] + advised["notes"]))
     if link and exchange.local_patterns():
         cluster["notes"].append(
             "warning: the recommendation omits exchange.local, which needs a method with local steps"

@@ -244,7 +244,7 @@ def check_settings(
     with locate_errors(loaded, "run"):
         loggers.check_logger_names(run.run.loggers)
     with locate_errors(loaded, "train"):
-        _check_parallelism(run, method, exchange)
+        check_parallelism(run, method, exchange)
         # Older gosgd versions accepted conflicting `train.monitor` options, so let runs saved with them resume.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
@@ -619,7 +619,7 @@ def _check_host_and_gpu_memory(
     )
 
 
-def _check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
+def check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
     """Raise a `UserError` for unsupported combinations with `train.shard`, `train.replicate` or `train.compile`."""
     num_shards = run.train.shard
     if num_shards > 1 and not method.kind.shards:

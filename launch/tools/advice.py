@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+import yaml
 
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
@@ -43,7 +45,7 @@ class Cluster(NamedTuple):
 
 
 class Recommendation(NamedTuple):
-    """One row of the manual's table, in Markdown. `applies` checks only the network."""
+    """A configuration, and its row of the manual's table in Markdown. `applies` checks only the network."""
 
     situation: str
     choice: str
@@ -53,17 +55,22 @@ class Recommendation(NamedTuple):
     n: Callable[[Cluster], int] | None = None  # the value of N in the texts
     n_formula: str = ""
     optimizers: tuple[str, ...] = ()  # those with which this row comes first; empty for any
+    exchange: dict[str, Any] | None = None  # None in a row that only adds to another
 
     def filled_in(self, cluster: Cluster) -> Recommendation:
         if self.n is None:
             return self
         situation, choice = (re.sub(r"\bN\b", str(self.n(cluster)), text) for text in (self.situation, self.choice))
-        return self._replace(situation=situation, choice=choice)
+        exchange = {key: self.n(cluster) if value == "N" else value for key, value in (self.exchange or {}).items()}
+        return self._replace(situation=situation, choice=choice, exchange=exchange or None)
 
     @property
     def exchange_line(self) -> str:
-        """The YAML line in `choice`. Rows that only add to another have none."""
-        return next(code for code in self.choice.split("`") if code.startswith("exchange: "))
+        return yaml_line("exchange", self.exchange or {})
+
+
+def yaml_line(section: str, options: dict[str, Any]) -> str:
+    return f"{section}: {yaml.safe_dump(options, default_flow_style=True, sort_keys=False, width=math.inf).strip()}"
 
 
 def _suits_diloco(cluster: Cluster) -> bool:
@@ -76,51 +83,65 @@ def _one_bit_period(cluster: Cluster) -> int:
     return math.ceil(copies / cluster.copies_per_step)
 
 
-RULES = [
+_TEMPLATES = [
     Recommendation(
         f"a fast network (one host, or at least {FAST_LINK} copies per step) and equally fast workers",
-        "DDP: `exchange: {method: fully_sync}`",
+        "DDP: `{}`",
         lambda cluster: not cluster.has_slow_link,
         f"[Ties for first]({_STUDY}#fast-network)",
         stragglers="none",
+        exchange={"method": "fully_sync"},
     ),
     Recommendation(
         "a fast network and some permanently slower GPUs",
-        "`exchange: {method: balanced_sync}`, the default of `gosgd run` without `--listen`",
+        "`{}`, the default of `gosgd run` without `--listen`",
         lambda cluster: not cluster.has_slow_link,
         f"[Ties with GoSGD]({_STUDY}#one-slow-worker), and computes DDP's updates",
         stragglers="permanent",
+        exchange={"method": "balanced_sync"},
     ),
     Recommendation(
         "a fast network and random stragglers",
-        "`exchange: {method: gosgd, rho: auto}`",
+        "`{}`",
         lambda cluster: not cluster.has_slow_link,
         f"[1.9 times as fast as DDP]({_STUDY}#fast-network), and ties with AD-PSGD and Downpour",
         stragglers="random",
+        exchange={"method": "gosgd", "rho": "auto"},
     ),
     Recommendation(
         f"a very slow network (under {VERY_SLOW_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and"
         " AdamW or SGD",
-        "`exchange: {method: async_diloco}`, or `gosgd run --exchange method=async_diloco`",
+        "`{}`, or `gosgd run --exchange method=async_diloco`",
         _suits_diloco,
         f"First with [AdamW]({_LANGUAGE_MODEL}#adamw) and [SGD]({_STUDY}#slow-link)",
         optimizers=("adamw", "sgd"),
+        exchange={"method": "async_diloco"},
     ),
     Recommendation(
         f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers",
-        "`exchange: {method: diloco, compress: sign, tau: N, blocks: N, overlap_steps: 1, outer_lr: 1,"
-        " outer_momentum: 0, evaluate: global}`",
+        "`{}`",
         lambda cluster: _suits_diloco(cluster) and _one_bit_period(cluster) <= _MAX_PERIOD,
         f"[First with Muon]({_LANGUAGE_MODEL}#equal-workers)",
         stragglers="none",
         n=_one_bit_period,
         n_formula=f", if `gosgd explain` finds an N up to {_MAX_PERIOD}",
+        exchange={
+            "method": "diloco",
+            "compress": "sign",
+            "tau": "N",
+            "blocks": "N",
+            "overlap_steps": 1,
+            "outer_lr": 1,
+            "outer_momentum": 0,
+            "evaluate": "global",
+        },
     ),
     Recommendation(
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
-        "`exchange: {method: gosgd, rho: auto, compress: modulo}`",
+        "`{}`",
         lambda cluster: cluster.has_slow_link,
         f"[First with Muon and stragglers]({_LANGUAGE_MODEL}#random-stragglers)",
+        exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
     ),
     Recommendation(
         "a slow network and N identical GPUs per host",
@@ -130,6 +151,7 @@ RULES = [
         n=lambda cluster: cluster.gpus,
     ),
 ]
+RULES = [rule._replace(choice=rule.choice.format(rule.exchange_line)) for rule in _TEMPLATES]
 
 
 def advice_for(cluster: Cluster) -> list[Recommendation]:

@@ -68,6 +68,7 @@ def estimate_costs(
             "inter_node_bytes": cost.node_bytes if model_bytes else None,
             "relative_bytes": cost.node_bytes / ddp_cost.node_bytes if ddp_cost.node_bytes else None,
             "bytes_are_upper_bound": cost.bytes_are_upper_bound,
+            "period": cost.period,
             "step_s": cost.step_s if knows_step_time else None,
         }
 

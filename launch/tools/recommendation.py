@@ -4,27 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
-import yaml
-
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.prediction.dry_run import DryRun
-from gosgd.launch.tools.advice import Cluster, Stragglers, advice_for
+from gosgd.launch.jobs.yaml_plan import check_parallelism
+from gosgd.launch.tools.advice import Cluster, Stragglers, advice_for, yaml_line
 from gosgd.launch.tools.cluster_view import format_seconds, mean_compute_s
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.errors import UserError
 
 _STRAGGLER_SLOWDOWN = 1.2
 """Workers count as unequal if waiting for the slowest one makes a step this much longer."""
+_LONGEST_USEFUL_PERIOD = 1000
+"""An estimate, in steps: twice the period of the DiLoCo paper."""
 
 
 def recommend(
-    run: RunConfig, options: SimulateConfig, flat: FlatParameters | None, bytes_per_s: float
-) -> dict[str, Any]:
-    """Return the model copies that a host can send per step, and the advice for them with the best row first."""
+    run: RunConfig, options: SimulateConfig, flat: FlatParameters | None, bytes_per_s: float, has_data: bool
+) -> tuple[dict[str, Any], RunConfig]:
+    """Return the link's model copies per step with the advice for them, and the job that follows the best advice."""
     dry_run = DryRun(run, FullySyncConfig(), options, flat)
     gpus = dry_run.cluster.workers_per_node * dry_run.cluster.processes
     bytes_per_s *= min(1, gpus / options.links_per_node)  # a network card without a GPU is unused
@@ -32,17 +33,59 @@ def recommend(
     copies_per_step = bytes_per_s * step_s / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
     cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step, dry_run.cluster.processes, run.train.shard > 1)
     stragglers = _find_stragglers(dry_run)
-    rules = [rule.filled_in(cluster) for rule in advice_for(cluster)]
-    rules.sort(key=lambda rule: rule.stragglers not in (None, stragglers))
+    # The method depends on the number of workers, so choose it after their layout.
+    layout = _one_worker_per_host(run, options, cluster) if cluster.has_slow_link and stragglers == "none" else {}
+    advised_cluster = cluster._replace(gpus_per_worker=gpus) if layout else cluster
+    sections = dict(run) | {"simulate": options}
+    sections |= {name: sections[name].model_copy(update=changes) for name, changes in layout.items()}
+    rules, jobs, errors = [], {}, []
+    for rule in (rule.filled_in(advised_cluster) for rule in advice_for(advised_cluster)):
+        try:
+            if rule.exchange is not None:
+                jobs[rule.situation] = _validated(sections | {"exchange": rule.exchange})
+            if rule.exchange is not None or sections["train"].replicate == gpus:
+                rules.append(rule)
+        except ValueError as error:
+            errors.append(error)
+    if not jobs:
+        raise UserError(str(errors[-1]))
+    rules.sort(key=lambda rule: (rule.stragglers not in (None, stragglers), rule.stragglers == "none" != stragglers))
     rules.sort(key=lambda rule: bool(rule.optimizers) and getattr(run.optimizer, "name", None) not in rule.optimizers)
+    rules.sort(key=lambda rule: rule.exchange is None)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
-    return {
+    if not has_data:
+        layout.pop("data", None)
+    if run.simulate is None:
+        layout.pop("simulate", None)
+    link = {
         "bytes_per_s": bytes_per_s,
         "step_s": step_s,
         **cluster._asdict(),
         "exchange": rules[0].exchange_line,
+        "layout": layout,
         "advice": advice,
     }
+    return link, jobs[rules[0].situation]
+
+
+def _one_worker_per_host(run: RunConfig, options: SimulateConfig, cluster: Cluster) -> dict[str, dict[str, int]]:
+    """Return the changes that merge each host's workers at the same global batch size, if they are interchangeable."""
+    merged = cluster.gpus // cluster.gpus_per_worker
+    workers_differ = getattr(run.data, "partition", None) or not isinstance(options.step_time, int | float)
+    if merged == 1 or cluster.is_sharded or workers_differ or run.run.workers != cluster.workers:
+        return {}
+    layout = {"run": {"workers": cluster.hosts}, "train": {"replicate": cluster.gpus}}
+    if batch_size := getattr(run.data, "batch_size", None):
+        layout["data"] = {"batch_size": merged * batch_size}
+    return layout | {"simulate": {"workers_per_node": 1}}
+
+
+def _validated(sections: dict[str, Any]) -> RunConfig:
+    run = RunConfig.model_validate(sections)
+    method = METHODS.get(run.exchange.method)
+    method.check_method_options(run.exchange, run.run.workers)
+    check_parallelism(run, method.variant(run.exchange), run.exchange)
+    return run
 
 
 def _find_stragglers(dry_run: DryRun) -> Stragglers:
@@ -53,18 +96,16 @@ def _find_stragglers(dry_run: DryRun) -> Stragglers:
     return "permanent" if slowest_s > limit_s else "none"
 
 
-def recommended_options(link: dict[str, Any]) -> MethodConfig:
-    section = yaml.safe_load(link["exchange"])["exchange"]
-    options: MethodConfig = METHODS.config(section["method"]).of(**section)
-    return options
-
-
 def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> list[str]:
     """Return the recommendation, whose first paragraph is valid YAML, then its reason and the other advice."""
-    lines = [link["exchange"]]
+    lines = [link["exchange"], *(yaml_line(name, changes) for name, changes in link["layout"].items())]
     if estimates["recommended"]["step_s"] is not None:
         step_s, ddp_s = (format_seconds(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
         lines.append(f"# predicted: {step_s} s per step, and {ddp_s} s with DDP")
+    if (period := estimates["recommended"].get("period") or 0) > 1:
+        lines.append(f"# a worker sends its weights to another host once in {format_seconds(period)} steps")
+    if period > _LONGEST_USEFUL_PERIOD:
+        lines.append("# warning: the workers would hardly train together; use a faster link or a smaller model")
     best, *others = link["advice"]
     return [*lines, "", describe_link(link), f"This is the choice for {best['situation']}.", *format_advice(others)]
 

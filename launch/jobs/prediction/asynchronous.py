@@ -104,7 +104,9 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     is_near_peer_limit = node_bytes < link_bytes and rho > (cluster.nodes - 1) / 2
     arrives_late = cluster.latency_s + node_bytes / bytes_per_s > step_s
     is_bound = cluster.nodes > 1 and (is_unequal or (is_near_peer_limit and arrives_late))
-    return StepCost(min(node_bytes, link_bytes), step_s, bytes_are_upper_bound=is_bound)
+    node_bytes = min(node_bytes, link_bytes)
+    period = cluster.workers_per_node * nbytes / node_bytes if node_bytes else None
+    return StepCost(node_bytes, step_s, bytes_are_upper_bound=is_bound, period=period)
 
 
 def _sample_pushes(dry_run: DryRun, options: GoSGDConfig, pushes_per_step: int) -> Iterator[tuple[int, int]]:
@@ -147,7 +149,7 @@ def async_diloco(dry_run: DryRun, options: AsyncDiLoCoConfig) -> StepCost:
     step_s = dry_run.mean_step_s + (dry_run.workers - 1) * bytes_per_peer * cluster.broadcast_seconds(1)
     nodes = [cluster.node_index(rank) for rank in range(dry_run.workers)]
     bytes_per_s = np.bincount(nodes, bytes_per_peer / step_s) * (dry_run.workers - np.bincount(nodes))
-    return StepCost(float(bytes_per_s.max()) * job_step_s(step_s), job_step_s(step_s))
+    return StepCost(float(bytes_per_s.max()) * job_step_s(step_s), job_step_s(step_s), period=float(periods.max()))
 
 
 def packet_bytes(dry_run: DryRun, bits: int) -> list[float]:

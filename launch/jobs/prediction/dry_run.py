@@ -36,6 +36,7 @@ class StepCost(NamedTuple):
     skipped: float = 0.0
     bytes_are_upper_bound: bool = False
     longest_exchange_s: float = 0.0  # of a synchronous method
+    period: float | None = None  # with an automatic rate, the steps in which a worker sends all its weights once
 
 
 def check_rule(rule: UpdateRule | None, modelled: type[UpdateRule] | None = None) -> None:

@@ -45,7 +45,7 @@ def test_the_answer_comes_first_needs_no_data_and_can_be_pasted(explain, model):
 
 def test_the_advice_has_numbers_instead_of_placeholders(explain):
     text = explain("--model-size=4GB", *LINK, "--workers=8")
-    assert "tau: 8, blocks: 8" in text and "train.replicate: 2" in text
+    assert "tau: 4, blocks: 4" in text and "train.replicate: 2" in text
     assert "# predicted: 2 s per step" in text, "the link carries the advised period"
 
 
@@ -68,7 +68,7 @@ def test_a_huge_period_costs_no_time(explain, options):
 @pytest.mark.parametrize(
     ("layout", "method"),
     [
-        ("--workers=32", "gosgd"),
+        ("--workers=32 --hosts=32", "gosgd"),
         ("--workers=4 train.replicate=8", "diloco"),
         ("train.shard=2 train.channels_last=false", "diloco"),
         ("simulate.jitter=0.7 simulate.step_time=1", "gosgd"),
@@ -191,8 +191,37 @@ def test_a_job_on_several_hosts_warns_of_its_timeout_before_it_starts(job, capsy
         ("--model-size 7B", "one billion float32 parameters are 4GB"),
         ("cifar10 --bandwidth 1Gbit/s", "set --model-size"),
         ("digits --hosts 0", "got --hosts 0"),
+        ("--model-size 498MB --hosts 1000000000 --bandwidth 200Mbit/s", "got --hosts 1000000000, expected 1 to"),
     ],
 )
 def test_an_incomplete_question_is_rejected(job, capsys, words, message):
     assert main(["explain", *words.split()]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_following_the_advice_does_not_change_it(explain):
+    cluster = ["--model-size=498MB", *LINK[1:]]
+    answer, _ = explain("digits", "--workers=32", *cluster).split("\n\n", 1)
+    Path("pasted.yaml").write_text(f"extends: digits\n{answer}")
+    run, before = (load(name, [], RunConfig).config for name in ("pasted.yaml", "digits"))
+    assert (run.run.workers, run.train.replicate, run.data.batch_size) == (4, 8, 8 * before.data.batch_size)
+    again, _ = explain("pasted.yaml", *cluster).split("\n\n", 1)
+    assert again.splitlines() == [line for line in answer.splitlines() if line.startswith(("exchange", "#"))]
+
+
+@pytest.mark.parametrize("job_words", ["small.yaml train.replicate=2", "small.yaml train.shard=2", "loop.yaml"])
+def test_no_method_is_advised_that_the_job_rejects(explain, job_words):
+    Path("advised_loop.py").write_text("def main(worker): ...")
+    Path("loop.yaml").write_text(
+        "{name: a, loop: {name: 'advised_loop:main'}, exchange: {method: gosgd}, train: {steps: 9}}"
+    )
+    cluster = "simulate={bandwidth: 1Gbit/s, step_time: [1, 2], model_size: 1MB}"
+    text = explain(*job_words.split(), cluster, "--workers=2")
+    assert text.startswith("exchange: {method: gosgd") and "{method: balanced_sync" not in text
+
+
+@pytest.mark.parametrize("hosts", [4, 32])
+def test_a_step_time_that_needs_an_absurd_period_comes_with_a_warning(explain, hosts):
+    cluster = [f"--hosts={hosts}", "--bandwidth=200Mbit/s"]
+    assert " steps\n# warning: the workers would hardly" in explain("--model-size=999999999999TB", *cluster)
+    assert " steps\n\n" in explain("--model-size=498MB", *cluster)
