@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
+from gosgd.gossip.communication.clock import Clock
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.custom_code import custom_class
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -59,7 +59,7 @@ def sized_options(
 
 def create_clock(run: RunConfig, job: Job, device: torch.device, batch_size: int) -> Clock:
     if run.simulate is None:
-        return WALL_CLOCK
+        return Clock()
     micro_batches, processes = run.train.grad_accum_steps, run.train.replicate
     if get_method_traits(run).steps_together:
         return SynchronousClock(run.simulate, job, run.seed, device, batch_size, micro_batches, processes)

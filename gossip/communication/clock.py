@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor
 from torch.distributed import ProcessGroup
+
+from gosgd.gossip.communication.recorder import Recorder
 
 
 class Clock:
@@ -21,6 +24,11 @@ class Clock:
     """Whether the workers are on several simulated nodes, with a limited bandwidth or a latency between them."""
     model_bytes: float | None = None
     """Size of the model whose messages are simulated, if it is not the one that is trained."""
+
+    @cached_property
+    def recorder(self) -> Recorder:
+        """The time breakdown and traffic of this worker. It measures time only in YAML jobs, which start it."""
+        return Recorder(self.simulated)
 
     def now(self) -> float:
         """Return this worker's current time in seconds."""

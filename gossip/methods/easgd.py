@@ -206,6 +206,7 @@ class EASGDSync(EASGD, Collective):
         if self.job.workers > 1:
             dist.all_reduce(self._weight_sum, group=self.group)
             self.job.clock.all_reduce(self._weight_sum.nbytes)
+            self.job.clock.recorder.all_reduce(self.job.rank, self.job.workers, self._weight_sum.nbytes)
 
     def _elastic(self) -> None:
         weights, center = self.flat.vector, self._center

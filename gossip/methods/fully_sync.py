@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import ClassVar, Literal
 
 from torch import Tensor, nn
@@ -79,8 +79,9 @@ class FullySync(Collective):
         }  # do not warn that such tensors are not averaged, because all workers change them identically
         if self.job.shard is not None:
             self._is_ddp_wrapped = True
+            timed = partial(self.job.clock.recorder.during, "exchange")
             for module in (self._model, *self._other_modules):
-                average_gradients(module, self.group, self.job.workers)
+                average_gradients(module, self.group, self.job.workers, timed)
 
     def step(self) -> None:
         """Count the step and average the buffers; DDP averaged the gradients in the backward pass.
@@ -96,8 +97,11 @@ class FullySync(Collective):
         self.count_step()
         buffers = self.flat.vector[self.flat.parameter_size :]
         passes = self.reduced_gradients
+        extra_bytes = 0
         if passes is not None:
-            self._extra_bytes += sum(parameter.nbytes for one in passes for parameter in one) - self._parameter_bytes
+            extra_bytes = sum(parameter.nbytes for one in passes for parameter in one) - self._parameter_bytes
+        self._extra_bytes += extra_bytes
+        self.job.clock.recorder.all_reduce(self.job.rank, self.job.workers, self._model_bytes + extra_bytes)
         if self.job.clock.simulated:
             if passes is None:
                 modules = nn.ModuleList([self._model, *self._other_modules])
@@ -118,9 +122,13 @@ class FullySync(Collective):
     def _parameter_bytes(self) -> int:
         return sum(shape.numel() for shape in self.flat.parameter_shapes.values()) * self.flat.vector.itemsize
 
+    @cached_property
+    def _model_bytes(self) -> int:
+        vector = self.flat.vector
+        return vector.nbytes - len(self.flat.padding_indices()) * vector.itemsize  # DDP's buckets have no padding
+
     def stats(self) -> dict[str, float | None]:
         """Return the bytes that this worker has sent in the all-reduces of gradients and buffers."""
-        vector = self.flat.vector
-        nbytes = vector.nbytes - len(self.flat.padding_indices()) * vector.itemsize  # DDP's buckets have no padding
-        step_bytes, extra_bytes = (all_reduce_bytes(size, self.job.workers) for size in (nbytes, self._extra_bytes))
+        sizes = self._model_bytes, self._extra_bytes
+        step_bytes, extra_bytes = (all_reduce_bytes(size, self.job.workers) for size in sizes)
         return {"sent_bytes": self._process_steps * step_bytes + extra_bytes}

@@ -119,6 +119,8 @@ class PerSyn(Overlapping):
     def _transfer_started(self, transfer: PendingTransfer) -> None:
         weights = self.flat.vector[self._block_slices[transfer.lead]]
         self._streamed_bytes += all_reduce_bytes(weights.nbytes, self.job.workers)
+        if self._rules is None:
+            self.job.clock.recorder.all_reduce(self.job.rank, self.job.workers, weights.nbytes)
         if transfer.lead == 0:
             self.synchronisations += 1
             self._streamed_bytes -= all_reduce_bytes(self.flat.vector.nbytes, self.job.workers)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.recorder import SERVER
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.simulation.network import Message
@@ -34,6 +35,7 @@ class AsynchronousClock(SimulatedClock):
         self._now = 0.0
         self._polling_seconds = 0.0
         self._transfers: dict[Hashable, tuple[float, float]] = {}  # start and arrival of sent and received messages
+        self._sent: dict[Hashable, tuple[int | str, int]] = {}  # receiver and size of the messages in flight
         self.on_interrupt: Callable[[], None] = lambda: None
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
@@ -65,8 +67,8 @@ class AsynchronousClock(SimulatedClock):
             self._now = queue.network.now
             for message, sender, start, end in queue.deliveries.pop(self._job.rank, ()):
                 self._transfers[message] = start, end
-                if sender == self._job.rank:
-                    self._record_activity("send", start, end)
+                if sender == self._job.rank and message in self._sent:
+                    self.recorder.simulate_message(*self._sent.pop(message), start, end)
             for (rank, _), step in queue.skipped.items():
                 self.first_missed_steps.setdefault(rank, step)
             if queue.interrupted:
@@ -93,7 +95,7 @@ class AsynchronousClock(SimulatedClock):
         start = self._now + self._cluster.broadcast_seconds(self._broadcast_bytes)
         self._broadcast_bytes = 0
         end = start + self._step_seconds(self._job.rank, step)
-        self._record_activity("compute", start, end)
+        self.recorder.simulate_compute(start, end)
         self._acquire_turn().wait_until(self._worker_id, end)
         self._pass_turn()
 
@@ -124,6 +126,7 @@ class AsynchronousClock(SimulatedClock):
         if self._queue is not None:
             nbytes = self.simulated_bytes(nbytes)
             self._broadcast_bytes += nbytes  # received weights go to all DDP ranks; assume as many arrive as are sent
+            self._sent[message] = receiver, nbytes + header_bytes
             self._queue.network.send([Message(message, self._job.rank, receiver, nbytes + header_bytes, self._now)])
 
     def in_flight(self, message: Hashable) -> bool:
@@ -146,6 +149,7 @@ class AsynchronousClock(SimulatedClock):
 
     def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
         if self._is_training and (nbytes or self._cluster.latency_s):
+            self._sent[self._worker_id] = SERVER, self.simulated_bytes(nbytes)
             self._acquire_turn().wait_for_message(self._worker_id, sender, receiver, self.simulated_bytes(nbytes))
             self._pass_turn()
             self._acquire_turn()

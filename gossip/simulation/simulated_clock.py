@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import Literal
 
 from torch import Tensor
 
@@ -18,8 +17,6 @@ from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_runs
 
-TIMELINE_STEPS = 200
-Activity = Literal["compute", "send"]
 _BACKWARD_FRACTION = 2 / 3
 """Fraction of a micro-batch's time spent in the backward pass, which has twice the FLOPs of the forward pass."""
 _MAX_BUCKET_RUNS = 256
@@ -34,7 +31,6 @@ class SimulatedClock(Clock, ABC):
         processes: number of DDP processes per worker.
 
     Attributes:
-        timeline: (start, end) times of computation and communication in the first `TIMELINE_STEPS` steps.
         first_missed_steps: for each failed or unresponsive rank, the first step simulated without it.
     """
 
@@ -56,7 +52,6 @@ class SimulatedClock(Clock, ABC):
         self._intra_worker_buckets: list[list[tuple[float, float]]] = []
         self._step = 0
         self._is_training = False
-        self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
         self.first_missed_steps: dict[int, int] = {}
 
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
@@ -121,7 +116,3 @@ class SimulatedClock(Clock, ABC):
                 all_reduce_end = max(all_reduce_end, ready_time) + all_reduce_s
             seconds = seconds - compute_s + max(compute_s, all_reduce_end)
         return seconds
-
-    def _record_activity(self, activity: Activity, start: float, end: float) -> None:
-        if self._step < TIMELINE_STEPS:
-            self.timeline[activity].append((float(start), float(end)))

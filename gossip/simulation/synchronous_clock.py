@@ -15,7 +15,8 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.link_reservations import LinkReservations
 from gosgd.gossip.simulation.options import SimulateConfig
-from gosgd.gossip.simulation.simulated_clock import TIMELINE_STEPS, SimulatedClock
+from gosgd.gossip.simulation.simulated_clock import SimulatedClock
+from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
 class SynchronousClock(SimulatedClock):
@@ -69,7 +70,7 @@ class SynchronousClock(SimulatedClock):
         self._step_start_time = self.now()
         self._step_durations = self._all_step_seconds(step)
         self._worker_times += self._step_durations
-        self._record_activity("compute", self._step_start_time, self.now())
+        self.recorder.simulate_compute(self._step_start_time, self.now())
 
     def _all_step_seconds(self, step: int) -> np.ndarray:
         if self._intra_worker_buckets:
@@ -93,7 +94,8 @@ class SynchronousClock(SimulatedClock):
     def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool, count: int = 1) -> float:
         end = start + count * self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
         if len(self._active_ranks) > 1:
-            self._record_activity("send", start, end)
+            sent_bytes = count * all_reduce_bytes(nbytes, len(self._active_ranks))
+            self.recorder.simulate_message((self._job.rank + 1) % self._job.workers, sent_bytes, start, end)
         return end
 
     def _add_ddp_broadcast_time(self, nbytes: int) -> None:
@@ -123,8 +125,8 @@ class SynchronousClock(SimulatedClock):
         self._last_transfer_end = max(self._last_transfer_end, time_spans.max())
         for ranks in (senders, receivers):
             np.maximum.at(self._worker_times, ranks, time_spans[:, 1])
-        for start, end in time_spans[np.equal(senders, self._job.rank)]:
-            self._record_activity("send", start, end)
+        for index in np.flatnonzero(np.equal(senders, self._job.rank)).tolist():
+            self.recorder.simulate_message(receivers[index], self.simulated_bytes(nbytes), *time_spans[index])
         self._add_ddp_broadcast_time(nbytes)
 
     def _broadcast_from_rank_0(self, values: np.ndarray, group: dist.ProcessGroup | None) -> np.ndarray:
@@ -160,5 +162,4 @@ class SynchronousClock(SimulatedClock):
                 self.first_missed_steps.setdefault(rank, self._step)
         self._active_ranks = list(seconds)
         self._worker_times = began + self._step_durations
-        if self._step < TIMELINE_STEPS:
-            self.timeline["compute"][-1] = began, self.now()
+        self.recorder.simulate_compute(began, self.now())

@@ -7,7 +7,8 @@ whole model. FSDP2 splits every parameter along its first dimension, so each sha
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -214,7 +215,12 @@ def reshard(model: nn.Module) -> None:
                 module.reshard()
 
 
-def average_gradients(model: nn.Module, group: dist.ProcessGroup | None, replicas: int) -> None:
+def average_gradients(
+    model: nn.Module,
+    group: dist.ProcessGroup | None,
+    replicas: int,
+    timed: Callable[[], AbstractContextManager[None]] = nullcontext,
+) -> None:
     """Let FSDP2 average the gradients of every local shard over a group of replicas."""
     from torch.distributed.fsdp import FSDPModule
 
@@ -222,7 +228,8 @@ def average_gradients(model: nn.Module, group: dist.ProcessGroup | None, replica
         if gradient.device.type != "cpu":
             # FSDP2 allocated the gradient on another stream, which could reuse the memory before the all-reduce ends.
             gradient.record_stream(torch.accelerator.current_stream(gradient.device))
-        dist.all_reduce(gradient, group=group)
+        with timed() if gradient.is_cpu else nullcontext():  # a GPU waits only at the end of the backward pass
+            dist.all_reduce(gradient, group=group)
         gradient.div_(replicas)
 
     for module in model.modules():

@@ -4,6 +4,7 @@ examples:
   gosgd report runs/digits
   gosgd report runs/gossip runs/persyn --out compared.html
   gosgd report runs --target accuracy=0.9
+  gosgd report runs/digits --timeline trace.json
 
 Runs that differ only in their seed form a group, which is shown with mean and standard deviation. The tables are also
 written as CSV and LaTeX, and the plots as PNG and PDF, in the directory of the page. Works while the job is running.
@@ -22,6 +23,12 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--out", type=Path, metavar="FILE.html", help="HTML file to write (default: report.html in the first RUN_DIR)"
+    )
+    parser.add_argument(
+        "--timeline",
+        type=Path,
+        metavar="FILE",
+        help="also write the first steps of all workers of one run as a trace for ui.perfetto.dev",
     )
     add_target_option(parser)
     parser.add_argument(
@@ -42,11 +49,17 @@ def add_target_option(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from gosgd.launch.report.page import write_report
     from gosgd.launch.report.target import Target
+    from gosgd.launch.report.timelines import write_trace
     from gosgd.launch.sweep.comparison import read_runs
+    from gosgd.utils.errors import UserError
 
+    if args.timeline is not None and len(args.runs) > 1:
+        raise UserError(f"--timeline: got {len(args.runs)} run directories, expected one")
     target = None if args.target is None else Target.parse(args.target)
     runs = read_runs(args.runs, target, args.ignore_changed_files)
     if target is not None:
         target.check(line for run_data in runs for line in run_data.all_evaluations)
+    if args.timeline is not None:
+        write_trace(args.runs[0], args.timeline)
     first_folder = next(path for path in args.runs if path.is_dir())
     return write_report(runs, args.out or first_folder / "report.html")

@@ -33,10 +33,10 @@ class Cluster:
         self.running = {}
         self.commands = {}
 
-    def start(self, host, *arguments, timeout_s=300, **variables):
+    def start(self, host, *arguments, timeout_s=300, run="run", **variables):
         torchrun_options = [f"--nnodes={len(self.rooms)}", f"--node-rank={host}", "--nproc-per-node=1"]
         torchrun_options += [f"--master-addr={self.address}", f"--master-port={self.port}"]
-        command = ["-m", "gosgd", "train", *arguments, f"run.dir={self.job}/run"]
+        command = ["-m", "gosgd", "train", *arguments, f"run.dir={self.job}/{run}"]
         started = Command(
             self.job,
             [*torchrun_options, f"--rdzv-conf=timeout={timeout_s}", *command],

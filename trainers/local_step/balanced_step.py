@@ -54,6 +54,7 @@ class BalancedTrainer(LocalTrainer):
     ) -> None:
         super().__init__(run, model, model, batches, exchange.flat.vector.device, regularizers, profile, task)
         self._exchange = exchange
+        self._recorder = exchange.job.clock.recorder
         self._max_micro_batch_size = largest_pass
         self._min_micro_batch_size = _min_micro_batch_size(model, regularizers, round(self.samples_per_step))
         # Load only this worker's slice of the batch, unless normalizing the loss requires counting the tokens or class
@@ -86,6 +87,7 @@ class BalancedTrainer(LocalTrainer):
     def step(self, step: int) -> None:
         """Take one optimizer step. Ignores `step`, which is outdated if this worker rejoins its peers mid-call."""
         self.profile.begin()
+        self._recorder.switch("exchange")  # except in the two callbacks
         self._exchange.compute_gradient(
             self._forward_backward,
             self._load_batch,
@@ -93,6 +95,7 @@ class BalancedTrainer(LocalTrainer):
             smallest_pass=self._min_micro_batch_size,
             totals=self._regularizer_statistics,
         )
+        self._recorder.switch("compute")
         for regularizer in self.regularizers:
             regularizer.end_passes()
         self._unfrozen_layers.add_new()
@@ -139,7 +142,8 @@ class BalancedTrainer(LocalTrainer):
             if self._slice_loader.prefetch_missed:  # a one-off loading delay must not mark this worker as slow
                 self._exchange.skip_measurement()
         penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
-        self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
+        with self._recorder.during("compute"):
+            self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state after the last optimizer step, with the data position excluding any prefetched batch."""

@@ -5,13 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections import deque
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
 
-from gosgd.gossip.methods.balanced_sync.work_timer import timing_events
+from gosgd.gossip.communication.recorder import Recorder
 
 _log = logging.getLogger("gosgd")
 _WARNING_WAIT_FRACTION = 0.25
@@ -40,36 +38,27 @@ class DataWaitStats:
 
 
 class DataWaitTimer:
-    """Measures the time that a device spends waiting for batches.
-
-    On a GPU, a host-side wait costs nothing while kernels are queued, so the lost time is measured with CUDA events.
-    Events are read only after they complete, to avoid synchronization.
+    """Follows the data time of a `Recorder`. That is its own, unless `recorder` is replaced before the first step.
 
     Args:
         advice: suggested fix to include in the warning; None disables the warning.
     """
 
     def __init__(self, device: torch.device, advice: str | None) -> None:
-        self._record_event = timing_events(device)
+        self.recorder = Recorder()
+        self.recorder.start(time.monotonic(), device)
+        self._on_gpu = device.type != "cpu"
         self._warning_advice = advice
-        self._pending_events: deque[tuple[torch.Event, torch.Event]] = deque()
+        self._total_s = 0.0
         self._interval_start: float | None = None
         self._waited_s = 0.0
         self._window: DataWaitStats | None = None
 
-    @contextlib.contextmanager
-    def measure(self) -> Iterator[None]:
+    def measure(self) -> contextlib.AbstractContextManager[None]:
         """Time the enclosed block as data loading."""
-        start = time.perf_counter()
         if self._interval_start is None:
-            self._interval_start = start
-        if self._record_event is None:
-            yield
-            self._add_wait(time.perf_counter() - start)
-        else:
-            start_event = self._record_event()
-            yield
-            self._pending_events.append((start_event, self._record_event()))
+            self._interval_start = time.perf_counter()
+        return self.recorder.during("data")
 
     def end_step(self) -> None:
         """Count a step, and warn once if data loading was the bottleneck in recent steps."""
@@ -80,7 +69,7 @@ class DataWaitTimer:
             self._window = DataWaitStats(now)
             return
         self._window.steps += 1
-        if self._warning_advice and self._window.is_starved(now, on_gpu=self._record_event is not None):
+        if self._warning_advice and self._window.is_starved(now, self._on_gpu):
             # Log the threshold and not the measured value, so that the launcher can deduplicate the workers' warnings.
             _log.warning(
                 "training spends over %d%% of its time waiting for data (see the metric data_wait_fraction); %s",
@@ -100,11 +89,9 @@ class DataWaitTimer:
         return fraction
 
     def _read_events(self) -> None:
-        while self._pending_events and self._pending_events[0][1].query():
-            start_event, end_event = self._pending_events.popleft()
-            self._add_wait(start_event.elapsed_time(end_event) / 1000)
-
-    def _add_wait(self, seconds: float) -> None:
+        self.recorder.update()
+        seconds = self.recorder.seconds["data"] - self._total_s
+        self._total_s += seconds
         self._waited_s += seconds
         if self._window is not None:
             self._window.total_s += seconds

@@ -17,6 +17,7 @@ from gosgd.configs import load
 from gosgd.configs.component_registry import Custom
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
@@ -71,6 +72,7 @@ class LocalTrainer(TrainingState):
     """
 
     divergence_advice = "lower optimizer.lr or set train.clip"
+    _waits_for_gradients = False
 
     def __init__(
         self,
@@ -139,6 +141,9 @@ class LocalTrainer(TrainingState):
 
     def seek(self, global_step: int) -> None:
         self.batches.join(global_step * self.run.train.grad_accum_steps)
+
+    def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
+        self._data_wait.recorder, self._waits_for_gradients = recorder, averages_gradients
 
     def load_data_position(self, state: dict[str, Any]) -> None:
         self.batches.load_state_dict(state["batches"])
@@ -239,6 +244,8 @@ class LocalTrainer(TrainingState):
                 total_loss = total_loss + (
                     penalty * penalty_weights[index] if penalty_weights else penalty / self._grad_accum_steps
                 )
+        if self._waits_for_gradients and total_loss.grad_fn is not None:
+            total_loss.grad_fn.register_prehook(self._data_wait.recorder.time_gradient_wait)
         with self.profile.range("backward"):
             self._precision.backward(total_loss)
         with torch.no_grad():

@@ -18,6 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_leaves, tree_map
 
 from gosgd.gossip import Exchange, FullySync, GoSGD
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.replication import Replication
@@ -172,7 +173,9 @@ class AttachedLoop:
             return None
         ranks = [list(range(first, first + size)) for first in range(0, dist.get_world_size(), size)]
         weights = self._flat.vector[: self._flat.parameter_size]
-        return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters")
+        # An all-reduce within one worker is part of that worker's computation.
+        recorder = self.exchange.job.clock.recorder if self.exchange and size > run.train.replicate else Recorder()
+        return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters", recorder)
 
     def _wrap(self, sync: GradientSync, module: nn.Module) -> nn.Module:
         if isinstance(module, Regularizer):
@@ -237,7 +240,8 @@ class AttachedLoop:
         if isinstance(self.state, ReplicatedLoopState):
             self.state.announce_step(position)
         if isinstance(self.exchange, GoSGD):  # a loop such as SAM changes the weights before the optimizer does
-            self.exchange.finish_copies()
+            with self.exchange.job.clock.recorder.during("exchange"):
+                self.exchange.finish_copies()
         self.state.profile.begin()
         self._optimizers.advance(position)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -12,6 +14,7 @@ from torch.utils._pytree import tree_all_only, tree_leaves, tree_map, tree_map_o
 from torch.utils.data import DataLoader, IterableDataset
 
 from gosgd.configs.schema_base import Config, Field
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.data.augmentation import Augment, Crops
 from gosgd.trainers.data.base import Batches, BatchWithPosition, TrainSamples
@@ -55,6 +58,7 @@ class LoopBatches(Iterator[Any]):
     ) -> None:
         self._options, self._device, self._shard = options, device, shard
         self.samples = 0
+        self.recorder = Recorder()
         self.is_partitioned = options.partition is not None
         self.partitioning = "all samples"  # which a resumed job must keep
         self._loader = loader = _as_loader(data, options)
@@ -87,6 +91,11 @@ class LoopBatches(Iterator[Any]):
         self.stream.load_state_dict(self.stream.state_dict() | {"incarnation": generation})
 
     def __next__(self) -> Any:
+        is_prefetching = threading.current_thread() is not threading.main_thread()
+        with contextlib.nullcontext() if is_prefetching else self.recorder.during("data"):
+            return self._load_next()
+
+    def _load_next(self) -> Any:
         batch = next(self.stream)
         self.samples += self._batch_size
         if self._device.type == "cpu":

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.optim import Optimizer
 
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.runtime.devices.data_parallel import TransparentDDP
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.gossip.weights.sharded_replicas import create_subgroups
@@ -25,8 +26,8 @@ _DRIFT_TOLERANCE = 0.01
 class _Reducer:
     """Follows the state of one DDP wrapper. A communication hook would add a pass over all gradients."""
 
-    def __init__(self, ddp: TransparentDDP, name: str, passes: dict[int, list[Tensor]]) -> None:
-        self._ddp, self._name, self._passes = ddp, name, passes
+    def __init__(self, ddp: TransparentDDP, name: str, passes: dict[int, list[Tensor]], recorder: Recorder) -> None:
+        self._ddp, self._name, self._passes, self._recorder = ddp, name, passes, recorder
         self._trained = [parameter for parameter in ddp.parameters() if parameter.requires_grad]
         self.ids = set(map(id, self._trained))
         self._awaited: set[int] = set()  # gradients that the next all-reduce still needs
@@ -49,6 +50,8 @@ class _Reducer:
             self._passes.setdefault(torch._C._current_graph_task_id(), [])[:0] = self._trained
             if self._ddp.find_unused_parameters:
                 Variable._execution_engine.queue_callback(self._awaited.clear)
+        if len(self._awaited) == (len(self.ids) if self._ddp.find_unused_parameters else 1):
+            self._recorder.time_gradient_wait()
         self._awaited.remove(id(parameter))
 
     def check(self, optimizer: Optimizer, unused_key: str) -> None:
@@ -68,7 +71,10 @@ class _Reducer:
 class GradientSync:
     """Averages gradients within each list of `ranks`. `unused_key` is the setting behind `find_unused`."""
 
-    def __init__(self, ranks: list[list[int]], weights: Tensor, find_unused: bool, unused_key: str) -> None:
+    def __init__(
+        self, ranks: list[list[int]], weights: Tensor, find_unused: bool, unused_key: str, recorder: Recorder
+    ) -> None:
+        self._recorder = recorder
         self.group = create_subgroups(ranks)
         self._check_group = create_subgroups(ranks, backend="gloo")  # never matched with a peer's backward pass
         self.wrappers: list[TransparentDDP] = []
@@ -89,7 +95,7 @@ class GradientSync:
                 " DDP; attach the shared layers as their own module, or combine the modules into one"
             )
         self.wrappers.append(TransparentDDP(model, others, self.group, self._find_unused))
-        self._reducers.append(_Reducer(self.wrappers[-1], type(model).__name__, self._passes))
+        self._reducers.append(_Reducer(self.wrappers[-1], type(model).__name__, self._passes, self._recorder))
         return self.wrappers[-1]
 
     def check_update(self, optimizer: Optimizer) -> None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_any, tree_map
 
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -30,6 +31,7 @@ _NUMPY = "numpy value"
 _LOGGED_BY_WORKER = re.compile(
     r"step|job|job_step|averaged_steps|time|(simulated_)?seconds|samples(_per_second)?|learning_rate|exchange"
     r"|regularizers|checkpoints_failed|lines_lost|(new|total)_sent_bytes|test_.*|eval_(step|count|final)"
+    r"|time_breakdown|timed_steps|sent_bytes_to"
 )
 
 
@@ -135,6 +137,10 @@ class LoopState(TrainingState):
     def seek(self, global_step: int) -> None:
         for batches in self._batches:
             batches.stream.join(global_step)
+
+    def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
+        for batches in self._batches:
+            batches.recorder = recorder
 
     def close(self) -> None:
         for batches in self._batches:

@@ -48,6 +48,11 @@ class RunSummary(TypedDict):
     job: int  # number of times that the run was resumed
     diverged: bool
     sent_bytes_per_worker: NotRequired[float]
+    time_breakdown: NotRequired[list[dict[str, float]]]  # each worker's `rank`, and its seconds by activity
+    traffic: NotRequired[list[dict[str, Any]]]  # each worker's `rank` and `sent_bytes_to`
+    stragglers: NotRequired[list[int]]
+    bottleneck: NotRequired[dict[str, Any] | None]
+    worker_hosts: NotRequired[dict[str, str]]  # host name by rank, in a job on several hosts
     consensus_error_estimated: NotRequired[bool]  # whether it comes from a sample of the weights
     simulated_seconds: NotRequired[float]
     deviations: NotRequired[list[Deviation]]

@@ -22,6 +22,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, package_version
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.save_time import predict_save_s
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
+from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
 
@@ -52,6 +53,7 @@ class WorkerCheckpoints:
         local: TrainingState,
         writers: ShardWriters,
         sent_bytes: SentBytesCounter | None = None,
+        time_log: TimeLog | None = None,
     ) -> None:
         self._options = options
         self._directory = directory
@@ -59,6 +61,7 @@ class WorkerCheckpoints:
         self._shard = writers.shard
         self._trainer = local
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
+        self._time_log = time_log or TimeLog(exchange, directory)
         self.files = Checkpoints(
             directory.checkpoints,
             exchange.me.rank,
@@ -112,6 +115,7 @@ class WorkerCheckpoints:
             "local": trainer.state_dict(),
             "exchange": self._map_vectors(exchange.flat.whole, method_state, exchange.flat.dimension),
             "sent_bytes": self._sent_bytes.worker_total(),
+            "totals": self._time_log.totals(),
         }
         if self.consensus_error is not None and math.isfinite(self.consensus_error):
             state["consensus_error"] = self.consensus_error
@@ -187,6 +191,8 @@ class WorkerCheckpoints:
         self.simulated_times = state.get("simulated_times", [])
         self.consensus_error = state.get("consensus_error")
         self._sent_bytes.restore(state.get("sent_bytes"))
+        if metadata.worker == exchange.me.rank and "totals" in state:
+            self._time_log.restore(state["totals"])
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
         # Without a checkpoint of its own, a worker resumes at the mean step count of all workers (`job_step`).

@@ -37,6 +37,7 @@ from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.step_counts import steps_per_rank
+from gosgd.trainers.worker.time_log import add_time_breakdown
 from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
@@ -267,6 +268,10 @@ class ConsensusEvaluation:
             return
         if (metrics := self._compute_metrics(self._evaluator.batches(self._options.run.eval_samples))) is not None:
             self.monitor.check_patience(step, metrics)
+
+    @property
+    def is_pending(self) -> bool:
+        return self._pending_eval_step is not None
 
     def poll(self) -> None:
         """Run a scheduled evaluation once every worker's weights are available to average. Call after each step."""
@@ -539,6 +544,7 @@ class ConsensusEvaluation:
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         self._simulation.add_to_summary(summary)
+        add_time_breakdown(summary, exchange, self._directory, self._options.stop == "each")
         if self._consensus_sent_bytes is not None:
             summary["sent_bytes_per_worker"] = self._consensus_sent_bytes
         summary["mass_total"] = mass_audit.get("total")

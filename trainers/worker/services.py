@@ -25,6 +25,7 @@ from gosgd.trainers.worker.shutdown import Shutdown
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.simultaneous_evaluation import SimultaneousEvaluation
 from gosgd.trainers.worker.stop_request import StopRequest
+from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_log import TrainingLog
 from gosgd.trainers.worker.training_state import TrainingState
 
@@ -74,14 +75,22 @@ class WorkerServices:
         self._stop = StopRequest(exchange, options.run.grace_s)
         self._stopping = self._stop.policy
         self._sent_bytes = SentBytesCounter(exchange)
-        self._checkpoints = WorkerCheckpoints(options, directory, exchange, local, writers, self._sent_bytes)
+        self._recorder = self.job.clock.recorder
+        self._time_log = TimeLog(exchange, directory)
+        self._checkpoints = WorkerCheckpoints(
+            options, directory, exchange, local, writers, self._sent_bytes, self._time_log
+        )
         self._evaluation = ConsensusEvaluation(
             options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
         )
-        self._shutdown = Shutdown(exchange, self._stop, self._checkpoints, self._evaluation, self._sent_bytes)
+        self._shutdown = Shutdown(
+            exchange, self._stop, self._checkpoints, self._evaluation, self._sent_bytes, self._time_log
+        )
         self._simultaneous_evaluation: SimultaneousEvaluation | None = None
         self._monitor = self._evaluation.monitor
-        self._training_log = TrainingLog(options, directory, exchange, local, self._sent_bytes, self._checkpoints.files)
+        self._training_log = TrainingLog(
+            options, directory, exchange, local, self._sent_bytes, self._checkpoints.files, self._time_log
+        )
         (generation,) = self._shard.agree(exchange.me.generation)
         self._should_resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
 
@@ -141,16 +150,17 @@ class WorkerServices:
     def _finish(self, is_complete: bool, step_failed: bool = False) -> None:
         self._is_training = False
         self.is_complete = is_complete
+        self._recorder.stop()
         if not is_complete:
             self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
         self._evaluation.end_training()
         self.local.profile.end()
-        self._simulation.write_timeline()
         if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
             self._training_log.write(self._global_step, {})
         if not step_failed:
             self.final_checkpoint_failed = not self._shutdown.save(self._first_step, self._previous_global_step)
             self.local.end()
+        self._time_log.write_timeline()
         stops_together = self._monitor is not None and self._monitor.stops_together
         self._shutdown.leave(is_complete, self._position >= self.local.steps or stops_together, self._job_start_time)
         self.job.clock.close()
@@ -179,6 +189,8 @@ class WorkerServices:
             self.directory.update_env_file(**device_info, samples_per_step=num_samples, steps=self.local.steps)
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
+        self._time_log.start()
+        self.local.record_to(self._recorder, exchange.options.averages_gradients and self.job.workers > 1)
         self._global_step = self._read_global_step()
         # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
         is_resumed = self._first_step > 0 and (self._should_resume or not self._worker_hooks.rejoins)
@@ -232,6 +244,7 @@ class WorkerServices:
         self.job.clock.begin_step(self.exchange.steps)
         if self.exchange.steps > self._first_step:  # the first step may compile, and has nothing to lose
             self._stop.step_begins()
+        self._recorder.switch("compute")
 
     def _end_step(self) -> None:
         """Exchange weights. Then log, checkpoint and evaluate if they are due."""
@@ -239,10 +252,12 @@ class WorkerServices:
         run_options = self.options.run
         self.local.averaged_steps += 1
         self.job.clock.wait_for_turn()
+        self._recorder.switch("exchange")
         self._checkpoints.consensus_error = self._evaluation.before_exchange()
         exchange_start = time.perf_counter()
         with self.local.profile.range("exchange"):
             exchange.step()
+        self._time_log.end_step()
         self._training_log.record_exchange(time.perf_counter() - exchange_start)
         self._sent_bytes.share()
         self._previous_global_step = self._global_step
@@ -266,17 +281,22 @@ class WorkerServices:
         local_metrics = {}
         if should_evaluate or self._position >= self.local.steps:
             self._stop.step_ends()
+            self._recorder.switch("evaluation")
         if self._position >= self.local.steps:
             local_metrics = self._evaluate_final_local_model()
         elif should_evaluate:
             local_metrics = self._evaluation.evaluate_local_model(eval_step, is_final=False)
+        self._recorder.switch("other")
         if local_metrics or self.exchange.steps % run_options.log_every == 0:
             self._training_log.write(self._global_step, local_metrics)
         self._stop.step_ends()  # on a GPU, only reading the metrics has waited for the exchange
         should_save = should_save and not self._shard.any(not self.exchange.check_weights())
         self._checkpoints.warn_if_too_slow()
         if should_save:  # before the evaluation, which may transfer whole weights
-            self._checkpoints.save(self._previous_global_step)
+            with self._recorder.during("checkpoint"):
+                self._checkpoints.save(self._previous_global_step)
+        if should_evaluate or self._evaluation.is_pending:
+            self._recorder.switch("evaluation")
         if should_evaluate:  # never true at the last step: the final model is evaluated separately
             self._evaluation.begin(eval_step)
             self._stop_if_evaluation_aborted()
@@ -284,4 +304,6 @@ class WorkerServices:
         if self._monitor is not None:
             self._monitor.update(all_workers=should_evaluate)
         if should_save:
+            self._recorder.switch("checkpoint")
             self._worker_hooks.checkpoint_is_due(self._global_step)
+        self._recorder.switch("other")

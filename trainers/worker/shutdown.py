@@ -16,6 +16,7 @@ from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
 from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.stop_request import StopRequest
+from gosgd.trainers.worker.time_log import TimeLog
 
 _log = logging.getLogger("gosgd")
 _TIMEOUT_S = 60.0
@@ -32,12 +33,14 @@ class Shutdown:
         checkpoints: WorkerCheckpoints,
         evaluation: ConsensusEvaluation,
         sent_bytes: SentBytesCounter,
+        time_log: TimeLog,
     ) -> None:
         self._exchange = exchange
         self._stop = stop
         self._checkpoints = checkpoints
         self._evaluation = evaluation
         self._sent_bytes = sent_bytes
+        self._time_log = time_log
         self._shard = exchange.job.shard or Shard()
         self._deadline = exchange.transport.deadline
 
@@ -81,6 +84,7 @@ class Shutdown:
         if self._checkpoints.personal is not None:
             self._checkpoints.personal.save_final()
         self._sent_bytes.share()
+        self._time_log.publish()
         evaluation.publish_last_weights()
         self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
         if not interrupted:

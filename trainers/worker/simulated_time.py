@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from gosgd.gossip.communication.membership.member import StopReason
@@ -10,9 +9,6 @@ from gosgd.gossip.methods import Exchange
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import Deviation, RunSummary
-from gosgd.utils.atomic_files import to_json, write_atomically
-
-_log = logging.getLogger("gosgd")
 
 
 class SimulatedTimeRecorder:
@@ -52,18 +48,6 @@ class SimulatedTimeRecorder:
     def consensus_time_metrics(self) -> dict[str, float]:
         """Return the maximum of the workers' simulated clocks, to log with an evaluation of the averaged model."""
         return {} if self._clock is None else {"simulated_seconds": max(self._clock.times())}
-
-    def write_timeline(self) -> None:
-        """Save when this worker computed and sent data in its first simulated steps, except on a restart or resume."""
-        if self._clock is None or self._exchange.me.generation or self._resumed_step():
-            return
-        text = to_json(self._clock.timeline) + "\n"
-        try:
-            write_atomically(
-                self._directory.timeline(self._exchange.me.rank), lambda temp_path: temp_path.write_text(text)
-            )
-        except OSError as error:
-            _log.warning("the timeline could not be written: %s", error)
 
     def add_to_summary(self, summary: RunSummary) -> None:
         """Add the total simulated time, and any events that make the result irreproducible with the same seed."""

@@ -14,6 +14,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
+from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
@@ -28,10 +29,12 @@ class TrainingLog:
         local: TrainingState,
         sent_bytes: SentBytesCounter,
         checkpoints: Checkpoints,
+        time_log: TimeLog,
     ) -> None:
         self._exchange = exchange
         self._trainer = local
         self._sent_bytes = sent_bytes
+        self._time_log = time_log
         self._checkpoints = checkpoints
         self._shard = exchange.job.shard or Shard()
         self._simulation = SimulatedTimeRecorder(exchange, directory)
@@ -77,7 +80,8 @@ class TrainingLog:
         step = self._exchange.steps
         metrics["job_step"] = global_step
         metrics["learning_rate"] = self._trainer.current_lr
-        metrics["exchange"] = stats = self._exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
+        with self._exchange.job.clock.recorder.during("exchange"):  # counting a rule's bytes may wait for them
+            metrics["exchange"] = stats = self._exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
         if (sent_bytes := stats.get("sent_bytes")) is not None:
             sent_bytes = stats["sent_bytes"] = round(self._shard.sum(sent_bytes)[0])
             metrics["new_sent_bytes"] = sent_bytes - self._last_logged_sent_bytes
@@ -95,7 +99,7 @@ class TrainingLog:
             _log.warning("the loss is %s at step %d: training has diverged; %s", metrics["loss"], step, advice)
         if self._checkpoints.failures:
             metrics["checkpoints_failed"] = self._checkpoints.failures
-        self._metrics_writer.write(step, metrics | self._simulation.worker_time_metrics())
+        self._metrics_writer.write(step, metrics | self._time_log.metrics() | self._simulation.worker_time_metrics())
 
     def close(self, timeout_s: float) -> None:
         self._metrics_writer.close(timeout_s)

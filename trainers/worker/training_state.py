@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
@@ -62,6 +63,10 @@ class TrainingState(ABC):
     @abstractmethod
     def seek(self, global_step: int) -> None:
         """Let a worker that joins late skip the beginning of a data stream."""
+
+    @abstractmethod
+    def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
+        """Report the waits within a step: for data, and for gradients if they are averaged with other workers."""
 
     def begin(self) -> None:  # noqa: B027
         """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""

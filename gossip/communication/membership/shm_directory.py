@@ -279,6 +279,10 @@ class ShmDirectory:
             os.utime(marker_file, (timestamp, timestamp))
         return marker_file.stat().st_mtime
 
+    def totals_file(self, rank: int) -> Path:
+        """Return the file with the text that a rank, on any host, has passed to `Transport.post_totals`."""
+        return self.path / f"totals-{rank}"
+
     def claim(self, name: str) -> bool:
         """Atomically create a marker file. Returns True only for the first worker that uses this name."""
         try:

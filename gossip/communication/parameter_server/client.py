@@ -18,6 +18,7 @@ from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, map_vector
 from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError, SocketChannel
+from gosgd.gossip.communication.recorder import SERVER
 from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.transfer_progress import show_progress
@@ -315,9 +316,13 @@ class CentralClient:
 
     def _move(self, op: str, vector: Tensor | None = None, **fields: float) -> int | None:
         clock = self._transport.clock
-        clock.send_to_server(0 if vector is None else vector.nbytes)
+        request_bytes = 0 if vector is None else vector.nbytes
+        response_bytes = self.buffer.nbytes if op in protocol.OPS_RETURNING_WEIGHTS else 0
+        clock.send_to_server(request_bytes)
         response = self._call_server(op, vector, **fields)
-        clock.receive_from_server(self.buffer.nbytes if op in protocol.OPS_RETURNING_WEIGHTS else 0)
+        clock.receive_from_server(response_bytes)
+        if response is not None:
+            clock.recorder.send(SERVER, request_bytes + response_bytes)
         return None if response is None else int(response["number"])
 
     def _call_server(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
@@ -397,7 +402,9 @@ class CentralClient:
                 while not self._channel.poll(_POLL_S):  # the server process may be suspended
                     wait.check()
                 self._channel.authenticate(key, handshake)
-                return self._receive(wait)
+                response = self._receive(wait)
+                self._transport.server_clock_offset_s = response["time"] - time.monotonic()
+                return response
             self._disconnect()
             time.sleep(_RETRY_DELAY_S)
 
@@ -407,6 +414,8 @@ class CentralClient:
     def _send(self, message: dict[str, Any], vector: Tensor | None = None) -> None:
         assert self._channel is not None
         stop_reason = self._transport.status.finish
+        if message["do"] == "leave":
+            message = message | {"totals": self._transport.totals}
         if self._transport.clock.simulated:
             message = message | {"simulated_seconds": self._transport.clock.now()}
         self._channel.send(message | {"steps": self._step_counters(), "finished": stop_reason}, vector)

@@ -30,7 +30,7 @@ from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWor
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
 from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.gossip.weights.weight_sample import sample_indices
-from gosgd.utils.atomic_files import write_atomically
+from gosgd.utils.atomic_files import write_atomically, write_shm_text
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -300,7 +300,8 @@ class Server:
             version = 0 if self._central is None else self._central.version
         was_applied = 0 < request == handshake["request"]  # if so, only the response was lost, and is sent again
         channel.send(
-            {"request": request, "number": op_number, "version": version}, client.buffer if was_applied else None
+            {"request": request, "number": op_number, "version": version, "time": time.monotonic()},
+            client.buffer if was_applied else None,
         )
         return client
 
@@ -326,6 +327,8 @@ class Server:
     def _answer(self, client: _Client, message: dict[str, Any]) -> dict[str, Any]:
         """Handle a request and return the response, which is empty for one-way requests."""
         arrival_time, op, rank = time.monotonic(), message["do"], client.member.rank
+        if client.remote is not None and message.get("totals"):
+            write_shm_text(self._directory.totals_file(rank), message["totals"])
         if op == "publish" and client.remote is not None:  # outside the lock, so that this copy blocks no update
             client.remote.update(message["steps"], message["finished"])
             if "sample_of" in message:  # the other weights are unknown

@@ -164,6 +164,7 @@ class Channels(Peers[Channel]):
             peer.bytes_sent += length
             peer.fragments_sent += 1
             self.sent_bytes += length
+            self.transport.clock.recorder.send(peer.member.rank, length, (peer.member, mailbox))
             self._writer.announce(
                 peer.member, mailbox, previous_sequence + 1, MessageDetails(length, 0, slot_descriptor), 0
             )
@@ -229,6 +230,7 @@ class Channels(Peers[Channel]):
                 sequence = fragment.number // self.transport.blocks + 1
                 if peer.mailboxes.has_acknowledged(self.transport.me, mailbox, sequence):
                     del peer.unread[mailbox]
+                    self.transport.clock.recorder.confirm((peer.member, mailbox))
 
     def _new_announcements(self, peer: Channel) -> list[tuple[int, int]]:
         """Return the mailbox and the announcement of each unread fragment, starting with the next in the stream."""

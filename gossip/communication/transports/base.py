@@ -21,6 +21,7 @@ from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.utils.atomic_files import write_shm_text
 
 Slot = Any
 """Buffer that holds one message. Real transports use a tensor, but the gossip protocol never looks inside it."""
@@ -46,6 +47,8 @@ class Transport(MemberTable):
     directory: ShmDirectory
     reaches_all = False  # whether all peers are always reachable, which lets callers skip per-peer checks
     clock: Clock = WALL_CLOCK  # decides when messages arrive if time is simulated
+    totals = ""  # the text of `post_totals`
+    server_clock_offset_s: float | None = None  # set by the client of a parameter server
 
     # ---- this worker
 
@@ -99,6 +102,15 @@ class Transport(MemberTable):
         return True
 
     # ---- notes (optional): one short text per worker, which workers use to agree on the members of a process group
+
+    def post_totals(self, text: str) -> None:
+        """Share this worker's final time breakdown and traffic. Other hosts get them before it has left the job."""
+        self.totals = text
+        write_shm_text(self.directory.totals_file(self.me.rank), text)
+
+    def clock_offset(self) -> float | None:
+        """Return how far `time.monotonic` on worker 0's host is ahead of this host's, if that is known."""
+        return self.server_clock_offset_s
 
     def post_note(self, text: str) -> None:
         """Share a short text with all peers, replacing this worker's previous text. Used to form process groups."""

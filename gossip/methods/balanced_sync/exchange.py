@@ -257,6 +257,7 @@ class BalancedSync(Exchange):
         reducer.drop_gradient()
         self._timer.reset()
         batch_size = 0
+        earlier_bytes = reducer.sent_bytes
 
         def compute_local_gradient(group: QuorumGroup) -> None:
             nonlocal batch_size
@@ -285,6 +286,9 @@ class BalancedSync(Exchange):
             raise
         finally:
             reducer.totals = ()
+        if nbytes := reducer.sent_bytes - earlier_bytes:
+            ranks = sorted(worker_id.rank for worker_id in self._membership.members)
+            self.job.clock.recorder.send(next((rank for rank in ranks if rank > self.me.rank), ranks[0]), nbytes)
         self._after_all_reduce()
         if reducer.has_fresh_outcome:
             self._update_load_balance(smallest_pass)

@@ -127,7 +127,8 @@ class GoSGD(VectorGossip):
             if find_closure(args, kwargs) is None:  # a closure has not run yet, so waiting would leave the GPU idle
                 self._copier.backend.wait_for_last_step()
             start_time = self.job.clock.now()
-            self._push_policy.merge_before_update()
+            with self.job.clock.recorder.during("exchange"):
+                self._push_policy.merge_before_update()
             if self._rate_tuner is not None:
                 self._rate_tuner.meter.add_exchange_time(self.job.clock.now() - start_time)
             for group in self._tensor_groups.groups:

@@ -284,6 +284,7 @@ class MessageQueue(Peers[Peer]):
         for block, message in [*peer.pending.items()]:
             if peer.mailboxes.has_acknowledged(self.transport.me, block, message.id.sequence):
                 del peer.pending[block]
+                self.transport.clock.recorder.confirm((self, message.id))
                 if self.on_delivered is not None and message.announced_at is not None:
                     self.on_delivered(peer, message.announced_at, self._transfer_end(peer, block))
 

@@ -279,6 +279,7 @@ class VectorGossip(PeerExchange):
         is_approved = self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
         if is_approved:
             self._sent_bytes += nbytes
+            self.job.clock.recorder.send(message_id.receiver.rank, nbytes, (self.queue, message_id))
             if self.queue.decoding_needs_weights and self.view.status(message_id.receiver).state == State.ACTIVE:
                 # The receiver may have asked for an exact block.
                 usual_bytes = self.transport.spec.wire_format(COMPRESSED).nbytes(message_id.block)

@@ -208,7 +208,8 @@ class MatrixExchange(Overlapping):
         if self._rules.main_runner.overrides("gradient"):
             self._settle_loads(ends_step=False)
             last_step = self._schedule.next_due(self.steps)
-            self._rules.change_gradient(self._round_mixing_op(last_step))
+            with self.job.clock.recorder.during("exchange"):
+                self._rules.change_gradient(self._round_mixing_op(last_step))
 
     def _round_mixing_op(self, last_step: int) -> Mix | None:
         """Return the mixing matrix to apply after `last_step`, cached since a user's function may be stateful."""
@@ -318,6 +319,7 @@ class MatrixExchange(Overlapping):
             model_bytes = MixingTraffic.of(transfer.move, self.flat.vector).nbytes
             self._sent_messages += num_messages * transfer.nbytes / model_bytes
         self._sent_bytes += transfer.bytes_sent_by(self.job.rank)
+        transfer.record(self.job.clock.recorder, self.job.rank, self.job.workers)
         transfer.simulate(self.job.clock, self.group)
 
     # ---- push-sum

@@ -188,6 +188,7 @@ class RuleMixing(BlockMixing):
     def _on_traffic(self, traffic: MixingTraffic) -> None:
         self._running_tally.messages += traffic.messages_sent_by(self._job.rank)
         self._running_tally.nbytes += traffic.bytes_sent_by(self._job.rank)
+        traffic.record(self._job.clock.recorder, self._job.rank, self._job.workers)
         traffic.simulate(self._job.clock, self._neighbours.group)
 
     def _on_range(self, out_of_range: Tensor) -> None:

@@ -64,7 +64,7 @@ class RandomJob(SynchronousClock):
             nbytes = 2 * (self.workers - 1) / self.workers * NBYTES / min(self.cards, self.node_size)
             for link in set(map(self.link, range(self.workers))):
                 for direction in ("up", "down"):
-                    self.load[direction, link].append((*self.timeline["send"][-1], nbytes))
+                    self.load[direction, link].append((*self.recorder.timeline()["send"][-1], nbytes))
             return
         self.exchange(*np.transpose(edges).tolist(), NBYTES)
         for (sender, receiver), (began, arrived) in zip(edges, self.spans, strict=True):

@@ -29,6 +29,9 @@ class LocalHost:
         self._members = JobMembers(directory, blocks)
         self.history = JobHistory.read(directory)
 
+    def save_totals(self, rank: int, text: str) -> None:
+        write_shm_text(self._directory.totals_file(rank), text)
+
     def live_peers(self) -> dict[WorkerId, WorkerStatus]:
         """Return the status of every other live worker on this host."""
         members = self._members

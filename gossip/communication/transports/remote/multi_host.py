@@ -351,8 +351,18 @@ class MultiHost(SharedMemory):
 
     def post_note(self, text: str) -> None:
         assert self._network is not None
-        self._network.note = NoteUpdate(self.me, self._network.note.edition + 1, text)
+        self._network.note = NoteUpdate(self.me, self._network.note.edition + 1, text, self.totals)
         super().post_note(text)
+
+    def post_totals(self, text: str) -> None:
+        super().post_totals(text)
+        if self._network is not None:
+            self.post_note(self._network.note.text)
+
+    def clock_offset(self) -> float | None:
+        if 0 in self.hosts.local_ranks:
+            return 0.0
+        return next((peer.clock.lead() for peer in self.remotes() if peer.member.rank == 0), None)
 
     def note_of(self, member: WorkerId) -> str:
         remote = self._remote(member)

@@ -313,6 +313,8 @@ class NetworkThread(threading.Thread):
                 remote = self.members.get(content.member)
                 if remote is not None and content.edition > remote.note_version:
                     remote.note, remote.note_version = content.text, content.edition
+                    if content.totals:
+                        self._host.save_totals(content.member.rank, content.totals)
             elif self._history.has_ended(content.member):
                 self._notify_replaced_worker(content, now)
             else:

@@ -27,6 +27,10 @@ class PeerClock:
         if peer_offset_s < math.inf:
             self._round_trip_s = self.offset_s + peer_offset_s
 
+    def lead(self) -> float | None:
+        """Return how far the peer's clock is ahead, or None before its first update."""
+        return self._round_trip_s / 2 - self.offset_s if self.offset_s < math.inf else None
+
     def transfer_end(self, now: float) -> float:
         """Return when, on the peer's clock, a download that completes `now` would have ended without latency.
 

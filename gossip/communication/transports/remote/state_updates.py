@@ -91,6 +91,7 @@ class NoteUpdate(NamedTuple):
     member: WorkerId
     edition: int  # version number
     text: str
+    totals: str = ""  # the text of `Transport.post_totals`
 
 
 def control_words_for_peer(
@@ -153,8 +154,8 @@ class Codec:
             sender, record = verify(self._key, "history", content)
             return HistoryUpdate(WorkerId(*sender), record)
         if tag == self.tag and kind == _MSG_NOTE:
-            worker_id, version, text = verify(self._key, "note", content)
-            return NoteUpdate(WorkerId(*worker_id), version, text)
+            worker_id, *fields = verify(self._key, "note", content)
+            return NoteUpdate(WorkerId(*worker_id), *fields)
         if tag != self.tag or kind != _MSG_UPDATE:
             raise ValueError("got a message of another job")
         try:

@@ -1,0 +1,28 @@
+"""The time breakdown follows the device, and never waits for it."""
+
+import time
+
+import pytest
+import torch
+from support.gpus import blocked
+
+from gosgd.gossip.communication.recorder import Recorder
+
+pytestmark = pytest.mark.gpu(only="stand-in")
+
+
+def test_kernels_count_for_the_activity_that_has_launched_them():
+    recorder = Recorder()
+    recorder.start(time.monotonic(), torch.device("cuda:0"))
+    with blocked(torch.cuda.current_stream()):
+        for step in range(3):
+            recorder.switch("compute")
+            torch.cuda._sleep(10**8)
+            with recorder.during("data"):
+                time.sleep(0.01)
+            recorder.end_step(step, time.monotonic())
+        assert recorder.steps == 0
+    torch.cuda.synchronize()
+    recorder.update()
+    assert recorder.steps == 3
+    assert recorder.seconds["compute"] >= 0.299
