@@ -156,3 +156,13 @@ def test_bytes_and_simulated_time_count_each_all_reduce(kind, elements):
     assert summary("run")["sent_bytes_per_worker"] == 14 * 8 * elements
     assert summary("run")["simulated_seconds"] == pytest.approx(14 * 8 * elements / 1000, rel=1e-4)
     assert summary("run")["samples_per_second"] is None
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.in_ci("sam-diloco*")
+@pytest.mark.parametrize("method", ["diloco, tau: 3, evaluate: global", "gosgd, rho: 1"])
+@pytest.mark.parametrize("kind", ["gan", "sam"])
+def test_several_updates_in_a_step_are_not_taken_for_loaded_weights(kind, method, capfd):
+    train("run", f"loop={json.dumps(KINDS[kind])}", f"exchange={{method: {method}}}", "run.eval_every=5")
+    assert "undo or amplify" not in capfd.readouterr().err
