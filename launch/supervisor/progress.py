@@ -145,6 +145,7 @@ class ProgressBar:
         evaluated_at = self._evaluation.get("step", 0)
         # At the last step, hide an older evaluation so that it is not mistaken for the final result.
         last_eval = {} if evaluated_at < steps <= step else self._evaluation
+        evaluated_at = min(evaluated_at, last_eval.get("weights_step", evaluated_at))  # global weights are older
         eval_note = f"evaluated at step {evaluated_at:,}" if last_eval and evaluated_at < step else ""
         if self._bar is None:
             step_text = f"{step:,} of {steps:,}" if steps else f"{step:,}"
