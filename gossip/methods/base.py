@@ -400,10 +400,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         self._runtime.guard.recovery.optimizers.add(optimizer)
         self.watch(optimizer)
-        self._hooks += [
-            register_eager_pre_hook(optimizer, lambda *_: self.flat.before_write()),
-            register_eager_post_hook(optimizer, lambda *_: self.flat.after_write()),
-        ]
+        if self.watches_loads and not self.options.averages_gradients:
+            self._hooks += [
+                register_eager_pre_hook(optimizer, lambda *_: self.flat.before_write()),
+                register_eager_post_hook(optimizer, lambda *_: self.flat.after_write()),
+            ]
 
     def watch(self, optimizer: Optimizer) -> None:
         """Register an optimizer, so that tensors it trains outside the model are averaged too, or cause a warning.

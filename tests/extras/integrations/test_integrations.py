@@ -76,6 +76,7 @@ def test_a_rank_with_a_longer_stream_goes_on_reducing_without_the_other(tmp_path
     longer, shorter = with_uneven_streams(tmp_path, with_libraries)
     assert (longer["steps"], shorter["steps"]) == (24, 8)
     assert longer["weight"] == shorter["weight"]
+    assert "undo or amplify" not in (tmp_path / "output").read_text()
 
 
 @pytest.mark.slow

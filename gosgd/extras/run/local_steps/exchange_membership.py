@@ -45,6 +45,8 @@ class ExchangeMembership:
         self.state = ExchangeState.REPLAYS
         self.first_steps = 0
         exchange.defer_start()
+        if self.member is not None:  # `ConsensusMeeting` writes weights itself, and keeps those that the script loads
+            self.member.watches_loads = False
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
         """Start the exchange, and wait until this worker has the job's weights.
