@@ -127,8 +127,8 @@ def _train(
     except DivergedError as error:
         print_message(str(error))
         return FAILED, False
-    except AfterTrainingError:
-        traceback.print_exc()
+    except AfterTrainingError as error:
+        traceback.print_exception(error.__cause__)
         return FAILED_AFTER_TRAINING if job.supervised else FAILED, True
     except Exception as error:
         has_stepped = isinstance(worker, Worker) and worker.exchange.status.process_steps > 0

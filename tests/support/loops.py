@@ -1,5 +1,6 @@
 """Training loops as users write them. `kind` and `mistake` select the variant."""
 
+import argparse
 import os
 import signal
 import time
@@ -164,13 +165,23 @@ def faulty(worker, mistake):
     second = torch.optim.SGD((other if mistake == "second_model" else bare).parameters())
     scheduler = LambdaLR(optimizer, lambda step: 1)
     evaluate = {"scalar": lambda model: 1.0, "collective_in_evaluate": lambda model: dist.barrier()}.get(mistake)
+    if mistake == "local_ema":
+        evaluate = lambda model: {"output": other(torch.ones(6)).sum()}  # noqa: E731
+    if mistake == "argparse":
+        argparse.ArgumentParser().parse_args(["--unknown"])
     if mistake == "no_steps":
         return
     if mistake == "own_group":
         dist.init_process_group("gloo")
     if mistake != "no_attach":
         schedulers = [] if mistake == "own_scheduler" else [scheduler]
-        model = worker.attach(bare, optimizer, schedulers=schedulers, evaluate=evaluate)
+        model = worker.attach(
+            bare,
+            optimizer,
+            schedulers=schedulers,
+            evaluate=evaluate,
+            state={"ema": other} if mistake == "local_ema" else None,
+        )
     for step in worker.steps():
         alone = worker.rank == 1 and step >= 2
         if mistake == "break" and alone:

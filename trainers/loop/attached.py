@@ -105,6 +105,10 @@ class AttachedLoop:
         self.has_started = self.has_ended = False
         self._has_updated = self._is_evaluating = self._has_own_collectives = False
         self._evaluate = evaluate and partial(self._run_evaluation, partial(evaluate, modules))
+        has_one_model = context.job.workers == 1 or get_method_options(run).averages_gradients
+        self._local_modules = {
+            name: one for name, one in objects.items() if isinstance(one, nn.Module) and not has_one_model
+        }
         model = _combine(modules, context.device)
         regularizers = [module for module in tree_leaves(modules) if isinstance(module, Regularizer)]
         self._modules = nn.ModuleList([model, *regularizers])
@@ -244,6 +248,8 @@ class AttachedLoop:
                 self.exchange.finish_copies()
         self.state.profile.begin()
         self._optimizers.advance(position)
+        for batches in self._context.batches:
+            batches.drawn_in_step = 0
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
         if optimizer in self._optimizers.all:
@@ -308,15 +314,20 @@ class AttachedLoop:
             return
         if is_repeated or compare_with_neighbors(self.exchange.job, "first-gradient", total):
             _log.warning(
-                "%s compute identical gradients, so they train on the same samples; use worker.batches, or draw the"
-                " samples inside the loop, where each process has its own seed",
+                "%s compute identical gradients, so they train on the same samples; use worker.batches, draw from"
+                " the global RNGs inside the loop, or seed your own generators with worker.rank",
                 "the processes of a worker" if is_repeated else "the workers",
             )
 
     def _run_evaluation(self, evaluate: Callable[[], Any]) -> Any:
         samples = self.state.samples_per_step
         self._is_evaluating = True
-        with contextlib.nullcontext() if self._watch is None else self._watch.evaluating():
+        with contextlib.ExitStack() as checks:
+            if self._watch is not None:
+                checks.enter_context(self._watch.evaluating())
+            for name, module in self._local_modules.items():
+                for layer in module.modules():
+                    checks.enter_context(layer.register_forward_pre_hook(partial(self._warn_of_local_module, name)))
             metrics = evaluate()
         self._is_evaluating = False
         if self.state.samples_per_step != samples:
@@ -324,3 +335,11 @@ class AttachedLoop:
                 "evaluate: got batches from worker.batches, expected a DataLoader, which repeats its samples"
             )
         return metrics
+
+    def _warn_of_local_module(self, name: str, *_: Any) -> None:
+        if self._local_modules.pop(name, None) is not None:
+            _log.warning(
+                "evaluate uses state[%r], which is one worker's own copy and not a consensus; to average it, leave its"
+                " parameters unfrozen and attach it, as in worker.attach([model, ema], optimizer)",
+                name,
+            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -30,6 +31,9 @@ from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.data.shards import fill_batch
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
 from gosgd.utils.errors import UserError
+
+_MANY_BATCHES = 100
+"""A step that takes more batches than this, and than an epoch, probably tries to exhaust the iterator."""
 
 
 class BatchOptions(Config):
@@ -84,6 +88,8 @@ class LoopBatches(Iterator[Any]):
             self.stream = loader_batches(
                 loader, self._batch_size or 1, order_spec, should_shard, pin_memory, self._split
             )
+        self.drawn_in_step = 0
+        self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)
 
     def start(self, generation: int) -> None:
         """Call this before the first step. Each restart of a worker has its own sample order."""
@@ -98,6 +104,13 @@ class LoopBatches(Iterator[Any]):
     def _load_next(self) -> Any:
         batch = next(self.stream)
         self.samples += self._batch_size
+        self.drawn_in_step += 1
+        if self.drawn_in_step == self._step_limit + 1:
+            logging.getLogger("gosgd").warning(
+                "one step has taken %d batches from worker.batches, which never ends; if you iterate over it, call"
+                " next(batches) in each step instead",
+                self.drawn_in_step,
+            )
         if self._device.type == "cpu":
             return batch
         if hasattr(batch, "to"):  # such as a `BatchEncoding` of transformers

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore
 
 from gosgd.utils.errors import UserError
 
@@ -57,7 +58,7 @@ class CollectiveWatch:
         self.count_own_collectives = next(iter(self._counters.values()))
         self._count_before_evaluation: int | None = None
         self._rank, self._size, self._abort = dist.get_rank(), dist.get_world_size(), abort
-        self._store = dist.PrefixStore("loop", dist.distributed_c10d._get_default_store())
+        self._store = PrefixStore("loop", dist.distributed_c10d._get_default_store())
         self._iteration = 0, dict.fromkeys(self._counters, 0)
         self.stopped = threading.Event()
         threading.Thread(target=self._watch, name="gosgd-collectives", daemon=True).start()

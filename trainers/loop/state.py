@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -39,7 +40,7 @@ def as_scalar(origin: str, name: str, value: Any) -> Tensor | float:
     """Check a metric, and leave a tensor on its device."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return value.detach().reshape(()).double()
-    if isinstance(value, Real | np.bool_ | np.ndarray) and np.size(value) == 1:
+    if isinstance(value, Real | np.bool_ | np.ndarray) and np.asarray(value).size == 1:
         return float(np.asarray(value).item())
     got = f"the shape {list(value.shape)}" if hasattr(value, "shape") else type(value).__name__
     raise UserError(f"{origin}: got {got} for {name!r}, expected one number, such as a mean")
@@ -63,6 +64,26 @@ def _decode_numpy(state: Any) -> Any:
     if not tree_any(is_encoded, state, is_leaf=is_encoded):
         return state
     return tree_map(lambda value: value[_NUMPY].numpy()[()] if is_encoded(value) else value, state, is_leaf=is_encoded)
+
+
+class _Generator(NamedTuple):
+    state_dict: Callable[[], Any]
+    load_state_dict: Callable[[Any], Any]
+
+
+def as_stateful(name: str, value: Any) -> Any:
+    """Check a value of `state`, and give a random generator the methods of the others."""
+    if isinstance(value, torch.Generator):
+        return _Generator(state_dict=value.get_state, load_state_dict=value.set_state)
+    if isinstance(value, np.random.Generator):
+        bits = value.bit_generator
+        return _Generator(state_dict=lambda: bits.state, load_state_dict=partial(setattr, bits, "state"))
+    if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
+        raise UserError(
+            f"worker.attach: got {type(value).__name__} for state[{name!r}], expected a random generator, or an object"
+            " with the methods state_dict and load_state_dict"
+        )
+    return value
 
 
 class LoopState(TrainingState):
@@ -90,12 +111,6 @@ class LoopState(TrainingState):
         self.iterations = 0  # in this process
         self._logged_iterations = self._logged_samples = 0
         self._sums: dict[str, tuple[Tensor | float, int]] = {}
-        for name, value in objects.items():
-            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-                raise UserError(
-                    f"worker.attach: got {type(value).__name__} for state[{name!r}], expected an object with the"
-                    " methods state_dict and load_state_dict"
-                )
         to_tree(self.state_dict())  # reject what cannot be saved now, and not at the first checkpoint
 
     def _samples(self) -> int:
@@ -166,6 +181,8 @@ class LoopState(TrainingState):
         process_state = self._load_process_state(state, own)
         self.averaged_steps, self._sums = process_state["unlogged_metrics"] or (0, {})
         for name, value in self._objects.items():
+            if isinstance(value, _Generator) and not own:  # two workers would draw the same numbers
+                continue
             if name in process_state["state"]:
                 value.load_state_dict(_decode_numpy(process_state["state"][name]))
             else:

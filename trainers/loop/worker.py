@@ -20,6 +20,7 @@ from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.loop.attached import AttachedLoop, LoopContext, LoopStopped
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
+from gosgd.trainers.loop.state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
@@ -36,6 +37,7 @@ class Worker:
         workers: the initial number of workers.
         device: where the model belongs.
         total_steps: `train.steps`, the length of the learning rate schedule.
+        seed: the job's seed, which is the same on all workers.
     """
 
     def __init__(self, context: LoopContext) -> None:
@@ -44,6 +46,7 @@ class Worker:
         self.workers: int = context.job.workers
         self.device: torch.device = context.device
         self.total_steps: int = context.run.train.steps
+        self.seed: int = context.run.seed
         self._context = context
         self._loop: AttachedLoop | None = None
 
@@ -85,7 +88,8 @@ class Worker:
             raise UserError("got a second worker.attach(), expected one; pass all modules and optimizers as lists")
         if not isinstance(state, Mapping | None):
             raise UserError(f'worker.attach: got a {type(state).__name__} as state, expected {{"name": object}}')
-        self._loop = AttachedLoop(self._context, model, optimizer, evaluate, schedulers, state or {})
+        objects = {name: as_stateful(name, value) for name, value in (state or {}).items()}
+        self._loop = AttachedLoop(self._context, model, optimizer, evaluate, schedulers, objects)
         return cast(Modules, self._loop.wrapped)
 
     def steps(self) -> Iterator[int]:
@@ -177,8 +181,13 @@ class LoopRunner:
         try:
             function(self._worker, **run.loop.options())
         except SystemExit as end:
-            if end.code or not raised_in_user_code(end):
+            if not raised_in_user_code(end):  # a stop signal
                 raise
+            if end.code:
+                raise UserError(
+                    f"got sys.exit({end.code!r}) from the loop's function{calling_line(end)}, expected it to return; if"
+                    " it parses the command line, remove parse_args(), and make its options arguments of the function"
+                ) from end
         except Exception as error:
             if self._worker._loop is not None and self._worker._loop.has_ended:
                 raise AfterTrainingError("the training is complete, but the code after the loop has failed") from error

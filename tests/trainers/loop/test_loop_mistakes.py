@@ -23,6 +23,7 @@ MISTAKES = {
     "no_attach": (ALONE, "expected `model = worker.attach(model, optimizer)` before it ("),
     "no_steps": (ALONE, "has returned without training"),
     "own_group": (ALONE, "remove init_process_group"),
+    "argparse": (ALONE, "remove parse_args()"),
     "scalar": (ALONE, "evaluate: got float, expected a dict"),
     "vector": (ALONE, "got the shape [8, 3] for 'loss'"),
     "break": ([], "remove the `break`"),
@@ -54,6 +55,7 @@ def test_a_mistake_ends_the_job_with_its_fix(case, capfd):
     [
         ("same_data", [], "the workers compute identical gradients"),
         ("same_data", GOSGD, "the workers compute identical gradients"),
+        ("local_ema", PERSYN, "evaluate uses state['ema']"),
         ("own_scheduler", ALONE, "a scheduler that is not attached"),
         ("collective_on_all", [], "sent bytes and simulated time do not count"),
         ("unused", ["exchange.find_unused_parameters=true"], None),
@@ -72,6 +74,7 @@ def test_an_exception_of_the_loop_keeps_its_traceback(mistake, capfd):
     error = capfd.readouterr().err
     assert 'int("my own bug")' in error
     assert "ValueError: invalid literal" in error
+    assert "AfterTrainingError" not in error
     assert mistake == "exception" or summary("run")["steps"] == 14
 
 

@@ -17,7 +17,7 @@ from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.state import LoopState
+from gosgd.trainers.loop.state import LoopState, as_stateful
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.utils.errors import UserError
 
@@ -65,6 +65,16 @@ def test_batches_resume_and_split_among_processes(data):
     assert take(resumed, 12) == take(whole, 12)
 
 
+def test_a_step_that_iterates_over_the_endless_batches_gets_a_warning(caplog):
+    iterator = batches(range(40), batch_size=4)
+    take(iterator, 90)
+    iterator.drawn_in_step = 0
+    take(iterator, 90)
+    assert not caplog.text
+    take(iterator, 90)
+    assert caplog.text.count("which never ends") == 1
+
+
 def scheduled(lr, steps):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr)
@@ -97,7 +107,9 @@ class Memory(dict):
 
 
 def state_with(memory):
-    return LoopState(nn.Linear(1, 1), [], scheduled(0.1, 10), {"memory": memory}, [], 10, CPU, StepProfiler())
+    return LoopState(
+        nn.Linear(1, 1), [], scheduled(0.1, 10), {"memory": as_stateful("memory", memory)}, [], 10, CPU, StepProfiler()
+    )
 
 
 def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
@@ -109,6 +121,19 @@ def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
     resumed.iterations += 1
     assert resumed.figures() == {"samples": None, "loss": 1.5, "rare": 5}
     assert (memory["rewards"].tolist(), type(memory["best"])) == ([0, 1, 2], np.float32)
+
+
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        (lambda seed: torch.Generator().manual_seed(seed), lambda generator: torch.rand((), generator=generator)),
+        (np.random.default_rng, lambda generator: generator.random()),
+    ],
+)
+def test_a_generator_can_be_state(make, draw):
+    saved, resumed = make(1), make(2)
+    state_with(resumed).load_state_dict(from_tree(*to_tree(state_with(saved).state_dict())))
+    assert draw(resumed) == draw(saved)
 
 
 def test_state_that_cannot_be_saved_and_reserved_metrics_are_rejected():
