@@ -40,7 +40,7 @@ from gosgd.trainers.loop.collective_watch import CollectiveWatch
 from gosgd.trainers.loop.evaluator import LoopEvaluator
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.state import LoopState, ReplicatedLoopState
+from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
 from gosgd.trainers.replicated_trainer import build_replication
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import create_clock
@@ -126,7 +126,7 @@ class AttachedLoop:
             settings,
         )
         profile = create_profiler(run, context.directory, context.job)
-        state_class = LoopState if run.train.replicate == 1 else ReplicatedLoopState
+        state_class = LoopTrainingState if run.train.replicate == 1 else ReplicatedLoopState
         self.state = state_class(
             model, regularizers, self._optimizers, objects, context.batches, run.train.steps, context.device, profile
         )

@@ -86,7 +86,7 @@ def as_stateful(name: str, value: Any) -> Any:
     return value
 
 
-class LoopState(TrainingState):
+class LoopTrainingState(TrainingState):
     """Holds what the loop has attached. `objects` is its `state`, and `batches` may grow until the first step."""
 
     divergence_advice = "lower the learning rate or clip the gradients"
@@ -199,6 +199,6 @@ class LoopState(TrainingState):
             batches.stream.load_state_dict(position)
 
 
-class ReplicatedLoopState(ReplicatedState, LoopState):
+class ReplicatedLoopState(ReplicatedState, LoopTrainingState):
     def join(self, replication: Replication) -> None:
         self._replication, self._shard = replication, replication.shard

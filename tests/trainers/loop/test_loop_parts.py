@@ -17,7 +17,7 @@ from gosgd.gossip.weights.state_tree import from_tree, to_tree
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.state import LoopState, as_stateful
+from gosgd.trainers.loop.state import LoopTrainingState, as_stateful
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.utils.errors import UserError
 
@@ -107,7 +107,7 @@ class Memory(dict):
 
 
 def state_with(memory):
-    return LoopState(
+    return LoopTrainingState(
         nn.Linear(1, 1), [], scheduled(0.1, 10), {"memory": as_stateful("memory", memory)}, [], 10, CPU, StepProfiler()
     )
 
