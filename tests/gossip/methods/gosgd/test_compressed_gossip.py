@@ -176,7 +176,8 @@ def test_weights_that_are_replaced_during_training_are_averaged_with_noise_and_a
     mean, distance = consensus(team), team[0].flat.vector.dist(team[1].flat.vector)
     train(team, 12)
     assert consensus(team).dist(mean) < distance / 2
-    assert ["too far from its peers" in message for message in caplog.messages] == [True] * 3
+    assert len(caplog.messages) == 6
+    assert caplog.text.count("too far from its peers") == caplog.text.count("changed abruptly") == 3
 
 
 @pytest.mark.slow
