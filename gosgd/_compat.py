@@ -7,7 +7,8 @@ a forwarding file or an alias of its own.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module, machinery, util
 from operator import attrgetter
@@ -985,8 +986,11 @@ def current_module(name: str) -> str:
     return _PREFIX + MOVED[prefix] + path.removeprefix(prefix) if prefix else name
 
 
-def _old_attribute(module: str, name: str) -> Any:
+def _old_attribute(module: str, name: str, own_getattr: Callable[[str], Any] | None = None) -> Any:
     """The `__getattr__` of a module, for names and submodules that are now elsewhere."""
+    if own_getattr is not None:
+        with suppress(AttributeError):
+            return own_getattr(name)
     path, submodule = module.removeprefix(_PREFIX), f"{module}.{name}"
     if not name.startswith("__"):
         if target := MOVED.get(f"{path}:{name}") or MOVED.get(f"{path}:*", "").replace("*", name):
@@ -1017,7 +1021,7 @@ class _OldNamesLoader(machinery.SourceFileLoader):
         for old, new in MOVED.items():
             if old.startswith(prefix) and ":" not in new:
                 _add_alias(module, old.removeprefix(prefix), new)
-        vars(module)["__getattr__"] = partial(_old_attribute, self.name)
+        vars(module)["__getattr__"] = partial(_old_attribute, self.name, own_getattr=vars(module).get("__getattr__"))
 
 
 class _OldPathLoader(machinery.SourceFileLoader):

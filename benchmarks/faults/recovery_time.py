@@ -190,7 +190,9 @@ def main(arguments: list[str] | None = None) -> None:
     if "torchft" in engines:
         with command_line.mistakes(parser):
             require_torchft("--engines balanced_sync")
-    _PROCESSES.set_forkserver_preload(["gosgd.gossip", "torch._dynamo", *{"torchft"}.intersection(engines)])
+    _PROCESSES.set_forkserver_preload(
+        ["gosgd.gossip.entry_points", "torch._dynamo", *{"torchft"}.intersection(engines)]
+    )
 
     rows: dict[Setting, dict[str, Any]] = {}
     for engine in engines:

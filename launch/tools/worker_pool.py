@@ -34,7 +34,7 @@ class WorkerPool:
 
     def __init__(self, workers: int, make: Callable[..., Any], *arguments: Any) -> None:
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["gosgd.gossip"])
+        context.set_forkserver_preload(["gosgd.gossip.entry_points"])
         # Block SIGINT while the fork server starts. Workers inherit the mask, so Ctrl-C cannot interrupt their imports.
         resource_tracker.ensure_running()  # starting the tracker unblocks SIGINT, so do it before blocking
         old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})

@@ -71,4 +71,4 @@ class LoopEvaluator(Evaluator):
         save_model(self._model, folder, metadata=dict(metadata))
 
     def add_to_summary(self, summary: RunSummary, sums: Sequence[MetricSums]) -> None:
-        summary["samples_per_second"] = summary["samples_per_second"] or None  # unknown without `worker.batches`
+        """A loop has no entries of its own."""

@@ -6,7 +6,7 @@ lock  job.json                                   lock and shared-memory director
 secret                                           shared secret of a `gosgd launch slurm` job
 metrics.jsonl                                    evaluations of the averaged model, one JSON object per line
 workers/K/metrics.jsonl                          training metrics of worker K, one JSON object per line
-workers/K/timeline.json                          compute and send intervals of worker K's first simulated steps
+workers/K/timeline.json                          activities and messages of worker K's first steps
 server/metrics.jsonl                             metrics of the parameter server, if the method has one
 workers/K/pid  server/pid                        process ids while the processes run
 tb/                                              the same metrics for TensorBoard
@@ -18,7 +18,7 @@ trace/                                           record of the messages between 
 final/model.safetensors  final/summary.json      the final average of the workers' models, and its evaluation
 best/model.safetensors                           the averaged model with the best score, with train.monitor
 
-`env.json` has the format version of the directory.
+`env.json` has the format version of the directory. `gosgd status` imports this module, which must not load torch.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 import yaml
 
 from gosgd.configs import stored_objects
@@ -48,8 +47,6 @@ from gosgd.configs.loader import RESOLVED_CONFIG_FILE as RESOLVED_CONFIG_FILE
 from gosgd.configs.loader import LoadedConfig, dump
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
-from gosgd.gossip.communication.parameter_server import snapshots
-from gosgd.gossip.runtime import trace
 from gosgd.utils import format_versions
 from gosgd.utils.atomic_files import make_private_dir, write_atomically
 from gosgd.utils.byte_sizes import size
@@ -135,6 +132,9 @@ class RunDirectory:
                 f"run.dir: got {self.path}, which is not empty; expected a new directory (run.dir=...) or --resume auto"
             )
         if resume:
+            from gosgd.gossip.communication.parameter_server import snapshots
+            from gosgd.gossip.runtime import trace
+
             self.check_version()
             self.stored_summary()
             snapshots.check_versions(self.snapshots)
@@ -411,7 +411,7 @@ class RunDirectory:
         return (self.server_folder() if rank is None else self.worker_folder(rank)) / "pid"
 
     def timeline(self, rank: int) -> Path:
-        """Return the path of the file that records when a worker computed and sent data in a cluster simulation."""
+        """Return the path of the file that records when a worker computed, waited and sent data."""
         return self.path / "workers" / str(rank) / "timeline.json"
 
     def server_folder(self) -> Path:
@@ -476,6 +476,8 @@ def describe_environment() -> dict[str, Any]:
 @functools.cache
 def package_versions() -> dict[str, str]:
     """Return the versions of the main libraries. The torch version includes its build, as in 2.13.0+cpu."""
+    import torch
+
     versions = {"torch": str(torch.__version__)}
     package_names = ("gosgd", "numpy", "pydantic", "safetensors")
     return versions | {package: installed_version(package) or "not installed" for package in package_names}

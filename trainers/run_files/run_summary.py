@@ -5,14 +5,16 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from typing_extensions import NotRequired, TypedDict
 
-from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import to_json, write_atomically
 from gosgd.utils.format_versions import SUMMARY
+
+if TYPE_CHECKING:  # `gosgd status` reads summaries without torch
+    from gosgd.gossip.methods import Exchange
 
 
 class Deviation(TypedDict):
@@ -90,7 +92,8 @@ def build_run_summary(
     summary["seconds"] = (end_time or time.time()) - start_time
     summary["steps"] = exchange.job_step
     summary["steps_total"] = exchange.total_steps(earlier=True)
-    summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
+    if samples_per_step:
+        summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
     return summary
 
 
@@ -103,7 +106,7 @@ def empty_summary(name: str, method: str, workers: int, directory: RunDirectory)
         "steps": 0,
         "epochs": None,
         "steps_total": 0,
-        "samples_per_second": 0.0,
+        "samples_per_second": None,
         "seconds": 0.0,
         "mass_total": None,
         "mass_lost": None,
