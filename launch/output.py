@@ -29,6 +29,11 @@ def number(value: float | None, form: str) -> str:
     return format(value, ".3e" if is_too_long or lacks_digits else form)
 
 
+def printable(text: str) -> str:
+    """Escape the control characters of a name."""
+    return text if text.isprintable() else ascii(text)
+
+
 def table(rows: Sequence[Sequence[str]], left: int = 1) -> str:
     """Format equal-length rows as a text table. The first `left` columns are left-aligned, the rest right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from numbers import Real
@@ -22,6 +21,7 @@ from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.training_state import TrainingState
@@ -29,11 +29,6 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _NUMPY = "numpy value"
-_LOGGED_BY_WORKER = re.compile(
-    r"step|job|job_step|averaged_steps|time|(simulated_)?seconds|samples(_per_second)?|learning_rate|exchange"
-    r"|regularizers|checkpoints_failed|lines_lost|(new|total)_sent_bytes|test_.*|eval_(step|count|final)"
-    r"|time_breakdown|timed_steps|sent_bytes_to"
-)
 
 
 def as_scalar(origin: str, name: str, value: Any) -> Tensor | float:
@@ -127,7 +122,7 @@ class LoopTrainingState(TrainingState):
 
     def log(self, values: Mapping[str, Any]) -> None:
         for name, value in values.items():
-            if name not in self._sums and _LOGGED_BY_WORKER.fullmatch(name):
+            if name not in self._sums and LOGGED_BY_WORKER.fullmatch(name):
                 raise UserError(f"worker.log: got {name!r}, expected a name that gosgd does not log itself; rename it")
             total, count = self._sums.get(name, (0.0, 0))
             self._sums[name] = total + as_scalar("worker.log", name, value), count + 1

@@ -23,6 +23,12 @@ class WorkerRow(BaseModel):
     messages_per_second: float | None = None  # messages that this worker sends to its peers
     last_sign_s: float | None = None  # seconds since the worker last took a step, sent a message or changed state
     part: int | None = None  # this worker's batch size in the last step; set only in synchronous data-parallel training
+    metrics: dict[str, float | None] = {}  # the last logged training metrics, such as `loss`
+    waiting_share: float | None = None  # fraction of the time in which communication kept the worker from computing
+    sent_bytes: float | None = None
+    sent_bytes_per_second: float | None = None  # per simulated second in a simulated job
+    steps_per_simulated_second: float | None = None
+    straggler: bool | None = None
 
 
 class RankRow(BaseModel):
@@ -53,6 +59,7 @@ class JobStatus(BaseModel):
     steps: int | None = None  # summed over all workers
     total_steps: int | None = None  # value of `steps` at which the job ends
     founders: int | None = None  # number of workers that the job started with
+    simulated_seconds: float | None = None
     hosts: list[Host] = []
     states: list[RankState] = Field(default=[], exclude=True)  # what each process is doing; `ranks` is the JSON form
 
@@ -62,15 +69,19 @@ class JobStatus(BaseModel):
         return [_rank_row(state) for state in sorted(self.states, key=lambda state: state.rank)]
 
     @property
+    def workers(self) -> list[WorkerRow]:
+        return [worker for host in self.hosts for worker in host.workers]
+
+    @property
     def divides_batches(self) -> bool:
         """Whether the workers train synchronously, each on a part of one global batch."""
-        return any(worker.part is not None for host in self.hosts for worker in host.workers)
+        return any(worker.part is not None for worker in self.workers)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def steps_per_second(self) -> float | None:
         """Steps per second, summed over workers. For synchronous jobs: the step rate times the initial world size."""
-        rates = [worker.steps_per_second for host in self.hosts for worker in host.workers]
+        rates = [worker.steps_per_second for worker in self.workers]
         known_rates = [rate for rate in rates if rate is not None]
         if known_rates and self.founders and self.divides_batches:
             return self.founders * max(known_rates)
@@ -96,7 +107,7 @@ def _rank_row(state: RankState) -> RankRow:
 
 def clear_stale_batch_sizes(status: JobStatus) -> None:
     """Set the local batch size of stalled workers to 0, because the other workers have taken over their samples."""
-    workers = [worker for host in status.hosts for worker in host.workers if worker.part]
+    workers = [worker for worker in status.workers if worker.part]
     min_active_step = min((worker.steps for worker in workers if worker.steps_per_second), default=0)
     for worker in workers:
         if not worker.steps_per_second and worker.steps < min_active_step:

@@ -13,20 +13,28 @@ from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
 from gosgd.launch.output import metric_format, number
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_status import HostStatus, WorkerStatusTracker
-from gosgd.launch.rendezvous.tcp_store import StoreLostError
 from gosgd.launch.tools.status.job_status import Host, JobState, JobStatus, clear_stale_batch_sizes, running_host
-from gosgd.launch.tools.status.of_address import status_of_address
-from gosgd.launch.tools.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
+from gosgd.launch.tools.status.recorded_workers import (
+    RecordedWorker,
+    add_logged_metrics,
+    last_failure,
+    logged_step_rate,
+    recent_lines,
+    recorded_workers,
+)
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
+
+_LONGEST_OBSERVATION_S = 0.5
+"""Throughput over a longer window comes from the metrics files, so that the command need not wait for it."""
 
 
 def status_of_directory(directory: RunDirectory, window_s: float) -> JobStatus:
     """Return the status of the most recent job launched in a run directory.
 
     Args:
-        window_s: seconds to observe a running job in order to measure its steps and messages per second.
+        window_s: seconds over which a running job's steps per second are measured.
 
     Raises:
         UserError: this is not a run directory, or a newer gosgd version wrote it.
@@ -36,10 +44,19 @@ def status_of_directory(directory: RunDirectory, window_s: float) -> JobStatus:
             detail = "`gosgd launch` has written its files, and no job has started in this directory."
             return JobStatus(job=str(directory.path), state="waiting", detail=detail)
         raise UserError(f"got {directory.path}, expected the directory of a run (with {directory.resolved.name})")
+    status = _read_status(directory, window_s)
+    add_logged_metrics(status, directory)
+    return status
+
+
+def _read_status(directory: RunDirectory, window_s: float) -> JobStatus:
     running_job = directory.running()
     address = directory.read_environment().get("hosts", {}).get("address")
     note = None
     if address is not None and (running_job is not None or directory.locked()):
+        from gosgd.launch.rendezvous.tcp_store import StoreLostError  # these two import torch
+        from gosgd.launch.tools.status.of_address import status_of_address
+
         try:
             return status_of_address(Address.parse(address, "env.json"), window_s, _stored_secret(directory))
         except (StoreLostError, UserError) as error:
@@ -82,17 +99,34 @@ def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, windo
 
     with contextlib.closing(members):
         before = read_status()
-        time.sleep(window_s)
+        observed_s = window_s if window_s <= _LONGEST_OBSERVATION_S else 0.05
+        time.sleep(observed_s)
+        lines = recent_lines(directory)
         after = read_status()
+        logged_rates = {
+            worker.rank: logged_step_rate(lines.get(worker.rank, []), worker, window_s)
+            for worker in after.workers
+            if window_s > observed_s and worker.state == "active" and worker.steps and not worker.finished
+        }
+        if None in logged_rates.values():  # a worker has not logged yet
+            time.sleep(window_s - observed_s)
+            after, logged_rates = read_status(), {}
         steps = _completed_steps(view)
         is_gossip = view.has_begun()
 
     local_host = running_host(socket.gethostname(), before, after)
     records = recorded_workers(directory)
-    for worker in local_host.workers:
+    for worker, live in zip(local_host.workers, after.workers, strict=True):
         record = records.pop(worker.rank, None)
+        if record and worker.rank in logged_rates:
+            worker.steps_per_second = logged_rates[worker.rank]
+            if worker.steps_per_second:
+                worker.messages_per_second = record.worker.messages_per_second
         if worker.last_sign_s:  # the worker may have been idle before sampling began, so check its last log time too
             worker.last_sign_s = max(worker.last_sign_s, record.worker.last_sign_s or 0.0) if record else None
+            if worker.steps_per_second and worker.last_sign_s and record:  # deduct the steps since that line
+                busy_s = (live.step - record.worker.steps) / (record.worker.steps_per_second or worker.steps_per_second)
+                worker.last_sign_s = max(0.0, worker.last_sign_s - busy_s)
         if not is_gossip:
             worker.messages_per_second = None
     status = _base_status(directory, "running")
@@ -155,6 +189,7 @@ def _status_from_files(directory: RunDirectory) -> JobStatus:
 def _set_outcome(status: JobStatus, directory: RunDirectory) -> None:
     summary = directory.summary_of_last_job()
     status.steps = summary.get("steps_total", status.steps)
+    status.simulated_seconds = summary.get("simulated_seconds")
     if summary.get("diverged"):
         status.detail = "The training has diverged: the loss of the final model is not finite."
     elif summary.get("interrupted"):
@@ -167,7 +202,10 @@ def _set_outcome(status: JobStatus, directory: RunDirectory) -> None:
             for name, value in task_metrics(summary).items()
             if isinstance(value, int | float)
         ]
-        status.detail = ", ".join([f"It took {summary['seconds']:.1f} s", *metrics]) + f"; see {directory.summary}."
+        seconds, unit = (
+            (status.simulated_seconds, "simulated s") if status.simulated_seconds else (summary["seconds"], "s")
+        )
+        status.detail = ", ".join([f"It took {seconds:.1f} {unit}", *metrics]) + f"; see {directory.summary}."
     elif address := directory.read_environment().get("hosts", {}).get("address"):
         status.state = "stopped"
         status.detail = f"This host has left without the final model. For the other hosts: gosgd status {address}"

@@ -4,6 +4,8 @@ import json
 import os
 import re
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
@@ -65,6 +67,12 @@ def test_status_shows_local_job_while_running_and_after_exit(job, status, capsys
             on_another_host.setattr(RunDirectory, "running", lambda directory: None)
             found = status("runs/own", all_exchange)
         assert (found["state"], found["hosts"][0]["name"]) == ("running", None)
+
+        # A long window is read from the log, so this would time out if it were waited for.
+        program = "from gosgd.launch.cli.main import main; import sys; main(); assert 'torch' not in sys.modules"
+        output = subprocess.check_output([sys.executable, "-c", program, "status", "runs/own", "--json", "--over=1h"])
+        for one in workers(json.loads(output)):
+            assert one["steps_per_second"] > 0 and one["metrics"]["loss"] > 0 and 0 <= one["waiting_share"] <= 1
 
         hanging = pid_of(job, 1)
         os.kill(hanging, signal.SIGSTOP)
