@@ -42,6 +42,16 @@ def wrap_label(text: str, width: int) -> str:
     return textwrap.fill(text.encode(errors="backslashreplace").decode(), width, max_lines=4, placeholder="…")
 
 
+def is_empty(axis: Axes) -> bool:
+    """Return whether a subplot has no data. Lines that mark failures or a target do not count."""
+    curves = [line.get_xydata() for line in axis.get_lines() if line.get_transform() == axis.transData]
+    return not (axis.images or axis.patches or axis.collections or any(np.isfinite(xy).all(1).any() for xy in curves))
+
+
+def time_label(run: RunData) -> str:
+    return SIMULATED_TIME_LABEL if run.is_simulated else TIME_LABEL
+
+
 def add_side_legend(axis: Axes) -> None:
     if labels := axis.get_legend_handles_labels()[1]:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.02), ncols=-(-len(labels) // _LEGEND_ROWS))

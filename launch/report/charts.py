@@ -35,6 +35,7 @@ _STYLE: Any = {
 _PAPER_STYLE: Any = _STYLE | {"font.size": 8, "legend.fontsize": 7.5, "lines.linewidth": 1.1}
 _DPI = 120
 _CHARTS: dict[str, Callable[[Sequence[SeedGroup]], Iterable[Figure]]] = {
+    "overview": group_charts.plot_overview,
     "final": group_charts.plot_final_results,
     "consensus-model": group_charts.plot_consensus_model,
     "local-models": group_charts.plot_local_models,

@@ -62,8 +62,8 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
     weighted_values = defaultdict(list)
     last_lines: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
-        # A line without a throughput has only an evaluation, and does not end the averages.
-        training_lines = [line for line in lines if key in line or "samples_per_second" in line]
+        # A line without a duration has only an evaluation, and does not end the averages.
+        training_lines = [line for line in lines if key in line or "samples_per_second" in line or line.get("seconds")]
         for previous, line in itertools.pairwise([{"step": 0}, *_without_repeated_steps(training_lines)]):
             if key in line:
                 interval = -(-global_step(line) // log_every)

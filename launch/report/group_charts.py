@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import matplotlib
 import numpy as np
 from matplotlib.lines import Line2D
-from matplotlib.ticker import EngFormatter, PercentFormatter
+from matplotlib.ticker import EngFormatter, LogLocator, NullFormatter, PercentFormatter
 
 from gosgd.launch.report import axes, tables
 from gosgd.launch.report.axes import Axes, Figure
@@ -24,6 +24,10 @@ _CHAR_WIDTH_EM = 0.62
 _MARKERS = "os^vDP<>X*"
 """Matplotlib marker styles, one per colour, so that curves remain distinguishable in greyscale print."""
 _MAX_MARKERS = 30
+_MAX_METRICS = 4
+_LOG_TIME_MIN_RATIO = 5
+"""The time axis is logarithmic if the longest run takes more than this many times as long as the shortest."""
+_FUNCTIONS_OF_LOSS = ("perplexity", "bits_per_byte", "bits_per_token")
 
 
 class _PlotColumn(NamedTuple):
@@ -58,9 +62,32 @@ class _PlotRow(NamedTuple):
     target: float | None
 
 
+def plot_overview(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+    """Plot one metric over time: that of the target, or else the first one that has a curve for most groups."""
+    rows = [
+        *_held_out_rows(groups, "", tables.CONSENSUS_MODEL),
+        *_held_out_rows(groups, LOCAL_PREFIX, tables.LOCAL_MODELS),
+        *_training_rows(groups),
+    ]
+
+    def priority(row: _PlotRow) -> tuple[bool, int]:
+        has_curves = any(len(band.mean.values) > 1 for band in row.bands.values())
+        return row.target is not None, len(row.bands) * has_curves
+
+    rows = sorted((row for row in rows if row.bands), key=priority, reverse=True)
+    return _draw_figures(groups, rows[:1], only_time=True)
+
+
+def _repeats_loss(groups: Sequence[SeedGroup], key: str) -> bool:
+    """Return whether the page omits a metric's plots. It still gets PDF figures."""
+    name, target = key.removeprefix("test_").removeprefix(LOCAL_PREFIX), groups[0].runs[0].target
+    is_target = target is not None and target.metric.removeprefix(LOCAL_PREFIX) == name
+    return name in _FUNCTIONS_OF_LOSS and "loss" in tables.metric_names(groups) and not is_target
+
+
 def plot_final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Plot each configuration's final metrics, with a dot per seed and a bar for the mean and standard deviation."""
-    if columns := _final_columns(groups):
+    if columns := [column for column in _final_columns(groups) if not _repeats_loss(groups, column.key)]:
         labels, height = _group_ticks(groups, 50)
         figure, (row,) = axes.subplot_grid(1, len(columns), height, sharey=True)
         for axis, column in zip(row, columns, strict=True):
@@ -88,8 +115,8 @@ def plot_losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def plot_training_metrics(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Plot the training loss and accuracy, averaged over workers. For a single run, add a faint line per worker."""
-    rows = [row for row in _training_rows(groups) if row.bands]
+    """Plot the training metrics, averaged over workers. For a single run, add a faint line per worker."""
+    rows = [row for row in _training_rows(groups) if row.bands and not _repeats_loss(groups, row.key)]
     run, *other_runs = (run for group in groups for run in group.runs)
     for figure in _draw_figures(groups, rows):
         if not other_runs:
@@ -142,7 +169,8 @@ def draw_over_time(axis: Axes, groups: Sequence[SeedGroup], metric: str) -> None
 
 
 def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
-    return tables.task_columns(groups, 2) if any(len(group.finished) > 1 for group in groups) else []
+    columns = tables.task_columns(groups, 2) if any(len(group.finished) > 1 for group in groups) else []
+    return [column for column in columns if any(tables.metric_values(group, column.key) for group in groups)]
 
 
 def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
@@ -210,9 +238,8 @@ def _loss_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
 
 
 def _training_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
-    return [
-        _metric_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")
-    ]
+    names = tables.training_metric_names(groups)[:_MAX_METRICS]
+    return [_metric_row(groups, f"{tables.LOCAL_MODELS}: training {name}", worker_curve, name) for name in names]
 
 
 def _error_rows(groups: Sequence[SeedGroup]) -> list[_PlotRow]:
@@ -240,16 +267,20 @@ def _metric_row(
     return _PlotRow(key, title, bands, target.value if target and target.key == key else None)
 
 
-def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iterator[Figure]:
+def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow], only_time: bool = False) -> Iterator[Figure]:
     """Yield figures that each highlight up to ten configurations and show the rest in grey."""
-    rows = [row for row in rows if row.bands]
-    columns = _columns_with_data(groups, rows)
+    rows = [row for row in rows if row.bands and not _repeats_loss(groups, row.key)]
+    columns = [column for column in _columns_with_data(groups, rows) if column.field == "seconds" or not only_time]
     for shown_groups in _chunk_groups(groups, rows):
-        figure, grid = axes.subplot_grid(len(rows), len(columns), 3.0, sharex="col", sharey="row")
+        figure, grid = axes.subplot_grid(len(rows), len(columns), 2.4 if only_time else 3.0, sharex="col", sharey="row")
         for panels, row in zip(grid, rows, strict=True):
             _draw_row(panels, columns, row, shown_groups)
-        for axis, column in zip(grid[-1], columns, strict=True):
-            _label_column(axis, column, rows)
+        for panels, column in zip(grid.T, columns, strict=True):
+            for axis in panels:
+                axis.set_visible(not axes.is_empty(axis))
+            for lowest_axis in [axis for axis in panels if axis.get_visible()][-1:]:
+                lowest_axis.tick_params(labelbottom=True)
+                _label_column(lowest_axis, column, rows)
         _add_legend_below(figure, shown_groups)
         yield figure
 
@@ -263,7 +294,8 @@ def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> Iter
 
 def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_PlotRow]) -> list[_PlotColumn]:
     has_bytes = any((band.mean.sent_bytes > 0).any() for row in rows for band in row.bands.values())
-    return _x_axis_columns(groups) if has_bytes else _x_axis_columns(groups)[:-1]
+    columns = _x_axis_columns(groups) if has_bytes else _x_axis_columns(groups)[:-1]
+    return [column for column in columns if any(column.groups & row.bands.keys() for row in rows)]
 
 
 def _label_column(axis: Axes, column: _PlotColumn, rows: Sequence[_PlotRow]) -> None:
@@ -273,6 +305,20 @@ def _label_column(axis: Axes, column: _PlotColumn, rows: Sequence[_PlotRow]) -> 
         if len(column.groups) == 1 or not axes.use_log_scale(axis, "x", sent_bytes):
             axis.locator_params("x", nbins=5)
         axis.xaxis.set_major_formatter(EngFormatter(sep=""))
+    elif column.field == "seconds":
+        _scale_time(axis, [band.mean for row in rows for number, band in row.bands.items() if number in column.groups])
+
+
+def _scale_time(axis: Axes, curves: Sequence[Curve]) -> None:
+    times = [seconds for curve in curves if len(seconds := curve.seconds[(curve.steps > 0) & (curve.seconds > 0)])]
+    durations = [seconds.max() for seconds in times]
+    if durations and max(durations) > _LOG_TIME_MIN_RATIO * min(durations):
+        start, end = min(seconds.min() for seconds in times), max(durations)
+        axis.set_xscale("log", nonpositive="mask")
+        axis.set_xlim(start / 1.2, end * 1.2)
+        axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if end < 100 * start else (1,)))
+        axis.xaxis.set_major_formatter("{x:,g}")
+        axis.xaxis.set_minor_formatter(NullFormatter())
 
 
 def _draw_row(

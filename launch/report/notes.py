@@ -20,7 +20,9 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         yield f"target: the first evaluation with {target} on {evaluation_split(groups)} data"
         if not any(target.key in line for run in runs for line in run.all_evaluations):
             yield f"no run has evaluated the metric {target.metric}"
-        if final_eval_only := [
+        if loops := [run.name for run in runs if run.lacks_evaluate_function]:
+            yield f"a target needs worker.attach(..., evaluate=function) in the loop of {name_list(loops)}"
+        elif final_eval_only := [
             run.name for run in runs if run.state == FINISHED and not run.config.get("run.eval_every")
         ]:
             yield (
@@ -28,7 +30,9 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
                 f" {name_list(final_eval_only)}"
             )
     if estimated_runs := [run.name for run in runs if run.has_estimated_bytes]:
-        yield f"bytes are estimated from the log lines of an earlier release: {name_list(estimated_runs)}"
+        yield f"bytes are estimated from the log lines of a script or an earlier release: {name_list(estimated_runs)}"
+    if any(run.config.get("simulate.model_size") for run in runs):
+        yield "bytes are those of the trained model; simulate.model_size scales only their transfer time"
     yield from _tuning_notes(groups)
     yield from _missing_worker_notes(runs)
     yield from _evaluation_notes(runs)
@@ -66,6 +70,8 @@ def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
         if incomplete_runs := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
             yield f"warning: the final results lack the {description} of some workers: {name_list(incomplete_runs)}"
     for run in runs:
+        if run.missing_files:
+            yield f"{run.name}: {run.missing_files}"
         if ranks := run.summary.get("missing_workers"):
             yield f"warning: the final model of {run.name} lacks the last weights of workers {ranks}"
         if ranks := run.summary.get("repaired_workers"):

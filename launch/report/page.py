@@ -19,7 +19,7 @@ from gosgd.launch.report.groups import evaluation_split, format_value, group_run
 from gosgd.launch.report.latex_table import latex_table, unsupported_characters
 from gosgd.launch.report.notes import notes
 from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, MetricsLine, RunData
-from gosgd.trainers.data.summary_line import pluralize
+from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -121,6 +121,9 @@ def render_html(
         Path(__file__).with_name("page.html"),
         runs=runs,
         groups=groups,
+        title=_title(runs),
+        overview_rows=tables.overview_rows(groups),
+        winners=list(tables.describe_winners(groups)),
         summary=_summary_line(runs),
         split=evaluation_split(groups),
         notes=list(notes(groups)),
@@ -136,6 +139,11 @@ def render_html(
     )
 
 
+def _title(runs: Sequence[RunData]) -> str:
+    names = [run.name for run in runs]
+    return runs[0].study or (" and ".join(names) if len(runs) == 2 else name_list(names))
+
+
 def _summary_line(runs: Sequence[RunData]) -> str:
     methods = dict.fromkeys(run.method for run in runs)
     worker_counts = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
@@ -146,6 +154,8 @@ def _summary_line(runs: Sequence[RunData]) -> str:
 def _describe_workload(run: RunData) -> str:
     if "script.path" in run.config:
         return f"script {run.config['script.path']}"
+    if "loop.name" in run.config:
+        return f"loop {run.config['loop.name']}"
     return f"{run.config.get('model.name')} on {run.config.get('data.name')}"
 
 

@@ -12,6 +12,7 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,11 @@ import numpy as np
 from gosgd.configs.loader import flatten
 from gosgd.launch.report.local_models import LOCAL_PREFIX, LocalEvaluations, average_local_models
 from gosgd.launch.report.target import Target
+from gosgd.launch.report.timelines import describe_missing, read_timelines
 from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix, read_confusion_matrix
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory, read_json_object, read_lines
 from gosgd.trainers.run_files.run_summary import task_metrics
+from gosgd.trainers.run_files.worker_records import mean_training_metrics
 from gosgd.utils.errors import UserError
 
 MetricsLine = dict[str, Any]
@@ -76,10 +79,12 @@ class RunData:
     began: float = 0.0  # Unix time at which training started
     planned: PlannedRun | None = None  # the sweep's metadata for this run; None outside a sweep
     confusion: ConfusionMatrix | None = None  # None unless the final model is a classifier
-    # For simulated runs: rank -> activity (`compute` or `send`) -> [start, end] intervals in simulated seconds.
+    # rank -> activity, such as `compute` or `send` -> [start, end] intervals in seconds
     timelines: dict[int, dict[str, list[list[float]]]] = field(default_factory=dict)
     target: Target | None = None  # a goal such as accuracy=0.9; the report shows the time and bytes to reach it
     local: LocalEvaluations = field(default_factory=LocalEvaluations)  # mean metrics of the workers' local models
+    study: str | None = None  # name of the sweep or folder that contains all runs of the report
+    missing_files: str | None = None  # a sentence on the workers whose files are on other hosts
 
     @property
     def split(self) -> str:
@@ -107,7 +112,8 @@ class RunData:
 
     @property
     def method(self) -> str:
-        return str(self.config.get("exchange.method", "gosgd" if "script.path" in self.config else "?"))
+        of_script = self.summary.get("method") or self.config.get("run.exchange.method")
+        return str(self.config.get("exchange.method") or of_script or "unknown method")
 
     @property
     def variant(self) -> str | None:
@@ -128,13 +134,26 @@ class RunData:
         return _end_time(self.workers) - self.began if self.workers else None
 
     @property
+    def lacks_evaluate_function(self) -> bool:
+        has_metrics = any(key.startswith("test_") for line in self.evaluations for key in line)
+        return "loop.name" in self.config and self.state == FINISHED and not has_metrics
+
+    @property
     def figures(self) -> MetricsLine:
         """The final model's metrics, such as loss and accuracy, or the latest evaluation's if the run has not ended."""
+        if self.lacks_evaluate_function:
+            return {}
         if self.summary:
             metrics = task_metrics(self.summary)
             return {name: value for name, value in metrics.items() if isinstance(value, int | float | None)}
         last_eval = self.evaluations[-1] if self.evaluations else {}
         return {name.removeprefix("test_"): value for name, value in last_eval.items() if name.startswith("test_")}
+
+    @cached_property
+    def training_figures(self) -> dict[str, float]:
+        """The mean over the workers of each training metric's last value."""
+        latest = [{key: value for line in lines for key, value in line.items()} for lines in self.workers.values()]
+        return mean_training_metrics(latest)
 
     @property
     def best(self) -> MetricsLine:
@@ -159,7 +178,7 @@ class RunData:
 
     @property
     def has_estimated_bytes(self) -> bool:
-        """Whether byte counts come from the workers' log lines, because an earlier release trained part of the run."""
+        """Whether byte counts come from the workers' log lines, as for a script or an earlier release."""
         return bool(self.sent_bytes) and any(SENT_BYTES_KEY not in line for line in self.evaluations)
 
     @property
@@ -268,12 +287,11 @@ def _read_run(path: Path, name: str) -> RunData:
         summary=directory.summary_of_last_job(),
         shards=read_json_object(path / "shards.json"),
         confusion=read_confusion_matrix(directory.final),
-        timelines={
-            rank: timeline
-            for rank in workers
-            if (timeline := read_json_object(directory.timeline(rank))).get("compute")
-        },
+        timelines=read_timelines(directory),
+        missing_files=describe_missing(directory),
     )
+    if "script.path" in config:
+        _count_script_bytes(run)
     for line in run.evaluations:
         if "weights_age_s" in line:
             line["time"] -= line["weights_age_s"]
@@ -293,6 +311,16 @@ def _read_run(path: Path, name: str) -> RunData:
     if not run.is_simulated:
         _move_late_evaluations(run)
     return replace(run, began=start_time, local=local_evals)
+
+
+def _count_script_bytes(run: RunData) -> None:
+    """Derive `new_sent_bytes` from the method's counter, which restarts with each process of a script."""
+    for lines in run.workers.values():
+        previous = 0
+        for line in lines:
+            if (count := get_metric(line, "exchange.sent_bytes")) is not None:
+                line["new_sent_bytes"] = count - previous if count >= previous else count
+                previous = count
 
 
 def _hide_partial_consensus_errors(run: RunData) -> None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from gosgd.launch.csv_output import escape_formula
 from gosgd.launch.output import metric_format, number, table
+from gosgd.launch.output import printable as printable
 from gosgd.launch.report.curves import cost_to_target, lines_by_step, sent_bytes_at
 from gosgd.launch.report.groups import SeedGroup, differing_keys, evaluation_split, format_value
 from gosgd.launch.report.local_models import LOCAL_PREFIX
@@ -42,12 +43,19 @@ def _format_simulated_seconds(seconds: float) -> str:
     return format(seconds, "#.3g" if 0 < seconds < 1 else ",.2f")
 
 
+def _format_rate(rate: float) -> str:
+    return format(rate, ",.0f" if rate >= 100 else ".3g")
+
+
 CONSENSUS_MODEL, LOCAL_MODELS = "consensus model", "local models"
 _JOB_SIZE_COLUMNS = [Column("workers", "workers", "{:,.0f}".format), Column("steps", "steps/worker", "{:,.0f}".format)]
 _ERROR_COLUMN = Column("consensus_error", "consensus error", "{:.3g}".format)
 _SECONDS_COLUMN = Column("seconds_of_all_jobs", "seconds", "{:,.1f}".format)
 _BYTES_COLUMN = Column(SENT_BYTES_KEY, "sent/worker", size)
-_THROUGHPUT_COLUMN = Column("samples_per_second", "samples/s", lambda rate: f"{rate:,.0f}" if rate else "-")
+_THROUGHPUT_COLUMN = Column("samples_per_second", "samples/s", _format_rate)
+_SIMULATED_THROUGHPUT_COLUMN = Column("samples_per_simulated_second", "samples per simulated second", _format_rate)
+_WALL_CLOCK_KEYS = _SECONDS_COLUMN.key, _THROUGHPUT_COLUMN.key
+"""Only the CSV files have these for a simulated run, because they describe the machine that simulates it."""
 _SIMULATED_TIME_COLUMN = Column(SIMULATED_TIME_KEY, "simulated seconds", _format_simulated_seconds)
 _TIME_TO_TARGET_COLUMNS = {
     False: Column("seconds_to_target", "to target: wall-clock seconds", "{:,.1f}".format),
@@ -70,7 +78,18 @@ def run_results(run: RunData) -> dict[str, Any]:
         | _estimate_mark([run])
         | _best_model_results(run)
         | _target_results(run)
+        | _throughput_results(run)
+        | {f"training_{name}": value for name, value in run.training_figures.items() if run.summary and not run.figures}
     )
+
+
+def _throughput_results(run: RunData) -> dict[str, float | None]:
+    if not run.summary.get(_THROUGHPUT_COLUMN.key):  # earlier releases wrote 0 if it was unknown
+        return {_THROUGHPUT_COLUMN.key: None}
+    if not (seconds := run.summary.get(SIMULATED_TIME_KEY)):
+        return {}
+    samples = run.summary["steps_total"] * run.environment["samples_per_step"]
+    return {_SIMULATED_THROUGHPUT_COLUMN.key: samples / seconds}
 
 
 def _estimate_mark(runs: Sequence[RunData]) -> dict[str, bool]:
@@ -121,9 +140,16 @@ def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[s
     return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL_PREFIX + name))]
 
 
+def training_metric_names(groups: Sequence[SeedGroup]) -> list[str]:
+    return list(dict.fromkeys(name for group in groups for run in group.runs for name in run.training_figures))
+
+
 def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
     """Return table columns for the evaluation metrics of the averaged model and, if logged, the per-worker models."""
     all_names = {name for group in groups for run in group.runs for name in run.figures}
+    if not all_names:  # a loop or a script that does not evaluate
+        names = training_metric_names(groups)[:most]
+        return [_metric_column("training_", name, LOCAL_MODELS, "last training") for name in names]
     return [
         _metric_column(prefix, name, model, evaluation_split(groups))
         for prefix, model in (("", CONSENSUS_MODEL), (LOCAL_PREFIX, LOCAL_MODELS))
@@ -134,7 +160,9 @@ def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[C
 
 def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
     return Column(
-        prefix + name, f"{model}: {split} {name.replace('_', ' ')}", partial(number, form=metric_format(name))
+        prefix + name,
+        f"{model}: {split} {printable(name).replace('_', ' ')}",
+        partial(number, form=metric_format(name)),
     )
 
 
@@ -180,16 +208,36 @@ def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
         settings = ["-" if group.settings[key] is None else format_value(group.settings[key]) for key in keys]
         settings += [_tuned_cell(group, key) for key in tuned_keys]
         rows.append([*settings, _format_run_count(group), *(_format_mean_std(group, column) for column in columns)])
-    return rows
+    return _without_empty_columns(rows)
+
+
+def overview_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
+    """Return the page's first table: a header row, and the quality, time and bytes of each configuration."""
+    quality_columns = [*task_columns(groups, 2), *_best_model_columns(groups, only_monitored=True)]
+    columns = [*quality_columns, *_target_columns(groups), *_time_columns(groups), _BYTES_COLUMN]
+    rows = [["", "runs", *(column.title.removeprefix(f"{CONSENSUS_MODEL}: ") for column in columns)]]
+    for group in groups:
+        rows.append([_row_label(group), _format_run_count(group), *(_format_mean_std(group, col) for col in columns)])
+    return _without_empty_columns(rows)
+
+
+def _without_empty_columns(rows: list[list[str]]) -> list[list[str]]:
+    columns = [column for column in zip(*rows, strict=True) if set(column[1:]) != {"-"}]
+    return [list(row) for row in zip(*columns, strict=True)]
+
+
+def _row_label(group: SeedGroup) -> str:
+    # The final metrics cover all workers, but a target or a best model comes from an earlier evaluation.
+    is_partial = any(run.partial_evaluations and (run.target or run.best) for run in group.runs)
+    return printable(group.label) + (" (evaluations lack workers)" if is_partial else "")
 
 
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return a compact results table: two header rows, then one row per configuration, averaged over its seeds."""
-    cost_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
-    if any(run.sent_bytes for group in groups for run in group.runs):
-        cost_columns.append(_BYTES_COLUMN)
+    time_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
+    byte_columns = [_BYTES_COLUMN] if any(run.sent_bytes for group in groups for run in group.runs) else []
     best_columns = _best_model_columns(groups, only_monitored=True)
-    columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or cost_columns)]
+    columns = [*task_columns(groups, metrics), *best_columns, *time_columns, *(_target_columns(groups) or byte_columns)]
     tuned_keys = _tuned_keys(groups)
     leaf_names = [key.rpartition(".")[2] for key in tuned_keys]
     names = leaf_names if len(set(leaf_names)) == len(tuned_keys) else tuned_keys
@@ -198,16 +246,13 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
     rows = [list(headings), list(subtitles)]
     for group in groups:
         cells = [*(_tuned_cell(group, key) for key in tuned_keys), *(_format_mean_std(group, col) for col in columns)]
-        # The final metrics cover all workers, but a target or a best model comes from an earlier evaluation.
-        is_partial = any(run.partial_evaluations and (run.target or run.best) for run in group.runs)
-        label = printable(group.label) + (" (evaluations lack workers)" if is_partial else "")
-        rows.append([label, _format_run_count(group), *cells])
+        rows.append([_row_label(group), _format_run_count(group), *cells])
     return rows
 
 
 def terminal_table(groups: Sequence[SeedGroup]) -> str:
     """Format the results table and its footnotes, and name the configurations with the best accuracy and loss."""
-    return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_describe_winners(groups)])])
+    return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *describe_winners(groups)])])
 
 
 def _tuned_keys(groups: Sequence[SeedGroup]) -> list[str]:
@@ -221,7 +266,7 @@ def _tuned_cell(group: SeedGroup, key: str) -> str:
     return "-" if run.config.get(key) is None else f"{format_value(run.config[key])} (fixed)"
 
 
-def _describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
+def describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield a line that names the configuration with the highest mean accuracy, and another for the lowest loss."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
@@ -252,17 +297,13 @@ def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -
     return None
 
 
-def printable(text: str) -> str:
-    """Escape the control characters of a name."""
-    return text if text.isprintable() else ascii(text)
-
-
 def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
-    cost_columns = [*_target_columns(groups), _THROUGHPUT_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
+    throughput_columns = [_THROUGHPUT_COLUMN, _SIMULATED_THROUGHPUT_COLUMN]
+    cost_columns = [*_target_columns(groups), *throughput_columns, *_time_columns(groups), _BYTES_COLUMN]
     columns = [*_JOB_SIZE_COLUMNS, *_model_columns(groups), *cost_columns, _ERROR_COLUMN, _LOST_MASS_COLUMN]
     rows = [["run", "method", *(column.title for column in columns), "failures"]]
     for run in (run for group in groups for run in group.runs):
-        fields = _latest_metrics(run) | run_results(run)
+        fields = _latest_metrics(run) | run_results(run) | dict.fromkeys(_WALL_CLOCK_KEYS if run.is_simulated else ())
         state = "stopped early" if run.state == FINISHED and run.summary.get("stopped_early") else run.state
         name = run.name if state == FINISHED else f"{run.name} ({state})"
         if run.split != evaluation_split(groups):
@@ -270,7 +311,7 @@ def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
         cells = [_format_cell(fields.get(column.key), column) for column in columns]
         num_failures = sum(event["event"] == "failure" for event in run.events)
         rows.append([name, run.method, *cells, str(num_failures)])
-    return rows
+    return _without_empty_columns(rows)
 
 
 def _format_cell(value: float | str | None, column: Column) -> str:
@@ -283,6 +324,7 @@ def _latest_metrics(run: RunData) -> dict[str, Any]:
     return run.figures | {
         "workers": run.environment.get("workers"),
         "steps": max((lines[-1].get("job_step", 0) for lines in run.workers.values()), default=None),
+        SIMULATED_TIME_KEY: max(run.seconds(run.worker_lines), default=None) if run.is_simulated else None,
         "consensus_error": last_eval.get("consensus_error"),
         "mass_lost": (last_eval.get("ledger") or {}).get("lost"),
     }
@@ -301,7 +343,7 @@ def _format_run_count(group: SeedGroup) -> str:
 def _format_mean_std(group: SeedGroup, column: Column) -> str:
     mean, std, num_runs = statistic(group, column.key)
     num_not_reached = sum(run_results(run).get(column.key) == _NOT_REACHED for run in group.finished)
-    if mean is None:
+    if mean is None or (group.is_simulated and column.key in _WALL_CLOCK_KEYS):
         return _NOT_REACHED if num_not_reached else "-"
     is_constant_traffic = column.show is size and size(std or 0) == size(0)
     text = column.show(mean)

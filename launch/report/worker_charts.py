@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -16,9 +17,11 @@ from gosgd.launch.report.axes import Axes, Figure
 from gosgd.launch.report.curves import evaluation_curve, metric_curve
 from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.run_reader import MetricsLine, RunData, get_metric
-from gosgd.launch.report.timeline_chart import draw_timeline
+from gosgd.launch.report.timeline_chart import draw_breakdown, draw_timeline
+from gosgd.trainers.run_files.worker_records import pace_between
 
 _MAX_RUNS = 6
+_GRID_COLUMNS = 12  # divisible by any number of subplots in a row
 _MAX_LABELS = 20
 """Maximum number of workers labelled in a legend, or of classes labelled on an axis."""
 _EVENT_STYLES = {
@@ -35,6 +38,7 @@ class WorkerChart(NamedTuple):
     draw: Callable[..., None]
     has_data: Callable[[RunData], object]
     columns: int = 1
+    inches_per_worker: float = 0.0
 
     def figures(self, groups: Sequence[SeedGroup]) -> list[Figure]:
         """Draw one subplot row per run, up to `_MAX_RUNS`. With more runs, show only one seed per configuration."""
@@ -47,14 +51,22 @@ class WorkerChart(NamedTuple):
             if len(runs) <= _MAX_RUNS
             else [group_runs[0] for group_runs in runs_by_group if group_runs][:_MAX_RUNS]
         )
-        figure, grid = axes.subplot_grid(len(shown_runs), self.columns, 2.7)
+        height = min(9, max(2.7, *(self.inches_per_worker * len(run.workers) for run in shown_runs)))
+        figure, grid = axes.subplot_grid(len(shown_runs), self.columns, height)
         if len(shown_runs) < len(runs):
             figure.suptitle(f"{len(shown_runs)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
-        for panels, run in zip(grid, shown_runs, strict=True):
-            panels[0].set_title(axes.wrap_label(run.name, 100), loc="left")
+        layout = figure.add_gridspec(len(shown_runs), _GRID_COLUMNS)
+        for row, (panels, run) in enumerate(zip(grid, shown_runs, strict=True)):
             self.draw(run, *panels)
-            axes.add_side_legend(panels[-1])
-        return [figure]
+            for axis in filter(axes.is_empty, panels):
+                axis.remove()
+            if panels := [axis for axis in panels if axis in figure.axes]:
+                width = _GRID_COLUMNS // len(panels)
+                for index, axis in enumerate(panels):
+                    axis.set_subplotspec(layout[row, index * width : (index + 1) * width])
+                panels[0].set_title(axes.wrap_label(run.name, 100), loc="left")
+                axes.add_side_legend(panels[-1])
+        return [figure] if figure.axes else []
 
 
 def _draw_data_shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
@@ -81,8 +93,6 @@ def _draw_data_shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
 def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[str]) -> None:
     num_classes = max(map(len, counts))
     if not num_classes:
-        axis.text(0.5, 0.5, "The classes of the shards are unknown.", ha="center", transform=axis.transAxes)
-        axis.set_axis_off()
         return
     count_matrix = np.full((num_classes, len(counts)), np.nan)
     for rank, class_counts in enumerate(counts):
@@ -96,8 +106,12 @@ def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[s
         axis.set_yticks(range(num_classes), [axes.wrap_label(str(label)[:20], 20) for label in labels], fontsize=8)
 
 
+def _local_metric(run: RunData) -> str:
+    return next((name for name in ("accuracy", "loss", *run.figures) if _has_metric(f"test_{name}")(run)), "")
+
+
 def _draw_local_models(run: RunData, axis: Axes) -> None:
-    metric = "accuracy" if _has_metric("test_accuracy")(run) else "loss"
+    metric = _local_metric(run)
     for rank, lines in run.workers.items():
         if run.is_simulated:  # a straggler logs the result long after its evaluation
             lines = [line | {"job_step": line.get("eval_step", line["job_step"])} for line in lines]
@@ -109,21 +123,12 @@ def _draw_local_models(run: RunData, axis: Axes) -> None:
     axes.set_y_scale(axis, metric, [line.get_ydata() for line in axis.get_lines()])
 
 
-def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: Axes) -> None:
+def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes) -> None:
     _draw_batch_sizes(batch_ax, run)
     _set_time_axis(batch_ax, run, "samples per step")
     _plot_workers(speed_ax, run, "exchange.speed")
     _set_time_axis(speed_ax, run, "samples/s while computing")
     speed_ax.set_ylim(bottom=0)
-    if run.is_simulated:  # omit the waiting-time plot, because wall-clock waits are meaningless in simulated time
-        wait_ax.set_axis_off()
-        axes.add_side_legend(speed_ax)
-        return
-    for rank, lines in run.workers.items():
-        wait_ax.plot(run.seconds(lines[1:]), [*map(_waiting_fraction, lines, lines[1:])], **_worker_style(run, rank))
-    _set_time_axis(wait_ax, run, "time spent waiting")
-    wait_ax.set_ylim(0, 1)
-    wait_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
 
 
 def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
@@ -144,14 +149,6 @@ def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
     axis.stackplot(
         times, batch_sizes, colors=[_worker_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre"
     )
-
-
-def _waiting_fraction(before: MetricsLine, after: MetricsLine) -> float:
-    """Return the fraction of a logging interval spent waiting for the gradient all-reduce; NaN across a restart."""
-    wait_times = [get_metric(line, "exchange.waited_s") for line in (before, after)]
-    if None in wait_times or wait_times[1] < wait_times[0] or after["time"] == before["time"]:
-        return math.nan
-    return float((wait_times[1] - wait_times[0]) / (after["time"] - before["time"]))
 
 
 def _draw_mass(run: RunData, axis: Axes) -> None:
@@ -181,11 +178,21 @@ def _draw_staleness(run: RunData, axis: Axes) -> None:
     _set_time_axis(axis, run, "staleness (steps)")
 
 
-def _draw_throughput(run: RunData, speed_ax: Axes, exchange_ax: Axes) -> None:
-    _plot_workers(speed_ax, run, "samples_per_second")
-    speed_ax.set_ylim(bottom=0)
-    _set_time_axis(speed_ax, run, "samples/s of a worker")
-    _plot_workers(exchange_ax, run, "exchange.longest_ms")
+def _draw_pace(run: RunData, speed_ax: Axes, work_ax: Axes, wait_ax: Axes, exchange_ax: Axes) -> None:
+    for rank, all_lines in run.workers.items():
+        # An evaluation's additional line may follow another one so closely that the interval has no step.
+        lines = [next(same_step) for _, same_step in itertools.groupby(all_lines, lambda line: line["step"])]
+        speeds, work_s, waiting_shares, _ = np.array(list(map(pace_between, [None, *lines], lines)), float).T
+        for axis, values in ((speed_ax, speeds), (work_ax, 1e3 * work_s), (wait_ax, waiting_shares)):
+            is_known = np.isfinite(values)
+            axis.plot(np.array(run.seconds(lines))[is_known], values[is_known], **_worker_style(run, rank))
+    for axis, label in ((speed_ax, "steps/s"), (work_ax, "own work per step (ms)"), (wait_ax, "time spent waiting")):
+        axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
+        _set_time_axis(axis, run, label)
+    wait_ax.set_ylim(-0.03, 1.03)
+    wait_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
+    if not run.is_simulated:  # it is measured in wall-clock time
+        _plot_workers(exchange_ax, run, "exchange.longest_ms")
     axes.set_y_scale(exchange_ax, "time", [line.get_ydata() for line in exchange_ax.get_lines()])
     _set_time_axis(exchange_ax, run, "longest exchange (ms)")
 
@@ -204,7 +211,7 @@ def _draw_faults(run: RunData, axis: Axes) -> None:
 
 
 def _set_time_axis(axis: Axes, run: RunData, label: str) -> None:
-    axis.set(xlabel=axes.SIMULATED_TIME_LABEL if run.is_simulated else axes.TIME_LABEL, ylabel=label)
+    axis.set(xlabel=axes.time_label(run), ylabel=label)
     axes.mark_failures(axis, run)
 
 
@@ -213,7 +220,7 @@ def _worker_style(run: RunData, rank: int) -> dict[str, Any]:
     index, num_workers = list(run.workers).index(rank), len(run.workers)
     palette = matplotlib.colormaps["Dark2"]
     color = palette(index) if num_workers <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / num_workers)
-    in_legend = index % math.ceil(num_workers / _MAX_LABELS) == 0
+    in_legend = index % math.ceil(num_workers / _MAX_LABELS) == 0 or rank in run.summary.get("stragglers", [])
     return {"color": color, "label": f"worker {rank}" if in_legend else None}
 
 
@@ -230,14 +237,15 @@ def _has_metric(key: str) -> Callable[[RunData], bool]:
 
 
 CHARTS = {
-    "timeline": WorkerChart(draw_timeline, lambda run: run.timelines),
+    "time-breakdown": WorkerChart(draw_breakdown, _has_metric("time_breakdown"), columns=2),
+    "timeline": WorkerChart(draw_timeline, lambda run: run.timelines, inches_per_worker=0.11),
     "shards": WorkerChart(_draw_data_shards, lambda run: run.shards.get("shards"), columns=2),
-    "own-models": WorkerChart(_draw_local_models, _has_metric("test_loss")),
-    "split": WorkerChart(_draw_load_balancing, _has_metric("exchange.part"), columns=3),
+    "own-models": WorkerChart(_draw_local_models, _local_metric),
+    "split": WorkerChart(_draw_load_balancing, _has_metric("exchange.part"), columns=2),
     "mass": WorkerChart(_draw_mass, _has_metric("exchange.mass")),
     "rate": WorkerChart(_draw_message_rate, _has_metric("exchange.rho")),
     "period": WorkerChart(_draw_period, _has_metric("exchange.period")),
     "staleness": WorkerChart(_draw_staleness, _has_metric("exchange.staleness_mean")),
-    "pace": WorkerChart(_draw_throughput, lambda run: run.workers and not run.is_simulated, columns=2),
+    "pace": WorkerChart(_draw_pace, lambda run: run.workers, columns=4),
     "faults": WorkerChart(_draw_faults, lambda run: run.events),
 }

@@ -23,6 +23,7 @@ class MetricsTailer:
         existing_files = [path for path in (directory.metrics, *self._worker_metrics_files()) if path.exists()]
         self._tailers = {path: LogTailer(path, path.stat().st_size) for path in existing_files}
         self._recent_losses: deque[float] = deque(maxlen=workers)
+        self.simulated_seconds: float | None = None  # of the last record that was read
 
     def evaluations(self) -> list[dict[str, Any]]:
         """Return the evaluation results that were logged since the last call."""
@@ -43,4 +44,7 @@ class MetricsTailer:
 
     def _new_records(self, path: Path) -> list[dict[str, Any]]:
         lines = self._tailers.setdefault(path, LogTailer(path)).new_lines()
-        return list(parse_timestamped_records("\n".join(lines)))
+        records = list(parse_timestamped_records("\n".join(lines)))
+        if records:
+            self.simulated_seconds = records[-1].get("simulated_seconds")
+        return records

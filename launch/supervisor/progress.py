@@ -29,6 +29,7 @@ from gosgd.launch.supervisor.shard_results import format_shard_results
 from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_lines
 from gosgd.trainers.run_files.run_summary import WorkerCoverage, task_metrics
+from gosgd.trainers.run_files.worker_records import mean_training_metrics
 from gosgd.utils.errors import clip
 
 _REFRESH_INTERVAL_S = 0.5
@@ -142,6 +143,8 @@ class ProgressBar:
         loss = _format_loss(self._metrics_tailer.training_loss())
         samples_per_s = self._samples_per_second(now)
         speed_text = f"{samples_per_s:,.0f} samples/s" if samples_per_s else ""
+        if (simulated_s := self._metrics_tailer.simulated_seconds) is not None:
+            speed_text = f"{simulated_s:,.1f} simulated s"
         evaluated_at = self._evaluation.get("step", 0)
         # At the last step, hide an older evaluation so that it is not mistaken for the final result.
         last_eval = {} if evaluated_at < steps <= step else self._evaluation
@@ -313,7 +316,10 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
     metric_rows = _format_metrics(metrics)
     if summary.get("diverged"):
         metric_rows["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
+    elif metrics == {"loss": None} and not summary.get("interrupted"):
+        metric_rows = {}  # a loop that does not evaluate
     directory = RunDirectory(where)
+    last_lines = [] if metric_rows else list(map(read_last_line, directory.path.glob("workers/*/metrics.jsonl")))
     post_exchange_error = read_last_line(directory.metrics).get("consensus_error_after_exchange")
     num_partial = sum("missing_workers" in line for line in read_lines(directory.metrics))
     estimate_note = " (estimated)" if summary.get("consensus_error_estimated") else ""
@@ -322,9 +328,10 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("workers", str(summary["workers"])),
         ("steps/worker", f"{summary['steps']:,}"),
         *metric_rows.items(),
+        *((f"last training {name}", text) for name, text in _format_metrics(mean_training_metrics(last_lines)).items()),
         *_early_stopping_rows(summary),
         ("partial evaluations", f"{num_partial} during training averaged only some workers" if num_partial else "-"),
-        ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
+        ("samples/s", "-" if "simulated_seconds" in summary else number(summary["samples_per_second"] or None, ",.0f")),
         *_time_rows(summary),
         *_push_sum_rows(summary),
         (f"consensus error{estimate_note}", number(summary["consensus_error"], ".3e")),

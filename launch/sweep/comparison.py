@@ -38,7 +38,8 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
         runs = read_all([path for path in paths if not (path.name == JOBS_DIR and is_sweep(path.parent))] or paths)
     if not ignore_changed_files:
         runs = with_file_versions(runs)
-    return [replace(run, target=target) for run in runs]
+    study = paths[0].resolve().name if len(paths) == 1 and (len(runs) > 1 or is_sweep(paths[0])) else None
+    return [replace(run, target=target, study=study) for run in runs]
 
 
 def _disturbed_trial_notes(folder: SweepFolder) -> Iterator[str]:

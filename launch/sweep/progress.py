@@ -104,8 +104,8 @@ def _format_result(run: SweepRun) -> str:
     if state is State.DIVERGED:
         return "diverged"
     summary = run.directory.stored_summary()
-    metrics = list(task_metrics(summary).items())[:_MAX_METRICS_SHOWN]
-    text = ", ".join(f"{name} {number(value, metric_format(name))}" for name, value in metrics)
+    metrics = [(name, value) for name, value in task_metrics(summary).items() if value is not None][:_MAX_METRICS_SHOWN]
+    text = ", ".join(f"{name} {number(value, metric_format(name))}" for name, value in metrics) or "finished"
     if best := summary.get("best"):
         name = best["metric"]
         text += f"; best {name} {number(best['metrics'][name], metric_format(name))} at step {best['step']:,}"

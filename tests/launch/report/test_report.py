@@ -91,6 +91,7 @@ def test_report_writes_self_contained_html_and_png_plots(finished, capsys, monke
         assert kind == "data:image/png;base64"
         assert base64.b64decode(data).startswith(b"\x89PNG")
     names = {"consensus-model", "losses", "training", "consensus-error", "mass", "staleness", "pace"}
+    names |= {"overview", "time-breakdown", "timeline"}
     assert {path.stem.removeprefix("report-") for path in run.glob("report-*.png")} == names
     assert all((run / f"report-{name}.pdf").read_bytes().startswith(b"%PDF") for name in names)
     counted = [read_lines(path)[-1]["exchange"]["sent_bytes"] for path in run.glob("workers/*/metrics.jsonl")]
@@ -235,7 +236,8 @@ def test_batch_split_plot_includes_worker_without_samples(job):
     lines = run.workers[0]
     assert run.elapsed == pytest.approx(sum(10 * 9 / line["samples_per_second"] for line in lines), rel=0.3)
     pictures = dict(charts.render_charts([run]))
-    assert {*pictures} == {"consensus-model", "losses", "training", "consensus-error", "split", "pace"}
+    of_time = {"overview", "time-breakdown", "timeline", "pace"}
+    assert {*pictures} == {"consensus-model", "losses", "training", "consensus-error", "split", *of_time}
     assert "Split of the batch" in Page(render_html([run], pictures.items())).text
     (figure,) = charts.draw_chart("split", group_runs([run]))
     assert [area.get_paths()[0].vertices[:, 1].max() for area in figure.axes[0].collections] == [9, 10, 10]

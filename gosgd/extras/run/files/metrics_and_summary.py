@@ -77,7 +77,9 @@ class ScriptRecords:
             return
         now = time.monotonic()
         figures: dict[str, Any] = {name: float(value) for name, value in self._noted.items()}
-        figures["samples_per_second"] = steps * (self._samples_per_step or 1) / max(now - self._written_at, 1e-9)
+        figures["seconds"] = now - self._written_at
+        if self._samples_per_step:
+            figures["samples_per_second"] = steps * self._samples_per_step / max(figures["seconds"], 1e-9)
         figures["job_step"] = job_step
         figures["exchange"] = stats()
         path = self._directory.worker_folder(self._rank) / "metrics.jsonl"

@@ -228,6 +228,7 @@ class LaunchedTrainings(Trainings, Listener):
     def leaves(self) -> None:
         """Publish the last weights for the summary's consensus error. Other hosts would not download them."""
         assert self.exchange is not None
+        self._records.write_metrics()  # the wait for the others would make the last steps look slow
         if self.exchange.status.started and self.exchange.job.hosts is None:
             self.exchange.publish_without_recovery()
 

@@ -95,7 +95,7 @@ class RunRecords:
         summary = empty_summary(self._run.name, BALANCED, self._job.workers, self._directory)
         summary["seconds"] = time.time() - self._began_at
         summary["steps"], summary["steps_total"] = self._steps, self._steps * self._job.workers
-        summary["samples_per_second"] = self._samples / max(summary["seconds"], 1e-9)
+        summary["samples_per_second"] = self._samples / max(summary["seconds"], 1e-9) or None
         summary["interrupted"] = interrupted
         return summary
 
