@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import defaultdict, deque
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -19,6 +19,8 @@ SERVER = "server"
 TIMELINE_STEPS = 200
 _MAX_EVENTS = 5000
 """Limits the spans, and the messages, of steps that have very many."""
+_READ_BATCH = 100
+"""A step evicts this code from the CPU's caches, so reading many changes at once is several times cheaper."""
 _RECENT_WAITS = 32
 _NOTABLE_WAIT_FRACTION = 0.05
 
@@ -54,6 +56,7 @@ class Recorder:
         self._simulated = simulated
         self._is_timing = False
         self._host_activity: Activity = "other"
+        self._outer_activities: list[Activity] = []
         self._host_steps = 0
         self._message_limit = _MAX_EVENTS if simulated else 0
         # Unread changes: the time or device event, the next activity, and the number of the step that ends there.
@@ -89,14 +92,17 @@ class Recorder:
             self._host_activity = activity
             self._changes.append((self._stamp(), activity, None))
 
-    @contextlib.contextmanager
-    def during(self, activity: Activity) -> Iterator[None]:
-        previous = self._host_activity
+    def during(self, activity: Activity) -> contextlib.AbstractContextManager[None]:
+        """Switch for a `with` block. A generator would cost more than the recording itself."""
+        self._outer_activities.append(self._host_activity)
         self.switch(activity)
-        try:
-            yield
-        finally:
-            self.switch(previous)
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.switch(self._outer_activities.pop())
 
     def time_gradient_wait(self, *_: Any) -> None:
         """Call this in a backward pass, before DDP queues the final callback in which it waits for its all-reduces."""
@@ -115,7 +121,8 @@ class Recorder:
         self._host_steps += 1
         self._host_activity = "other"
         self._changes.append((now, "exchange", step) if self._simulated else (self._stamp(), "other", step))
-        self._read_changes()
+        if self._simulated or len(self._changes) > _READ_BATCH:
+            self._read_changes()
 
     def update(self) -> None:
         """Bring the totals up to the last change of activity that the device has reached."""

@@ -21,6 +21,7 @@ def test_kernels_count_for_the_activity_that_has_launched_them():
             with recorder.during("data"):
                 time.sleep(0.01)
             recorder.end_step(step, time.monotonic())
+        recorder.update()
         assert recorder.steps == 0
     torch.cuda.synchronize()
     recorder.update()

@@ -67,6 +67,8 @@ def test_totals_grow_while_the_events_stay_bounded():
         recorder.send(1, 10, key=step)
         recorder.confirm(step)
         recorder.end_step(step, time.monotonic())
+    assert recorder.steps > 2900
+    recorder.update()
     assert (recorder.steps, recorder.sent_bytes) == (3000, {"1": 30000})
     assert max(map(len, recorder.timeline().values())) == 200
 

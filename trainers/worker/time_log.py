@@ -82,8 +82,9 @@ class TimeLog:
     def publish(self) -> None:
         """Send the totals to the worker that will write the summary. Call this before the final average."""
         exchange = self._exchange
+        totals = self.totals()
         waits = self._recorder.recent_waits if exchange.kind.steps_together else ()
-        text = json.dumps(self.totals() | {"recent_waits": list(waits), "host": socket.gethostname()})
+        text = json.dumps(totals | {"recent_waits": list(waits), "host": socket.gethostname()})
         exchange.transport.post_totals(text)
         if exchange.collective and exchange.job.hosts is not None:
             for rank, peer_text in enumerate(exchange.gather_at_step(text) or ()):
