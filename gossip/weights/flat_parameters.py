@@ -224,6 +224,7 @@ class FlatParameters:
     def _find_parts_of_whole(self, entries: Sequence[_TensorInfo], sizes: list[int], align: int) -> None:
         """Compute each local tensor's offset in the flat vector of the unsharded model."""
         self._whole_dimension, self._parts = self.dimension, [(0, slice(0, self.dimension))]
+        self._parts_of_first_shard: set[int] = set()  # on the other shards, the indices of unsharded tensors
         if not any(entry.sharded for entry in entries):
             return
         self._whole_dimension, self._parts = 0, []
@@ -234,6 +235,8 @@ class FlatParameters:
                 if entry.sharded
                 else TensorSlice(0, entry.tensor)
             )
+            if start and not self._parts_of_first_shard:
+                self._parts_of_first_shard = {index for index, other in enumerate(entries) if not other.sharded}
             self._parts.append((self._whole_dimension + start, slice(offset, offset + part.numel())))
             self._whole_dimension += -(-entry.whole.numel() // align) * align
             offset += size
@@ -241,6 +244,8 @@ class FlatParameters:
     def whole(self, vector: Tensor) -> ShardedTensorSlices:
         """Describe this rank's flat `vector` as slices of the unsharded model's flat vector."""
         parts = [TensorSlice(start, vector[local_slice]) for start, local_slice in self._parts]
+        for index in self._parts_of_first_shard:  # batch norm statistics differ, and would overwrite each other
+            parts[index] = TensorSlice(parts[index].start, vector[:0])
         return ShardedTensorSlices(torch.Size([self._whole_dimension]), vector.dtype, parts)
 
     def part(self, whole: Tensor) -> Tensor:

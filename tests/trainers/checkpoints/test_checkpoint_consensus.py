@@ -64,8 +64,6 @@ def test_the_model_is_the_float64_mean_weighted_by_the_mass_of_each_block(overri
         expected = seen[0]["weights"][name]
         if "running" in name and found.dtype != seen[0]["weights"]["head.bias"].dtype:
             pass  # buffers of another dtype are not exchanged
-        elif "running" in name and SIMULATED not in overrides:
-            continue  # each shard has its own
         elif found.is_floating_point():
             masses = torch.stack([one["masses"][one["labels"][name].long()] for one in seen])
             values = torch.stack([one["weights"][name].double() for one in seen])
