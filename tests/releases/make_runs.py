@@ -79,7 +79,7 @@ RUNS = {
     ],
     "diloco_int2": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: int2}}"],
     "diloco_sign": ["digits", *DIGITS, f"exchange={{method: diloco, {OVERLAPPED}, compress: sign, {AVERAGING}}}"],
-    "diloco_sharded": [
+    "diloco_fsdp": [
         "digits",
         *DIGITS,
         f"exchange={{method: diloco, {OVERLAPPED}, compress: int4}}",

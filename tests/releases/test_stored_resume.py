@@ -30,6 +30,7 @@ IN_FLIGHT = ("/overlap", "/blocks", "/streamed", "/streamed_persyn", "/int8", "/
 UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_sync", *WITH_RULES, *IN_FLIGHT))]
 """These methods cannot record a trace."""
 REPLICATED = "3425efa/replicated"
+SHARDED = "directory_11/diloco_fsdp"
 STREAMED = ["directory_10/streamed", "61306f0/streamed", "61306f0/streamed_persyn"]
 
 
@@ -39,7 +40,10 @@ def first_steps(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def observed(self, step, position):
-        if not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists():
+        if (
+            not hasattr(self.bare_model, "reshard")
+            and not (file := tmp_path / f"first-{os.environ['RANK']}.pt").exists()
+        ):
             weights = torch.cat([weight.detach().flatten() for weight in self.bare_model.parameters()])
             torch.save(self.state_dict() | {"weights": weights}, file)
         step(self, position)
@@ -81,7 +85,7 @@ def assert_same_state(stored, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in RUNS if name not in [*UNTRACED, REPLICATED]])
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in [*UNTRACED, REPLICATED, SHARDED]])
 @pytest.mark.in_ci(
     "8fae1bd/*", "8466932/*", "fe1f08b/*", "???????/gosgd", "3d812c8/downpour", "3d812c8/gpt", "9*/simulated"
 )
@@ -140,7 +144,10 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["3425efa/overlap", *STREAMED, *COMPRESSED, "61306f0/diloco_4_bits", REPLICATED])
+@pytest.mark.parametrize(
+    "name", ["3425efa/overlap", *STREAMED, *COMPRESSED, "61306f0/diloco_4_bits", REPLICATED, SHARDED]
+)
+@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
 def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name):
     """These checkpoints hold overlapped exchanges in flight, or lie between two exchanges."""
     run = copy_of(name)
@@ -149,7 +156,8 @@ def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_relea
     released = (run / "final").rename("released")
     stored = {key: tensor.clone() for key, tensor in load_file(newest_checkpoint(run, 0)).items()}
     assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
-    assert_same_state(stored, 0)
+    if name != SHARDED:  # a process has only its shard
+        assert_same_state(stored, 0)
     # The stored steps may come from a CPU that rounds differently.
     torch.testing.assert_close(
         load_file(run / "final/model.safetensors"), load_file(released / "model.safetensors"), rtol=1e-4, atol=1e-5
