@@ -161,8 +161,8 @@ class Checkpoints:
     def furthest(self) -> Checkpoint | None:
         """Load the intact checkpoint with the newest weights, preferring this worker's checkpoint in a tie."""
 
-        def sort_key(metadata: CheckpointMetadata) -> tuple[int, int, bool]:
-            return *_recency_key(metadata)[:2], metadata.worker != self._rank
+        def sort_key(metadata: CheckpointMetadata) -> tuple[int, ...]:
+            return *_recency_key(metadata)[:2], metadata.worker != self._rank, metadata.worker, -metadata.step
 
         return self._read_first_intact(
             (metadata.step, metadata.worker) for metadata in sorted(_read_all_metadata(self._folder), key=sort_key)
@@ -208,7 +208,7 @@ class Checkpoints:
         )
         min_global_step = newest_step - max(10, newest_step // 100, 2 * self._interval_steps)
 
-        def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
+        def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, ...]]:
             # A worker left early if its checkpoint is far behind the newest. `job_step` is 0 (unknown) in old files.
             left_early = 0 < metadata.job_step < min_global_step
             is_preferred = metadata.worker == self._rank and metadata.job == latest_job and not left_early
@@ -315,8 +315,8 @@ def _weights_step(metadata: CheckpointMetadata) -> int:
     return metadata.weights_step or metadata.job_step or metadata.step
 
 
-def _recency_key(metadata: CheckpointMetadata) -> tuple[int, int, int]:
-    return -metadata.job, -_weights_step(metadata), metadata.worker
+def _recency_key(metadata: CheckpointMetadata) -> tuple[int, ...]:
+    return -metadata.job, -_weights_step(metadata), metadata.worker, -metadata.step
 
 
 def estimate_global_step(folder: Path, job: int, workers: int | None = None) -> int:

@@ -185,6 +185,7 @@ def test_each_host_ends_with_consensus_model_and_all_push_sum_mass_accounted_for
         holders = [worker for worker in workers if worker.holds_consensus]
         assert torch.equal(holders[0].flat.vector, holders[1].flat.vector)
         for holder in holders:
+            assert set(holder.missing_workers) <= {0, 1}
             ledger = ledger_of(holder)
             assert ledger.balanced
             assert sum(ledger.held.values()) == max(worker.mass for worker in workers)

@@ -257,3 +257,11 @@ def test_worker_that_left_early_resumes_from_newest_peer_checkpoint(tmp_path):
     save(tmp_path, 2, 11_000, job_step=9_950)
     found = [Checkpoints(tmp_path, worker, interval=500).newest() for worker in range(3)]
     assert [about.worker for about, _ in found] == [0, 0, 2]
+
+
+def test_the_later_of_two_checkpoints_within_one_global_step_is_resumed(tmp_path):
+    for step in (6, 7):
+        save(tmp_path, 0, step, job_step=3, weights_step=3)
+    checkpoints = Checkpoints(tmp_path, 0)
+    for load in (checkpoints.newest, checkpoints.load_newest_own, checkpoints.furthest):
+        assert load()[0].step == 7
