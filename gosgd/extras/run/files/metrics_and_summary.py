@@ -66,10 +66,12 @@ class ScriptRecords:
         """Add metrics to the next line of metrics. A tensor is read from its device only then."""
         self._noted |= figures
 
-    def write_metrics(self) -> None:
+    def write_metrics(self, waited_s: float | None = None) -> None:
         """Write a line about the steps since the last one."""
         if (exchange := self._exchange) is not None:
-            self.write_line(exchange.steps, exchange.status.process_steps, exchange.job_step, exchange.stats)
+            waiting = {} if waited_s is None else {"waited_s": waited_s}
+            steps = exchange.steps, exchange.status.process_steps, exchange.job_step
+            self.write_line(*steps, lambda: exchange.stats() | waiting)
 
     def write_line(self, step: int, process_steps: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
         """Write a line of metrics, unless this process has made no step since the last one."""

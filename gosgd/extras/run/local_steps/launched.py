@@ -218,7 +218,7 @@ class LaunchedTrainings(Trainings, Listener):
         if isinstance(self.newest, AttachedTraining):
             self._serve()
         if exchange.status.process_steps % self._options.log_every == 0:
-            self._records.write_metrics()
+            self._records.write_metrics(self.ranks.waited_s)
         if self._options.checkpoint_every_s and time.monotonic() >= self._checkpoint_due:
             if exchange.evaluates() and exchange.check_weights():
                 with exchange.consensus_weights():
@@ -228,14 +228,14 @@ class LaunchedTrainings(Trainings, Listener):
     def leaves(self) -> None:
         """Publish the last weights for the summary's consensus error. Other hosts would not download them."""
         assert self.exchange is not None
-        self._records.write_metrics()  # the wait for the others would make the last steps look slow
+        self._records.write_metrics(self.ranks.waited_s)  # the wait for the others would make the last steps look slow
         if self.exchange.status.started and self.exchange.job.hosts is None:
             self.exchange.publish_without_recovery()
 
     def ends(self, last: bool) -> None:
         """Write the final consensus of a training to the run directory."""
         assert self.exchange is not None
-        self._records.write_metrics()
+        self._records.write_metrics(self.ranks.waited_s)
         if last and self.exchange.job.directory not in self._private_jobs:
             self._files.marks.keep_summary(self._records.summary(interrupted=self._handlers.were_called))
             if not self._handlers.were_called:  # a resume would take the unfinished epoch for complete
@@ -275,7 +275,7 @@ class LaunchedTrainings(Trainings, Listener):
         step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.process_steps)
         left_s = self._options.grace_s / 2 if self._handlers.were_called else self._options.grace_s
         patience_s = min(left_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
-        self._records.write_metrics()
+        self._records.write_metrics(self.ranks.waited_s)
         exchange.listener = Listener()
         exchange.publish()
         saved = True

@@ -6,6 +6,7 @@ import contextlib
 import math
 import os
 import pickle
+import threading
 import time
 from collections.abc import Callable
 from enum import Enum, auto
@@ -86,6 +87,7 @@ class Ranks:
         self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
         self.board = Board(directory.path / BOARD_FOLDER, spill)
+        self.waited_s = 0.0  # how long the script has waited for other ranks
         self.while_waiting: Callable[[], None] = lambda: None
         self.waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.before_missing_part: Callable[[], None] = lambda: None
@@ -295,9 +297,12 @@ class Ranks:
     def wait(self, condition: Callable[[], bool], idle: Callable[[], None] = lambda: None) -> None:
         """Wait until a condition holds, and call `idle` meanwhile."""
         pause, began_at = _SHORTEST_PAUSE_S, time.monotonic()
+        waited_before_s = self.waited_s  # `idle` may wait too
         while not condition():
             self.while_waiting()
             idle()
             time.sleep(pause)
             tolerated = max(_USUAL_PAUSE_S, _DELAY * (time.monotonic() - began_at))
             pause = min(1.5 * pause, tolerated, _LONGEST_PAUSE_S)
+        if threading.current_thread() is threading.main_thread():
+            self.waited_s = waited_before_s + time.monotonic() - began_at

@@ -258,3 +258,17 @@ def test_the_worker_that_evaluates_sets_the_learning_rate_and_the_end_for_all(jo
     assert (out.count("evaluated by 0"), out.count("evaluated by 1")) == (3, 0)
     assert "worker 1 epoch 2 rate 0.05" in out
     assert "epoch 3" not in out
+
+
+@pytest.mark.slow
+def test_a_script_logs_how_long_it_waits_for_another_rank(job):
+    during = """
+        if exchange.steps == 5:
+            if not torch.distributed.is_initialized():
+                torch.distributed.init_process_group("gloo")
+            torch.distributed.barrier()
+    """
+    code, _, error = run(job, during=during)
+    assert code == 0, error
+    logs = [lines(job / f"runs/train/workers/{rank}/metrics.jsonl") for rank in (0, 1)]
+    assert any(log[-1]["exchange"]["waited_s"] > 0 for log in logs)
