@@ -40,6 +40,12 @@ class Slow(Dataset):
         pass
 
 
+class StragglingSGD(torch.optim.SGD):
+    def step(self):
+        time.sleep(0.2 * torch.distributed.get_rank())
+        super().step()
+
+
 def train(worker, step_s=0.02, straggler_s=0.0, data_s=0.0, evaluation_s=0.0, checkpoint_s=0.0, width=8):
     def evaluate(model):
         with stopwatch("evaluation"):

@@ -85,6 +85,12 @@ def test_simulated_totals_are_exact_and_survive_a_resume(capsys):
     assert sentence.startswith("the job lost 44% of its simulated time, mainly to waiting for a straggler (worker 1)")
 
 
+@pytest.mark.slow
+def test_workers_that_take_turns_at_being_slow_do_not_blame_the_link():
+    summary = simulated_jobs.train("run", DDP, "simulate.step_time=support.simulated_jobs:taking_turns")
+    assert (summary["stragglers"], summary["bottleneck"]["cause"]) == ([], "straggler")
+
+
 METHODS = {
     "gosgd": ("{method: gosgd, rho: 1}", {"1", "2"}),
     "diloco": ("{method: diloco, tau: 4, overlap_steps: 2, compress: int8}", {"1", "2"}),
@@ -142,6 +148,19 @@ def test_the_breakdown_of_a_loop_includes_what_its_stopwatch_measures():
     board = EventAccumulator("run/tb/worker-0").Reload()
     assert board.Scalars("time_breakdown/exchange")[-1].value == pytest.approx(fast["exchange"])
     assert board.Scalars("sent_bytes_to/1")[-1].value == 9 * 72 * 4
+
+
+@pytest.mark.slow
+def test_the_built_in_loop_counts_the_wait_in_the_backward_pass_and_exports_it(capsys):
+    optimizer = "optimizer={name: 'support.paced_loop:StragglingSGD', lr: 0.1}"
+    summary = simulated_jobs.train("run", DDP, optimizer, "simulate=null", "run.workers=2", "train.steps=5")
+    assert summary["time_breakdown"][0]["exchange"] > 0.2
+    assert main(["report", "run", "--timeline", "run"]) == 2
+    assert "--timeline: got run, expected a writable file" in capsys.readouterr().err
+    assert main(["report", "run", "--timeline", "trace.json"]) == 0
+    events = json.loads(Path("trace.json").read_text())["traceEvents"]
+    waited_us = sum(event["dur"] for event in events if (event["name"], event["pid"]) == ("exchange", 0))
+    assert waited_us / 1e6 == pytest.approx(summary["time_breakdown"][0]["exchange"], abs=1e-3)
 
 
 def test_hosts_are_aligned_by_the_clock_of_the_job_and_missing_ones_are_named(tmp_path):
