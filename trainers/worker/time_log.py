@@ -98,11 +98,12 @@ class TimeLog:
         delay = exchange.options.exchange_delay() if isinstance(exchange, Overlapping) else 0
         content: dict[str, Any] = self._recorder.timeline(delay)
         if not self._clock.simulated:
-            offsets = {"unix": time.time() - time.monotonic()}
-            job_offset_s = -self._start_time if exchange.collective else exchange.transport.clock_offset()
-            if exchange.job.hosts is not None and job_offset_s is not None:
-                offsets[f"job-{self._directory.job_number()}"] = job_offset_s
-            content |= {"host": socket.gethostname(), "clock_offsets": offsets}
+            content["clock_offsets"] = {"unix": time.time() - time.monotonic()}
+        if exchange.job.hosts is not None:
+            content["host"] = socket.gethostname()
+            offset_s = -self._start_time if exchange.collective else exchange.transport.clock_offset()
+            if offset_s is not None:
+                content["clock_offsets"][f"job-{self._directory.job_number()}"] = offset_s
         try:
             path = self._directory.timeline(exchange.me.rank)
             write_atomically(path, lambda temp_path: temp_path.write_text(to_json(content) + "\n"), False)
