@@ -18,6 +18,7 @@ MODULES = [
 BENCHMARKS = {module.removeprefix("benchmarks.").removesuffix(".__main__"): module for module in MODULES}
 """The module of each benchmark, by the name that follows `python -m benchmarks.`."""
 STARTED_AS_COMMANDS = {
+    "speed.loop": "test_step_time.py",
     "speed.overlap": "test_overlap_benchmark.py",
     "speed.step_time": "test_step_time.py",
     "simulation.": "test_simulation_benchmarks.py",
