@@ -130,3 +130,28 @@ def test_checkpoint_of_unresponsive_worker_records_weight_staleness(tmp_path):
     train(source, tmp_path / "run", 2, *given, pause_s=0.002, meanwhile=freeze_until_the_stop)
     frozen, other = (read_metadata(path_of(checkpoints, rank, saved_steps(checkpoints, rank)[-1])) for rank in (0, 1))
     assert frozen.weights_step + 40 < min(frozen.job_step, other.weights_step)
+
+
+COUNTING_LOOP = """
+import torch
+
+def main(worker):
+    model = torch.nn.ParameterList([torch.zeros(4096)])
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    worker.attach(model, optimizer, evaluate=lambda model: {"counted": model[0].mean()})
+    for step in worker.steps():
+        model[0].grad = torch.full_like(model[0], -float(step < 12))
+        optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_async_diloco_keeps_the_updates_in_transit_and_its_error_feedback(tmp_path, monkeypatch):
+    """The weights count the first 12 steps. Later steps only deliver the compression error."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "counting.py").write_text(COUNTING_LOOP)
+    (tmp_path / "job.yaml").write_text("name: job\nloop: {name: 'counting:main'}\ntrain: {steps: 12, stop: each}")
+    method = "exchange={method: async_diloco, period: 1, bits: 1, outer_lr: 1, outer_momentum: 0, error_feedback: 1}"
+    launch("job.yaml", "run", 3, method, "simulate={step_time: 1, latency: 2.5s}")
+    launch("job.yaml", "run", 3, method, "train.steps=30", "--resume", "auto")
+    assert json.loads((tmp_path / "run/final/summary.json").read_text())["counted"] == pytest.approx(12, abs=0.05)

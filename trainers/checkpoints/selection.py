@@ -310,6 +310,18 @@ def load_for_consensus(folder: Path, interval: int) -> list[Checkpoint]:
     return []
 
 
+def peek_newest_states(folder: Path, job: int) -> dict[int, dict[str, Any]]:
+    """Return each worker's newest readable state of a job, by rank, without verifying its checksum."""
+    states = {}
+    for metadata in _read_all_metadata(folder):  # sorted by worker and step
+        if metadata.job == job:
+            with contextlib.suppress(UserError):
+                _, states[metadata.worker] = read(
+                    _checkpoint_path(folder, metadata.worker, metadata.step), verifies=False
+                )
+    return states
+
+
 def _weights_step(metadata: CheckpointMetadata) -> int:
     """Return the step used to rank checkpoints by how recent their weights are. Old files lack the first two fields."""
     return metadata.weights_step or metadata.job_step or metadata.step

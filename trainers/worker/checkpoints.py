@@ -11,10 +11,17 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
+from gosgd.gossip.methods.async_diloco.exchange import AsyncDiLoCo
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
-from gosgd.trainers.checkpoints.selection import Checkpoint, Checkpoints, estimate_global_step, find_common_step
+from gosgd.trainers.checkpoints.selection import (
+    Checkpoint,
+    Checkpoints,
+    estimate_global_step,
+    find_common_step,
+    peek_newest_states,
+)
 from gosgd.trainers.checkpoints.shard_states import describe_shard_states
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.vector_layout import describe_layout, describe_masses
@@ -87,6 +94,7 @@ class WorkerCheckpoints:
         """
         exchange = self._exchange
         method_state = exchange.state_dict()  # first, because it may bring the global step up to date
+        pending_updates = self._pending_updates()  # before the weights are read, because it may change them
         if "rule" in method_state and self._shard.count > 1:
             method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
         global_step = exchange.job_step
@@ -116,6 +124,7 @@ class WorkerCheckpoints:
             "exchange": self._map_vectors(exchange.flat.whole, method_state, exchange.flat.dimension),
             "sent_bytes": self._sent_bytes.worker_total(),
             "totals": self._time_log.totals(),
+            **pending_updates,
         }
         if self.consensus_error is not None and math.isfinite(self.consensus_error):
             state["consensus_error"] = self.consensus_error
@@ -185,6 +194,7 @@ class WorkerCheckpoints:
             state["exchange"]["job_step"] = round(step_scale * global_step)
         steps = round(step_scale * metadata.step)
         self._load_checkpoint(checkpoint)
+        self._restore_pending_updates(checkpoint)
         if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
             # The loaded weights may be a peer's, so take the personalized layers from this worker's own checkpoint.
             self.personal.restore(self.files.load_newest_own())
@@ -246,6 +256,29 @@ class WorkerCheckpoints:
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
 
+    def _pending_updates(self) -> dict[str, Any]:
+        exchange = self._exchange
+        if not isinstance(exchange, AsyncDiLoCo) or self._shard.count > 1:
+            return {}
+        outer = {"rule": exchange.options.decisions(), "blocks": exchange.pending.outer_state()}
+        return {"packets": exchange.pending.packets(), "outer": outer}
+
+    def _restore_pending_updates(self, checkpoint: Checkpoint) -> None:
+        exchange, (metadata, state) = self._exchange, checkpoint
+        if not isinstance(exchange, AsyncDiLoCo) or not self.has_same_method(checkpoint):
+            return
+        states = {}
+        if state.get("packets") and self._shard.count == 1:
+            states = peek_newest_states(self._directory.checkpoints, metadata.job)
+            exchange.pending.add_missing_packets(state["packets"], (one["packets"] for one in states.values()))
+            if metadata.worker == exchange.me.rank and state["outer"]["rule"] == exchange.options.decisions():
+                exchange.pending.saved_outer_state = state["outer"]["blocks"]
+        if len(states) < metadata.workers and exchange.job.spans_hosts and exchange.job.local_rank == 0:
+            _log.warning(
+                "the job resumes without the updates that were in transit when it stopped; keeping them needs the"
+                " checkpoints of all workers on a shared file system, without train.shard"
+            )
+
     # ---- checkpoint lookups, from which each exchange method chooses where to resume
 
     def newest(self) -> Checkpoint | None:
@@ -278,6 +311,7 @@ class WorkerCheckpoints:
         return metadata, state | {
             "vector": newer_state["vector"],
             "model": newer_state["model"],
+            "packets": newer_state.get("packets"),
             "exchange": method_state,
         }
 

@@ -47,7 +47,7 @@ class BaseWeights:
         self.vector = weights.to(base_dtype(weights.dtype), copy=True)
         matrices = [*split_large_matrices(matrices, parameters)]
         self.blocks = split_into_blocks(parameters, len(weights) - parameters, matrices)
-        self._outer_steps = [OuterStep(block.parameters, matrices, self._device) for block in self.blocks]
+        self.outer_steps = [OuterStep(block.parameters, matrices, self._device) for block in self.blocks]
         self._compression = SignCompression(self._device)
         self._block_chunks = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
         self._final_packet_counts = [0] * len(self.blocks)
@@ -76,7 +76,7 @@ class BaseWeights:
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
         # Work in place if possible: on a CPU, page faults in a new buffer cost about as much as the compression.
         update = weights.sub_(base) if weights.dtype == torch.float32 else _extract_pseudo_gradient(weights, base)
-        with self._outer_steps[number].applied_to(update, rule, retained_fraction(header.planes)):
+        with self.outer_steps[number].applied_to(update, rule, retained_fraction(header.planes)):
             for chunk in self._block_chunks[number]:
                 for rotation, (scales, signs) in enumerate(zip(body.scales, body.signs, strict=True), header.rotation):
                     self._compression.compress(chunk.values(update), rotation, chunk.scales(scales), chunk.signs(signs))
@@ -129,7 +129,7 @@ class BaseWeights:
         self.reset_outer_state(number)
 
     def reset_outer_state(self, number: int) -> None:
-        self._outer_steps[number].reset_state()
+        self.outer_steps[number].reset_state()
 
     def copy_block(self, number: int) -> Tensor:
         """Return a block of the global weights as bytes in host memory."""

@@ -32,6 +32,7 @@ from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
 from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SEND_BUFFERS, AsyncDiLoCoConfig, slot_bytes
 from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header, round_bytes
+from gosgd.gossip.methods.async_diloco.pending_updates import PendingUpdates
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
 from gosgd.gossip.methods.base import METHODS, log
@@ -57,6 +58,7 @@ class AsyncDiLoCo(PeerExchange):
         flat = self.flat
         weights = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
         self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
+        self.pending = PendingUpdates(self._base, self.me.rank)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
         packet_sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]
@@ -111,6 +113,7 @@ class AsyncDiLoCo(PeerExchange):
 
     def _begin_with_own_weights(self) -> None:
         self._base.begin()
+        self.pending.restore_outer_state()
         self._had_global_weights = True
 
     # ---- training steps

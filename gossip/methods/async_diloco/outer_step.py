@@ -103,6 +103,14 @@ class OuterStep:
         for state, device_state in zip(self._host_states, states, strict=True):
             state.store(device_state)
 
+    def state(self) -> list[Tensor]:
+        return [state.fetch().cpu() for state in self._host_states]
+
+    def load_state(self, vectors: Sequence[Tensor]) -> None:
+        self._host_states = [HostVector(self._length, self._device) for _ in vectors]
+        for state, vector in zip(self._host_states, vectors, strict=True):
+            state.store(vector)
+
     def reset_state(self) -> None:
         for state in self._host_states:
             state.clear()
