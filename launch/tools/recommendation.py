@@ -74,6 +74,8 @@ def _one_worker_per_host(run: RunConfig, options: SimulateConfig, cluster: Clust
     workers_differ = getattr(run.data, "partition", None) or not isinstance(options.step_time, int | float)
     if merged == 1 or cluster.is_sharded or workers_differ or run.run.workers != cluster.workers:
         return {}
+    if run.loop is not None:  # its batch size is in its code
+        return {}
     layout = {"run": {"workers": cluster.hosts}, "train": {"replicate": cluster.gpus}}
     if batch_size := getattr(run.data, "batch_size", None):
         layout["data"] = {"batch_size": merged * batch_size}
