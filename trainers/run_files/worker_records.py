@@ -14,7 +14,7 @@ LOGGED_BY_WORKER = re.compile(
 )
 
 
-class Pace(NamedTuple):
+class WorkerPace(NamedTuple):
     """A worker's means between two lines, in simulated time if the job has one. Unknown values are None."""
 
     steps_per_second: float | None = None
@@ -37,19 +37,19 @@ def mean_training_metrics(lines: Iterable[Mapping[str, Any]]) -> dict[str, float
     return {name: sum(series) / len(series) for name, series in values.items()}
 
 
-def pace_between(before: Mapping[str, Any] | None, after: Mapping[str, Any]) -> Pace:
+def pace_between(before: Mapping[str, Any] | None, after: Mapping[str, Any]) -> WorkerPace:
     """Return the pace between two lines, or since the start of training if `before` is None."""
     old, new = _counters(before or {}), _counters(after)
     change = new if before is None else {name: new[name] - old[name] for name in new.keys() & old.keys()}
     if before is None and "time_breakdown" not in after:
-        return Pace()
+        return WorkerPace()
     if min(change.values()) < 0 or not change["seconds"]:  # a restart resets the counters
-        return Pace()
+        return WorkerPace()
 
     def ratio(numerator: str, denominator: str = "seconds") -> float | None:
         return change[numerator] / change[denominator] if numerator in change and change[denominator] else None
 
-    return Pace(ratio("steps"), ratio("work", "steps"), ratio("waiting"), ratio("bytes"))
+    return WorkerPace(ratio("steps"), ratio("work", "steps"), ratio("waiting"), ratio("bytes"))
 
 
 def _counters(line: Mapping[str, Any]) -> dict[str, float]:
