@@ -36,7 +36,7 @@ def test_the_interface_of_a_release_is_kept(record):
 
 
 def test_the_guard_notices_a_removal_and_a_changed_default_in_the_package(monkeypatch):
-    monkeypatch.delattr("gosgd.gossip.consensus_of")
+    monkeypatch.delattr("gosgd.gossip.entry_points.consensus_of")
     monkeypatch.setitem(gosgd.attach.__kwdefaults__, "seed", 1)
     changes = changes_since(HERE / "interface_3d812c8.json")
     assert "gosgd.consensus_of: removed" in changes

@@ -85,9 +85,20 @@ def test_all_numbers_of_a_streamed_ring(explain):
             "copies_per_step": 0.5,
         },
     }
-    expected["cluster"]["this"] |= {"start_s": 0, "finish_s": 0.3}
+    expected["cluster"]["this"] |= {"start_s": 0, "finish_s": 0.3, "evaluation_s": 0.3}
     expected["cluster"]["ddp"] |= {"start_s": 0.2, "finish_s": 0}
-    pasted = explain(found["link"]["exchange"].replace(": ", "=", 1), "--bandwidth=40Mb/s", "--step-time=100ms")
+    layout = [
+        ("run", "workers", 2),
+        ("train", "replicate", 2),
+        ("data", "batch_size", 64),
+        ("simulate", "workers_per_node", 1),
+    ]
+    expected["link"]["layout"] = {section: {key: value} for section, key, value in layout}
+    advice = [
+        found["link"]["exchange"].replace(": ", "=", 1),
+        *(f"{section}.{key}={value}" for section, key, value in layout),
+    ]
+    pasted = explain(*advice, "--bandwidth=40Mb/s", "--step-time=100ms")
     expected["cluster"]["recommended"] = pasted["cluster"]["this"]
     assert numbers(found) == pytest.approx(numbers(expected))
     np.testing.assert_allclose(np.array(found["exchange"])[1:, 1:], RING)
