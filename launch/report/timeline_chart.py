@@ -68,7 +68,7 @@ def draw_timeline(run: RunData, axis: Axes) -> None:
         times = [time for spans in activities.values() for span in spans for time in span]
         spans_by_name = activities | {"exchange": [[min(times), max(times)]]}
         for name in dict.fromkeys(["exchange", *_STYLES, "send"]):
-            if x_ranges := [(start, end - start) for start, end in spans_by_name.get(name, []) if start < limit_s]:
+            if x_ranges := [(start, end - start) for start, end in spans_by_name.get(name, [])]:
                 y_range = (rank + 0.18, 0.22) if name == "send" else (rank - 0.42, 0.56)
                 bars = axis.broken_barh(x_ranges, y_range, lw=0.6, **_STYLES.get(name, _SEND_STYLE))
                 if name == "compute" and run.is_simulated and len(run.timelines) <= 16:
