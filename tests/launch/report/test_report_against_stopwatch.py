@@ -83,7 +83,7 @@ def test_throughput_of_the_job_and_of_each_worker(overrides):
             end = start + interval
             before = times[start - 1] if start else recorded(rank, "built")[0]
             assert times[end - 1] < run.began + end_s < times[end]
-            assert times[end - 1] - times[start] < sum(sizes[start:end]) / rate < times[end] - before
+            assert times[end - 1] - times[start] < LOG_EVERY / rate < times[end] - before
     if run.method == "balanced_sync":
         (figure,) = figures("split", Path("run"))
         tops = [area.get_paths()[0].vertices[:, 1].max() for area in figure.axes[0].collections]
