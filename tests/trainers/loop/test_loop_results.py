@@ -78,6 +78,12 @@ class PlainWorker:
     def __init__(self, rank, method, barrier, slots):
         self.rank, self.method, self.barrier, self.slots = rank, method, barrier, slots
 
+    def run(self, loop, options):
+        """Set up one after the other, because tracing a regularizer's model changes torch's global state."""
+        if self.rank == 1:
+            self.barrier.wait()
+        loop(self, **options)
+
     def mean(self, tensor):
         self.slots[self.rank] = tensor
         self.barrier.wait()
@@ -90,6 +96,9 @@ class PlainWorker:
         self.model, self.schedulers = models[0] if len(models) == 1 else nn.ModuleList(models), schedulers
         for parameter in self.model.parameters() if self.method == "fully_sync" else ():
             parameter.register_hook(self.mean)
+        if self.rank == 0:
+            self.barrier.wait()
+        self.barrier.wait()
         return modules
 
     def steps(self):
@@ -105,7 +114,7 @@ def plain_weights(method, name, **options):
     barrier, slots = threading.Barrier(2, timeout=120), [None, None]
     workers = [PlainWorker(rank, method, barrier, slots) for rank in range(2)]
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(lambda worker: getattr(loops, name.partition(":")[2])(worker, **options), workers))
+        list(pool.map(lambda worker: worker.run(getattr(loops, name.partition(":")[2]), options), workers))
     return dict(workers[0].model.state_dict())
 
 
