@@ -30,6 +30,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import create_clock
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker_setup import build_exchange, create_profiler, find_sampler_id, worker_options
+from gosgd.utils.stop_signals import handle_stop_signals
 
 
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
@@ -107,6 +108,7 @@ class Worker:
             Whether the training is complete.
         """
         with self.services.running():
+            handle_stop_signals(self.interrupt)  # which a subclass may override
             for position in self.services.steps():
                 self.local.step(position)
         return self.services.is_complete

@@ -37,6 +37,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 from gosgd.utils.errors import ConfigError, UserError
 
+_workers: list[Worker | LoopRunner] = []
+"""They live until the process exits. DDP would free gloo's threads while it holds the GIL, for which they may wait."""
+
 
 def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
     """Train in a worker started by gosgd's launcher, and return its exit code. Only unexpected errors are raised.
@@ -98,7 +101,9 @@ def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: boo
         _reject(job, str(error))
         os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
 
-    return Worker(run, directory, job, resume) if run.loop is None else LoopRunner(run, directory, job, resume, abort)
+    arguments = run, directory, job, resume
+    _workers.append(Worker(*arguments) if run.loop is None else LoopRunner(*arguments, abort))
+    return _workers[-1]
 
 
 def _reject(job: Job, message: str) -> None:
