@@ -532,7 +532,9 @@ class MultiHost(SharedMemory):
         """Send this worker's final state to the other hosts, and release all resources."""
         if self._registrar is not None:
             self._registrar.ended.set()
-        if self._agent is not None and self.deadline.at < math.inf:  # a stopping worker does not wait for its readers
+        # A stopping worker does not wait for its readers. One that only leaves may join again, and must not leak.
+        is_stopping = self.deadline.at < math.inf and (self.deadline.has_checkpoints or self.deadline.has_passed)
+        if self._agent is not None and is_stopping:
             self._agent.keep_until_exit()
         if self._network is not None and self._network.is_alive():
             self._network.stop()
