@@ -31,6 +31,8 @@ UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_
 """These methods cannot record a trace."""
 REPLICATED = "3425efa/replicated"
 SHARDED = "directory_11/diloco_fsdp"
+WITH_PACKET_IN_TRANSIT = "directory_11/async_diloco"
+"""Worker 0 has the newest checkpoint, which lacks the last packet of worker 1."""
 STREAMED = ["directory_10/streamed", "61306f0/streamed", "61306f0/streamed_persyn"]
 
 
@@ -130,7 +132,12 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
         assert_same_state(stored[rank], rank)
     # The worker that begins later may have received a packet before its first step.
     first = [torch.load(f"first-{rank}.pt")["weights"] for rank in trained]
-    assert any(torch.isin(weights, weights_in(one)).all() for weights in first for one in stored)
+    if name == WITH_PACKET_IN_TRANSIT:
+        # The checkpoints differ by that packet and a smaller local step. Adding it twice or never gives an error of 1.
+        without, with_it = (one["vector"][:16] for one in stored)  # later layers are shifted by padding
+        assert any(0 < (weights[:16] - with_it).norm() / (without - with_it).norm() < 0.3 for weights in first)
+    else:
+        assert any(torch.isin(weights, weights_in(one)).all() for weights in first for one in stored)
     summary = json_of(run / "final/summary.json")
     assert (summary["steps"], summary["job"]) == (STEPS, 1)
     assert summary["mass_total"] == (1 if summary["method"] == "gosgd" else None)
