@@ -20,6 +20,7 @@ from gosgd.utils.stop_signals import STOP_SIGNALS, handle_stop_signals
 
 _log = logging.getLogger("gosgd")
 _POLL_S = 0.5
+_END_OF_WATCH = b"\0"  # no signal has this number
 _SHARE_BEFORE_CHECKPOINT = 1 / 6
 """The part of the grace period in which a running evaluation or transfer may finish."""
 _SHARE_AFTER_CHECKPOINT = 1 / 3
@@ -57,7 +58,10 @@ class StopRequest:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Python runs no signal handler during a collective, but it writes to the wakeup pipe at once."""
+        """Watch for stop signals in a thread.
+
+        Python runs no signal handler during a collective, but it writes to the wakeup pipe at once.
+        """
         handle_stop_signals(self.interrupt)
         reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         previous_writer = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
@@ -66,7 +70,7 @@ class StopRequest:
             yield
         finally:
             signal.set_wakeup_fd(previous_writer)
-            os.write(writer, b"\0")
+            os.write(writer, _END_OF_WATCH)
             os.close(writer)
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
@@ -108,7 +112,10 @@ class StopRequest:
     def _watch(self, reader: int) -> None:
         poller = select.poll()
         poller.register(reader, select.POLLIN)
-        while 0 not in (numbers := os.read(reader, 256) if poller.poll(1e3 * _POLL_S) else b""):
+        while True:
+            numbers = os.read(reader, 256) if poller.poll(1e3 * _POLL_S) else b""  # one byte per signal
+            if _END_OF_WATCH in numbers:
+                break
             for number in set(numbers).intersection(STOP_SIGNALS):
                 if not self.interrupted:
                     self._receive(number)
@@ -116,6 +123,7 @@ class StopRequest:
             if self.policy.poll():
                 self._start_grace_period()
             if not numbers and self._deadline.interrupts_python and self._deadline.has_passed:
+                # Only a signal handler can raise `Cancelled` in the training thread.
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
         os.close(reader)
 
