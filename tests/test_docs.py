@@ -170,13 +170,13 @@ def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
 @pytest.mark.slow
 def test_the_job_of_the_readme_trains_under_torchrun_and_then_starts_on_slurm(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    (job,) = blocks(PAGES[0], "yaml")
-    Path("job.yaml").write_text(job)
-    Path("my_graph.py").write_text(*blocks(PAGES[0], "python"))
+    for block in blocks(PAGES[0], "python", "yaml"):
+        Path(block.splitlines()[0].removeprefix("# ")).write_text(block)
     _, start, launch, submit = (shlex.split(line) for line in commands(PAGES[0]) if re.search("job.yaml|sbatch", line))
     with Command(tmp_path, ["--standalone", *start[1:]], environment(), torchrun) as process:
         assert process.wait() == 0, process.communicate()
-    assert json.loads(Path("runs/first/final/summary.json").read_text())["accuracy"] > 0.9
+    model = gosgd.open_run("runs/first").load_model(model=nn.Linear(20, 1))
+    assert model.weight[0].tolist() == pytest.approx([1] * 20, abs=1e-3)  # the loop learns the sum of its inputs
     assert main.main(launch[1:]) == 0
     assert Path(submit[1]).exists()
 
