@@ -9,6 +9,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from gosgd import _compat
+from gosgd.utils import errors as _errors
 
 if TYPE_CHECKING:
     from gosgd import regularizers
@@ -100,6 +101,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name == "regularizers":
         return importlib.import_module("gosgd.regularizers")
+    if name != "MuonAdamW":
+        _errors.require_linux()
     if name == "JobSampler":
         return importlib.import_module("gosgd.extras.run.job_sampler").JobSampler
     if name in ("Run", "open_run"):

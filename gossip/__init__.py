@@ -4,6 +4,8 @@ from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any
 
+from gosgd.utils import errors as _errors
+
 if TYPE_CHECKING:
     from gosgd.gossip.entry_points import *  # noqa: F403
 else:
@@ -13,6 +15,7 @@ else:
             return import_module(f"{__name__}.{name}")
         if name.startswith("_") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        _errors.require_linux()
         return getattr(import_module(f"{__name__}.entry_points"), name)
 
     def __dir__() -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import errno
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -11,6 +12,7 @@ KeyPath = tuple[str | int, ...]
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 """Values of `OSError.errno` for a full disk or an exceeded quota."""
+LINUX_REQUIRED = "Linux is required; on macOS or Windows, use Docker or WSL 2 (see docs/start/installation.md)"
 
 
 class UserError(ValueError):
@@ -41,6 +43,11 @@ class ConfigError(UserError):
         if len(lines) > 2:
             lines = [lines[0], f"and {len(lines) - 1} more problems"]
         super().__init__("\n".join(lines))
+
+
+def require_linux() -> None:
+    if sys.platform != "linux":
+        raise UserError(LINUX_REQUIRED)
 
 
 def one_line(text: str) -> str:

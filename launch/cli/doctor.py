@@ -13,6 +13,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 
 from gosgd.launch.argument_parser import add_option_with_default, parse_duration
+from gosgd.utils.errors import require_linux
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -22,6 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    require_linux()
     from gosgd.launch.tools.doctor import summary
 
     return summary.run(args.timeout, args.json)

@@ -17,19 +17,25 @@ from collections.abc import Sequence
 from gosgd.launch.errors import (
     DONE,
     FAILED,
+    INVALID_INPUT,
     concise_deprecation_warnings,
     convert_path_errors,
     exit_code,
     print_message,
     report_error,
 )
-from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
+from gosgd.utils.errors import LINUX_REQUIRED
 
 _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one subcommand; returns the exit code."""
+    if sys.platform == "win32":  # it lacks the signals that the next import needs
+        print_message(LINUX_REQUIRED)
+        return INVALID_INPUT
+    from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
+
     if arguments is None:
         ensure_utf8_mode()
         atexit.register(gc.freeze)  # skips the slow garbage collection of torch's objects at exit
@@ -72,6 +78,9 @@ def _run(arguments: Sequence[str] | None) -> int:
                 _discard_output()
             print_message(f"{error.filename or 'standard output'}: {error.strerror}")
             return FAILED
+        if sys.platform != "linux" and isinstance(error, (AttributeError, ImportError, OSError)):
+            print_message(LINUX_REQUIRED)  # not checked up front, because `status` and `recipes` work on macOS
+            return INVALID_INPUT
         return report_error(error)
 
 
