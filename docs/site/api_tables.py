@@ -1,4 +1,4 @@
-"""Adds the full docstrings below each table of the Python reference, so that its Markdown needs no directives."""
+"""Adds the full docstrings below each list of the Python reference, so that its Markdown needs no directives."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ _WITH_ALL_MEMBERS = {
 
 
 def listed_names(table: str) -> list[str]:
-    """Return the names that are links, or that stand in the first column of a Markdown table."""
-    return re.findall(r"(?:^\| |\[)`([\w.]+)`", table, re.MULTILINE)
+    """Return the names that are links."""
+    return re.findall(r"\[`([\w.]+)`", table)
 
 
 def _directive(name: str) -> str:
