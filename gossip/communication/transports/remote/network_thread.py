@@ -408,6 +408,8 @@ class NetworkThread(threading.Thread):
         complete = has_final_model or (has_left and remote in self._auditors())
         if complete:
             control_words = self._nonzero_words(self._control_block) | control_words
+        else:
+            control_words = remote.unconfirmed(control_words, self._serial)
         times = time.monotonic(), remote.clock.offset_s
         return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words, *times)
 

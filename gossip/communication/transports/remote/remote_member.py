@@ -66,6 +66,8 @@ class RemotePeer:
     note_version: int = 0
     sent_note_version: int = 0  # version of our `post_note` text that was last sent to the peer
     _acknowledged_words: dict[int, int] = field(default_factory=dict)  # announcements that are settled, by block
+    _sent_words: dict[int, tuple[int, int]] = field(default_factory=dict)  # value, and the first update that had it
+    _received_words: RemoteControlBlock = field(default_factory=RemoteControlBlock)  # unlike `words`, unfiltered
 
     @property
     def status(self) -> WorkerStatus:
@@ -74,6 +76,14 @@ class RemotePeer:
     @property
     def has_newer_snapshot(self) -> bool:
         return self.published > self.fetched_sequence
+
+    def unconfirmed(self, words: dict[int, int], serial: int) -> dict[int, int]:
+        """Return the `words` that update `serial` must contain, even if all updates since `confirmed` were lost."""
+        sent = self._sent_words
+        for index, value in words.items():
+            if index not in sent or sent[index][0] != value:
+                sent[index] = value, serial
+        return {index: value for index, value in words.items() if sent[index][1] > self.confirmed}
 
     def apply(self, update: StateUpdate, me: WorkerId, mailboxes: MailboxLayout) -> bool:
         """Apply a status update to the replica. Returns False if the update is stale.
@@ -85,6 +95,8 @@ class RemotePeer:
             return False
         self.serial = update.serial
         self.confirmed = max(self.confirmed, update.confirmed)
+        received = self._received_words
+        received.update(update.words)
         inbox_start = control_block.announcement_index(mailboxes.of(me.rank, 0))
         inbox_indices = range(inbox_start, inbox_start + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
@@ -93,7 +105,7 @@ class RemotePeer:
             if index not in inbox_indices and index not in _SNAPSHOT_WORDS:
                 self.words[index] = update.words[index]
         for block, start in enumerate(inbox_indices[:: control_block.ANNOUNCEMENT_SIZE]):
-            word = update.words.get(start, 0)  # missing if we have acknowledged the message
+            word = update.words.get(start, 0)  # missing if it is not new
             if not word and not update.complete:
                 continue
             indices = range(start, start + control_block.ANNOUNCEMENT_SIZE)
@@ -101,14 +113,14 @@ class RemotePeer:
             is_for_us = announcement.sequence > 0 and announcement.generation == me.generation
             if is_for_us and not announcement.is_reclaimed:
                 if word != self.words[indices[0]]:
-                    self.announcements[block] = {index: update.words.get(index, 0) for index in indices}
+                    self.announcements[block] = {index: received[index] for index in indices}
             elif is_for_us and block in self.announcements:  # the sender took back a message that we are fetching
                 self.announcements[block][indices[0]] = word
             elif is_for_us or update.complete:
                 # Keep the metadata of messages that we do not download, to check push-sum weight conservation.
-                self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
-        self.published = max(self.published, update.words[control_block.PUBLISH_COUNT])
-        self.published_step = update.words.get(control_block.PUBLISHED_STEP, 0)
+                self.words.update({index: received[index] for index in reversed(indices)})
+        self.published = max(self.published, received[control_block.PUBLISH_COUNT])
+        self.published_step = received[control_block.PUBLISHED_STEP]
         self.complete = self.complete or update.complete
         self.ended = self.ended or update.ended
         return True

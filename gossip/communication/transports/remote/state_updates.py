@@ -1,7 +1,7 @@
 """Control messages between hosts: worker addresses, worker status, process-group membership and step counts.
 
 Updates carry state rather than events, and newer updates supersede older updates. They can therefore safely be lost,
-duplicated or reordered.
+duplicated or reordered. An update omits only the values that its recipient has confirmed.
 """
 
 from __future__ import annotations
