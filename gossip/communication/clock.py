@@ -22,6 +22,8 @@ class Clock:
     simulated = False
     has_links = False
     """Whether the workers are on several simulated nodes, with a limited bandwidth or a latency between them."""
+    latency_s = 0.0
+    """One-way latency between simulated nodes."""
     model_bytes: float | None = None
     """Size of the model whose messages are simulated, if it is not the one that is trained."""
 
@@ -58,6 +60,13 @@ class Clock:
     def wait_for_turn(self) -> None:
         """Hook called before touching shared memory. Simulations block here to run workers in virtual-time order."""
 
+    def yield_turn(self) -> None:
+        """Hook that lets the other workers whose steps end at this instant of simulated time run first."""
+
+    def is_due(self, worker: tuple[int, int]) -> bool:
+        """Return whether another worker's step ends at this very instant. Always False in real time."""
+        return False
+
     def finish(self) -> None:
         """Hook called after the worker's last step, before the workers merge their weights into the final model."""
 
@@ -66,15 +75,25 @@ class Clock:
 
     # ---- asynchronous methods
 
-    def send(self, message: Hashable, receiver: int, nbytes: int, header_bytes: int = 0) -> None:
-        """Hook that simulates a non-blocking send. Only `nbytes` scales with the size of the simulated model."""
+    def send(
+        self, message: Hashable, receiver: int, nbytes: int, header_bytes: int = 0, departure: float | None = None
+    ) -> None:
+        """Hook that simulates a non-blocking send. Only `nbytes` scales with the size of the simulated model.
+
+        Args:
+            departure: the time at which a paced message may leave.
+        """
 
     def in_flight(self, message: Hashable) -> bool:
         """Return whether a message's simulated transfer is still in progress. Always False in real time."""
         return False
 
+    def acknowledgement_in_flight(self, message: Hashable) -> bool:
+        """Return whether it is too early for the sender to know that a message was read. Always False in real time."""
+        return False
+
     def transfer_end(self, message: Hashable) -> float:
-        """Return the simulated time at which the last byte of a delivered message left this worker."""
+        """Return the simulated time at which a delivered message would have arrived without any latency."""
         return self.now()
 
     def reception(self, message: Hashable) -> tuple[float, float]:

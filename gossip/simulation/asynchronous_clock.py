@@ -13,12 +13,16 @@ from collections.abc import Callable, Hashable, Sequence
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.recorder import SERVER
+from gosgd.gossip.communication.transports.base import MAX_EAGER_BYTES
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.simulation.network import Message
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.simulation.turns import TurnScheduler
+
+CONTROL_BYTES = 2 * 400
+"""What the announcement and the acknowledgement of a message add to a real link, with their TCP and UCX headers."""
 
 
 class AsynchronousClock(SimulatedClock):
@@ -36,6 +40,7 @@ class AsynchronousClock(SimulatedClock):
         self._polling_seconds = 0.0
         self._transfers: dict[Hashable, tuple[float, float]] = {}  # start and arrival of sent and received messages
         self._sent: dict[Hashable, tuple[int | str, int]] = {}  # receiver and size of the messages in flight
+        self._delays: dict[Hashable, tuple[float, float]] = {}  # of sent messages, before and after their transfer
         self.on_interrupt: Callable[[], None] = lambda: None
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
@@ -102,6 +107,14 @@ class AsynchronousClock(SimulatedClock):
     def wait_for_turn(self) -> None:
         self._acquire_turn()
 
+    def is_due(self, worker: tuple[int, int]) -> bool:
+        return self._queue is not None and self._queue.is_due(worker)
+
+    def yield_turn(self) -> None:
+        self._acquire_turn().wait_for_due_workers(self._worker_id)
+        self._pass_turn()
+        self._acquire_turn()
+
     def idle(self, seconds: float) -> None:
         self._polling_seconds += seconds
         if self._queue is None or self._queue.all_idle:
@@ -122,19 +135,36 @@ class AsynchronousClock(SimulatedClock):
             self._scheduler.close()
             self._scheduler = None
 
-    def send(self, message: Hashable, receiver: int, nbytes: int, header_bytes: int = 0) -> None:
+    def send(
+        self, message: Hashable, receiver: int, nbytes: int, header_bytes: int = 0, departure: float | None = None
+    ) -> None:
         if self._queue is not None:
             nbytes = self.simulated_bytes(nbytes)
             self._broadcast_bytes += nbytes  # received weights go to all DDP ranks; assume as many arrive as are sent
             self._sent[message] = receiver, nbytes + header_bytes
-            self._queue.network.send([Message(message, self._job.rank, receiver, nbytes + header_bytes, self._now)])
+            request_s = latency_s = 0.0
+            if self.crosses_link(self._job.rank, receiver):
+                header_bytes += CONTROL_BYTES
+                latency_s = self._cluster.latency_s
+                if departure is None or nbytes > MAX_EAGER_BYTES:
+                    request_s = 2 * latency_s  # the announcement, and then the receiver's read request
+            self._delays[message] = request_s, latency_s
+            start = (departure or self._now) + request_s
+            self._queue.network.send([Message(message, self._job.rank, receiver, nbytes + header_bytes, start)])
 
     def in_flight(self, message: Hashable) -> bool:
         return self._queue is not None and message in self._queue.network.in_flight
 
+    def acknowledgement_in_flight(self, message: Hashable) -> bool:
+        if self._queue is None or self._queue.all_idle or message not in self._delays or message not in self._transfers:
+            return False
+        # Count from the arrival. From the merge would assume that equal workers stay exactly in phase.
+        (_, arrival), (_, latency_s) = self._transfers[message], self._delays[message]
+        return self._now < arrival + latency_s
+
     def transfer_end(self, message: Hashable) -> float:
         _, arrival = self.reception(message)
-        return arrival - self._cluster.latency_s
+        return arrival - sum(self._delays.get(message, ()))
 
     def reception(self, message: Hashable) -> tuple[float, float]:
         # A message has no times if it was delivered instantly, after the end of training.

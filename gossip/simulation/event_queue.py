@@ -63,6 +63,7 @@ class EventQueue:
         self._scheduled_workers = _WorkerPriorityQueue()
         for rank in range(workers):
             self._scheduled_workers.add((rank, 0), -math.inf)
+        self._yielding_workers: list[WorkerKey] = []
         self._blocked_workers: set[WorkerKey] = set()
         self._idle_workers = _WorkerPriorityQueue()
         self._workers_to_wake = _WorkerPriorityQueue()  # idle workers that have not been woken since the last event
@@ -70,11 +71,20 @@ class EventQueue:
 
     def __contains__(self, process: WorkerKey) -> bool:
         groups = self._scheduled_workers, self._blocked_workers, self._idle_workers, self.interrupted
-        return any(process in group for group in groups)
+        return any(process in group for group in (*groups, self._yielding_workers))
 
     def wait_until(self, process: WorkerKey, time: float) -> None:
         """Schedule a worker to run at `time`. The worker must not already be in the queue."""
         self._scheduled_workers.add(process, time)
+
+    def is_due(self, process: WorkerKey) -> bool:
+        """Return whether a worker is scheduled for the current time."""
+        entry = self.network.now, process
+        return bisect.bisect(self._scheduled_workers, entry) > bisect.bisect_left(self._scheduled_workers, entry)
+
+    def wait_for_due_workers(self, process: WorkerKey) -> None:
+        """Run a worker again after those that are scheduled for the current time."""
+        self._yielding_workers.append(process)
 
     def wait_for_message(self, process: WorkerKey, sender: int, receiver: int, nbytes: int) -> None:
         """Send a message now, and block the worker until the message arrives."""
@@ -88,7 +98,7 @@ class EventQueue:
     @property
     def all_idle(self) -> bool:
         """Whether no worker is waiting for a step or message to complete, so that simulated time cannot advance."""
-        return not self._scheduled_workers and not self._blocked_workers
+        return not (self._scheduled_workers or self._blocked_workers or self._yielding_workers)
 
     def pop(self) -> WorkerKey | None:
         """Advance time and return the next worker to run, or None if all have left. Ties go to the lowest rank."""
@@ -96,6 +106,8 @@ class EventQueue:
             return self.interrupted.pop(0)
         while not self.all_idle:
             time = self._scheduled_workers[0][0] if self._scheduled_workers else math.inf
+            if self._yielding_workers and time > self.network.now:
+                return self._yielding_workers.pop(0)
             if self._workers_to_wake and time > self.network.now:
                 return self._pop_idle()
             if not self._deliver_until(time):

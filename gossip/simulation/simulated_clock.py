@@ -45,6 +45,7 @@ class SimulatedClock(Clock, ABC):
         self._overlap_fraction = _BACKWARD_FRACTION / micro_batches
         self.model_bytes = options.model_bytes
         self.has_links = options.has_links(job.workers)
+        self.latency_s = options.latency_s
         self._model_size_scale = 1.0
         self._vector_bytes = 0
         self._has_intra_worker_ddp = False

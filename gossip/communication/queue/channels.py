@@ -225,12 +225,15 @@ class Channels(Peers[Channel]):
 
     def read_acknowledgements(self, peers: Iterable[Channel]) -> None:
         """Free the send buffers that these peers have read."""
+        clock, me = self.transport.clock, self.transport.me
         for peer in peers:
             for mailbox, fragment in [*peer.unread.items()]:
                 sequence = fragment.number // self.transport.blocks + 1
-                if peer.mailboxes.has_acknowledged(self.transport.me, mailbox, sequence):
+                if clock.simulated and clock.acknowledgement_in_flight(_transfer_key(me, peer.member, mailbox)):
+                    continue
+                if peer.mailboxes.has_acknowledged(me, mailbox, sequence):
                     del peer.unread[mailbox]
-                    self.transport.clock.recorder.confirm((peer.member, mailbox))
+                    clock.recorder.confirm((peer.member, mailbox))
 
     def _new_announcements(self, peer: Channel) -> list[tuple[int, int]]:
         """Return the mailbox and the announcement of each unread fragment, starting with the next in the stream."""

@@ -24,6 +24,7 @@ from gosgd.gossip.methods.gosgd.link_pacer import BUSY_FRACTION
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.method_config import MethodConfig
+from gosgd.gossip.simulation.asynchronous_clock import CONTROL_BYTES
 from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.jobs.prediction.dry_run import ROUNDS, DryRun, StepCost, check_rule
@@ -98,11 +99,12 @@ def _automatic_gossip(dry_run: DryRun, options: GoSGDConfig) -> StepCost:
     else:
         node_bytes = _fixed_rate_gossip(dry_run, options.model_copy(update={"rho": rho})).node_bytes
     bytes_per_s = statistics.median_low(dry_run.link_bytes_per_s())
-    link_bytes = BUSY_FRACTION * bytes_per_s * step_s
+    payload_fraction = nbytes / (nbytes + options.blocks_of(flat.dimension) * CONTROL_BYTES)
+    link_bytes = BUSY_FRACTION * payload_fraction * bytes_per_s * step_s
     is_unequal = dry_run.has_stragglers or len(set(cluster.bytes_per_s)) > 1
     # A peer gets no message until it has read the previous one, which matters if it is due one in most steps.
     is_near_peer_limit = node_bytes < link_bytes and rho > (cluster.nodes - 1) / 2
-    arrives_late = cluster.latency_s + node_bytes / bytes_per_s > step_s
+    arrives_late = 4 * cluster.latency_s + node_bytes / bytes_per_s > step_s  # with request and acknowledgement
     is_bound = cluster.nodes > 1 and (is_unequal or (is_near_peer_limit and arrives_late))
     node_bytes = min(node_bytes, link_bytes)
     period = cluster.workers_per_node * nbytes / node_bytes if node_bytes else None
