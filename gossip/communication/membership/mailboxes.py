@@ -95,6 +95,11 @@ class MailboxReader:
             / 1e9
         )
 
+    def departure(self, rank: int, block: int) -> float:
+        """Return the time of `MailboxWriter.set_departure`."""
+        index = control_block.announcement_index(self._mailboxes.of(rank, block))
+        return self._control_block[index + control_block.DEPARTURE_NS] / 1e9
+
     def reported_transfer_end(self, rank: int, block: int) -> float:
         """Return when the last byte of the latest message from a remote rank left its sender, on the sender's clock."""
         index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
@@ -138,6 +143,11 @@ class MailboxWriter:
         self._control_block = words
         self._mailboxes = mailboxes
         self._fence = load_fence()
+
+    def set_departure(self, rank: int, block: int, seconds: float) -> None:
+        """Tell the network thread when to send the message that is announced next. 0 means that it is not paced."""
+        index = control_block.announcement_index(self._mailboxes.of(rank, block))
+        self._control_block[index + control_block.DEPARTURE_NS] = round(seconds * 1e9)
 
     def announce(self, receiver: WorkerId, block: int, sequence: int, details: MessageDetails, sent_mass: int) -> None:
         """Notify the receiver of a message. `sent_mass` is the cumulative push-sum weight, including this message."""

@@ -25,6 +25,9 @@ from gosgd.utils.atomic_files import write_shm_text
 
 Slot = Any
 """Buffer that holds one message. Real transports use a tensor, but the gossip protocol never looks inside it."""
+MAX_EAGER_BYTES = 64 << 10
+"""A paced message up to this size is sent to another host with its announcement, as in MPI's eager protocol. All others
+wait a round trip for the receiver's request (rendezvous), which gives flow control and needs no copy."""
 
 
 class SlotLostError(LookupError):
@@ -84,6 +87,10 @@ class Transport(MemberTable):
     def has_ended(self, member: WorkerId) -> bool:
         """Return whether a worker is known to have exited or been replaced. On one host, this equals `dead`."""
         return self.dead(member)
+
+    def round_trip_s(self, member: WorkerId) -> float:
+        """Return the round-trip time to a worker on another real or simulated host."""
+        return 2 * self.clock.latency_s
 
     def readable(self, member: WorkerId) -> bool:
         """Return whether pending messages from a peer can be read now."""

@@ -10,6 +10,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -118,7 +119,12 @@ class MultiHost(SharedMemory):
             self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._receive_buffers)
             self.snapshot_budget = self._fetcher.snapshot_budget
             self._network = NetworkThread(
-                codec, self._fetcher, self.address, self._local_host, self._run_poll_callbacks
+                codec,
+                self._fetcher,
+                self.address,
+                self._local_host,
+                self._run_poll_callbacks,
+                partial(self.slot, self.me),
             )
             for address in self._local_host.saved_addresses():
                 self.add_member(address)
@@ -406,6 +412,10 @@ class MultiHost(SharedMemory):
             return remote.acknowledgements_known
         # A worker whose rank was reassigned to another host may still be alive.
         return self.is_local(member) and (self.status_of(member).gone or self.dead(member))
+
+    def round_trip_s(self, member: WorkerId) -> float:
+        remote = self._remote(member)
+        return 0.0 if remote is None else remote.clock.round_trip_s
 
     def same_host(self, one: WorkerId, other: WorkerId) -> bool:
         """Return whether both workers are on this host."""

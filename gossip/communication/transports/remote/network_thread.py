@@ -18,17 +18,22 @@ from functools import cache
 from operator import itemgetter
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout
+from gosgd.gossip.communication.membership.mailboxes import MailboxReader
 from gosgd.gossip.communication.membership.member import FinalModel, State, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
+from gosgd.gossip.communication.transports.base import MAX_EAGER_BYTES
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.local_host import LocalHost
 from gosgd.gossip.communication.transports.remote.nixl import LinkError
 from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import (
     Codec,
+    EagerWeights,
     HistoryUpdate,
     NoteUpdate,
     StateUpdate,
@@ -87,9 +92,8 @@ def polling_interval_s(quiet_s: float, throughput: float | None) -> float:
 def _urgent_fields_getter(rank: int, mailboxes: MailboxLayout) -> Callable[[ControlBlock], tuple[int, ...]]:
     """Return a getter for the fields whose changes are sent to `rank` immediately. Cached, as every poll needs it."""
     peer_mailboxes = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
-    indices = [*_URGENT_FIELDS, *map(control_block.announcement_index, peer_mailboxes)]
-    indices += [control_block.acknowledgement_index(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
-    getter: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
+    acknowledgements = [control_block.acknowledgement_index(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
+    getter: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*_URGENT_FIELDS, *acknowledgements)
     return getter
 
 
@@ -100,6 +104,7 @@ class NetworkThread(threading.Thread):
         fetcher: downloads weights. Once this thread has started, no other thread may use the fetcher's NIXL agent.
         address: returns this worker's current address, as the same object until it changes.
         on_poll: called with the current time on every iteration, after incoming messages have been applied.
+        own_slot: returns this worker's message buffer for a slot descriptor. Without it, nothing is sent eagerly.
 
     Attributes:
         members: the remote workers. Only the most recent exited workers of each rank are kept.
@@ -114,6 +119,7 @@ class NetworkThread(threading.Thread):
         address: Callable[[], WorkerAddress],
         host: LocalHost,
         on_poll: Callable[[float], None],
+        own_slot: Callable[[int], Tensor] | None = None,
     ) -> None:
         super().__init__(name="gosgd-network", daemon=True)
         self._codec = codec
@@ -121,6 +127,7 @@ class NetworkThread(threading.Thread):
         self._current_address = address
         self._host = host
         self._on_poll = on_poll
+        self._own_slot = own_slot
         self._history = host.history
         self._worker_id = fetcher.me
         self._agent = fetcher.agent
@@ -306,6 +313,9 @@ class NetworkThread(threading.Thread):
             remote = None
             if isinstance(content, StateUpdate):
                 remote = self._apply_update(content, now)
+            elif isinstance(content, EagerWeights):
+                if (remote := self.members.get(content.member)) is not None:
+                    remote.eager_weights[content.block] = content
             elif isinstance(content, HistoryUpdate):
                 if not self._history.has_ended(content.sender):  # ignore replaced workers, whose steps no longer count
                     self._history.merge(content.record)
@@ -382,7 +392,8 @@ class NetworkThread(threading.Thread):
             interval_s = max(_TRAINING_UPDATE_INTERVAL_S, interval_s / 4)
         note = self.note
         needs_update = remote.answer or note.edition != remote.sent_note_version
-        if needs_update or urgent_values != remote.last_sent or now > remote.updated_at + interval_s:
+        has_news = self._release_messages(remote, now) or urgent_values != remote.last_sent
+        if needs_update or has_news or now > remote.updated_at + interval_s:
             if not remote.reachable or urgent_values[-1:] != remote.last_sent[-1:]:
                 remote.connection.send(self._codec.encode_address(self._address))
                 for worker_id, final_words in self._reported_exits.items():
@@ -394,24 +405,49 @@ class NetworkThread(threading.Thread):
             remote.last_sent, remote.answer, remote.updated_at = urgent_values, False, now
             self._send(remote, self._build_update(remote))
 
+    def _release_messages(self, remote: RemotePeer, now: float) -> bool:
+        """Add the messages that are due to `remote.departed`, and send small ones. Return whether there were any."""
+        rank, outbox = remote.member.rank, MailboxReader(self._control_block, self._mailboxes)
+        has_released = False
+        for block, word in enumerate(self._announcements(remote)):
+            if word == remote.departed.get(block, 0) or (departure := outbox.departure(rank, block)) > now:
+                continue
+            remote.departed[block], has_released = word, True
+            sequence = control_block.unpack_sequence(word)
+            descriptor = outbox.details(rank, block, sequence).slot_descriptor
+            is_unread = word == control_block.pack_sequence(sequence, remote.member.generation)
+            if departure and is_unread and self._own_slot is not None and not descriptor & control_block.ON_GPU:
+                slot = self._own_slot(descriptor)
+                if slot.nbytes <= MAX_EAGER_BYTES:
+                    weights = EagerWeights(self._worker_id, block, sequence, slot.view(torch.uint8).numpy().tobytes())
+                    remote.connection.send(self._codec.encode_weights(weights))
+        return has_released
+
+    def _announcements(self, remote: RemotePeer) -> memoryview:
+        """Return a view of this worker's latest announcement to a peer, for each block."""
+        assert isinstance(self._control_block, memoryview)
+        start = control_block.announcement_index(self._mailboxes.of(remote.member.rank, 0))
+        return self._control_block[start :: control_block.ANNOUNCEMENT_SIZE][: self._mailboxes.blocks]
+
     def _unread_blocks(self, remote: RemotePeer) -> list[int]:
         return remote.unread_blocks(self._worker_id, self._control_block, self._mailboxes)
 
     def _build_update(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
-        unread_blocks = self._unread_blocks(remote)
+        announced = self._announcements(remote)
+        unread_blocks = [
+            block for block in self._unread_blocks(remote) if announced[block] == remote.departed.get(block)
+        ]
         remote.has_unread = bool(unread_blocks)
         control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes, unread_blocks)
         # Before exiting, send all counters, because peers need them to check that the push-sum weight is conserved.
         has_left = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
         complete = has_final_model or (has_left and remote in self._auditors())
-        if complete:
-            control_words = self._nonzero_words(self._control_block) | control_words
-        else:
-            control_words = remote.unconfirmed(control_words, self._serial)
+        changed_words = remote.unconfirmed(control_words, self._serial)
+        payload = self._nonzero_words(self._control_block) | control_words if complete else changed_words
         times = time.monotonic(), remote.clock.offset_s
-        return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words, *times)
+        return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, payload, *times)
 
     def _nonzero_words(self, control_words: ControlBlock) -> dict[int, int]:
         """Return {index: value} for the nonzero entries, which keeps messages small when many ranks are unused."""

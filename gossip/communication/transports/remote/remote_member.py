@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.peer_clock import PeerClock
-from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, WorkerAddress
+from gosgd.gossip.communication.transports.remote.state_updates import EagerWeights, StateUpdate, WorkerAddress
 
 _SNAPSHOT_WORDS = {
     control_block.PUBLISH_STARTED,
@@ -51,6 +51,8 @@ class RemotePeer:
     steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
     downloading: set[int] = field(default_factory=set, kw_only=True)  # blocks of the messages that are being read
+    eager_weights: dict[int, EagerWeights] = field(default_factory=dict, kw_only=True)  # received, by block
+    departed: dict[int, int] = field(default_factory=dict, kw_only=True)  # our last announcement that left, by block
     published: int = 0  # number of blocks that the peer has written to its weight snapshot so far
     published_step: int = field(default=0, kw_only=True)  # global step of that snapshot
     fetched_sequence: int = 0  # value of `published` at the end of the last snapshot that was downloaded whole

@@ -22,7 +22,8 @@ from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX
 INITIAL_WEIGHTS, FINAL_MODEL = "initial weights", "final model"
 """Names of offers. A last word, such as a digest, tells different versions apart."""
 _TAG_BYTES = 8
-_MSG_ADDRESS, _MSG_HISTORY, _MSG_NOTE, _MSG_UPDATE = b"A", b"H", b"N", b"U"
+_MSG_ADDRESS, _MSG_HISTORY, _MSG_NOTE, _MSG_UPDATE, _MSG_WEIGHTS = b"A", b"H", b"N", b"U", b"W"
+_WEIGHTS_HEADER = struct.Struct("<QQQQ")
 _HEADER = struct.Struct("<QQQQ??ddI")
 _MAX_WORDS = 1 << 22
 
@@ -94,6 +95,15 @@ class NoteUpdate(NamedTuple):
     totals: str = ""  # the text of `Transport.post_totals`
 
 
+class EagerWeights(NamedTuple):
+    """The content of a small message, sent just before its announcement. If it is lost, the receiver reads it."""
+
+    member: WorkerId
+    block: int
+    sequence: int
+    data: bytes
+
+
 def control_words_for_peer(
     rank: int, words: ControlBlock, mailboxes: MailboxLayout, blocks: Iterable[int] | None = None
 ) -> dict[int, int]:
@@ -145,7 +155,11 @@ class Codec:
         header = _HEADER.pack(*worker_id, *fields, sent_at, clock_offset_s, len(words))
         return self.tag + _MSG_UPDATE + header + zlib.compress(payload, 1)
 
-    def decode(self, message: bytes) -> WorkerAddress | HistoryUpdate | NoteUpdate | StateUpdate:
+    def encode_weights(self, weights: EagerWeights) -> bytes:
+        header = _WEIGHTS_HEADER.pack(*weights.member, weights.block, weights.sequence)
+        return self.tag + _MSG_WEIGHTS + header + weights.data
+
+    def decode(self, message: bytes) -> WorkerAddress | EagerWeights | HistoryUpdate | NoteUpdate | StateUpdate:
         """Decode a control message. Raises `ValueError` if it is malformed or belongs to another job."""
         tag, kind, content = message[:_TAG_BYTES], message[_TAG_BYTES : _TAG_BYTES + 1], message[_TAG_BYTES + 1 :]
         if tag == self.tag and kind == _MSG_ADDRESS:
@@ -156,6 +170,9 @@ class Codec:
         if tag == self.tag and kind == _MSG_NOTE:
             worker_id, *fields = verify(self._key, "note", content)
             return NoteUpdate(WorkerId(*worker_id), *fields)
+        if tag == self.tag and kind == _MSG_WEIGHTS and len(content) > _WEIGHTS_HEADER.size:
+            rank, generation, block, sequence = _WEIGHTS_HEADER.unpack_from(content)
+            return EagerWeights(WorkerId(rank, generation), block, sequence, content[_WEIGHTS_HEADER.size :])
         if tag != self.tag or kind != _MSG_UPDATE:
             raise ValueError("got a message of another job")
         try:

@@ -6,6 +6,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from statistics import median
 from typing import NamedTuple
 
@@ -136,11 +137,9 @@ class WeightFetcher:
         if buffer_index is None:
             return
 
-        start_time, bytes_ahead = time.monotonic(), remote.connection.pending_bytes
-
-        def on_complete() -> None:
+        def on_complete(start_time: float, bytes_ahead: int = 0, is_eager: bool = False) -> None:
             now = time.monotonic()
-            self._writer.report_transfer_end(remote.member.rank, block, remote.clock.transfer_end(now))
+            self._writer.report_transfer_end(remote.member.rank, block, remote.clock.transfer_end(now, is_eager))
             self.snapshot_budget.record_message(vector.nbytes, start_time, now)
             elapsed_s = (now - start_time) * vector.nbytes / (bytes_ahead + vector.nbytes)
             announcement[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(elapsed_s * 1e9)
@@ -150,11 +149,19 @@ class WeightFetcher:
             for index in sorted(announcement, reverse=True):
                 remote.words[index] = announcement[index]
             del remote.announcements[block]
-            remote.downloading.remove(block)
+            remote.downloading.discard(block)
 
         vector = self._spec.decode(self._buffers[buffer_index], slot_word)
+        eager = remote.eager_weights.pop(block, None)
+        if eager is not None and eager.sequence == sequence and vector.is_cpu:
+            vector.view(torch.uint8).numpy().data[:] = eager.data
+            self.words[control_block.TRANSFERRED_BYTES] += vector.nbytes
+            departure = MailboxReader(announcement, self.mailboxes).departure(self.me.rank, block)
+            on_complete(departure + remote.clock.offset_s, is_eager=True)
+            return
+        on_read = partial(on_complete, time.monotonic(), remote.connection.pending_bytes)
         source_device = device if slot_word & ON_GPU else HOST_DEVICE_INDEX
-        remote.connection.read(vector, address, vector.nbytes, on_complete, source_device, is_exclusive=True)
+        remote.connection.read(vector, address, vector.nbytes, on_read, source_device, is_exclusive=True)
         remote.downloading.add(block)
 
     def _buffer_for(self, message: tuple[RemotePeer, int]) -> int | None:
