@@ -73,6 +73,7 @@ class Modulo(InPlaceCompressor):
     """Sends `bits` bits per weight, and one byte for 128 weights. The error is relative to the workers' distance."""
 
     memory_passes = 17
+    block_scale = 2
     has_range = True
 
     def __init__(self, bits: int = 2) -> None:
@@ -80,7 +81,6 @@ class Modulo(InPlaceCompressor):
             raise ValueError(f"got bits={bits!r}, expected 2, 3 or 4")
         self.bits = bits
         self.step_size = _TWO_BIT_STEP_SIZE if bits == 2 else 1.0
-        self.block_scale = 8 // bits
         self._is_synchronous = False
 
     def message_spec(self, placement: Placement) -> tuple[TensorSpec, ...]:

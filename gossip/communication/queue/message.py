@@ -39,7 +39,7 @@ class PendingSend:
     slot_descriptor: int  # packed buffer index and wire format
     shares: int  # push-sum weight of the message
     step: int  # the sender's step at send time
-    announced_at: float | None = None  # only recorded while the link is being measured
+    announced_at: float | None = None  # when a paced message leaves for another host
 
 
 ReusableSends = dict[int, PendingSend]

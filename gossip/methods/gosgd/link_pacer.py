@@ -4,8 +4,8 @@ A queued message goes stale, and its mass misses updates. Each acknowledgement t
 transfer ended. The time during which any of its blocks was in transit, divided by their number, is what a block costs
 on the link. This includes the effect of other traffic, so workers that share a link each find their share.
 
-In simulated time, a single transfer fills a link. A real transfer also waits for its request, for TCP's slow start and
-for acknowledgements, so a real link only counts as fully busy while several transfers overlap.
+Blocks that share the link all arrive late, so they leave one after another. They overlap only by the round trips in
+which a transfer leaves the link idle: those of its request and of TCP's slow start do not count as time in transit.
 
 The same measurement for a single peer limits the traffic to a host whose link is slower than the others.
 """
@@ -23,10 +23,13 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 BUSY_FRACTION = 0.95
 """Fraction of the time for which a worker keeps its link busy. During the rest, a queue drains."""
-_LINK_DEPTH, _CONNECTION_DEPTH = 3, 2
-"""Concurrent transfers that fill a real link, and a single connection."""
-_MAX_FRACTION_IN_TRANSIT = 0.5
-"""Limits the depth for weights in few blocks, where each further transfer would hold much of the mass."""
+_SPACING = 0.6
+"""Blocks leave this fraction of their time apart. At 1, an estimate that is too long would confirm itself."""
+_TCP_INITIAL_WINDOW = 14_600
+_COLD_FRACTION = 0.5
+"""The fraction of slow start that a transfer is assumed to repeat, because its connection has been idle."""
+_MAX_DEPTH, _MAX_FRACTION_IN_TRANSIT = 3, 0.5
+"""Limits for the transfers that overlap because of slow start: their number, and their fraction of all blocks."""
 _BACKLOG_STEPS = 1.5
 """A worker can only send between steps, so it may give a connection enough to send for this many steps."""
 _SLOW_PEER_FACTOR = 4
@@ -45,34 +48,36 @@ class _Connection:
     busy_until: float = -math.inf  # when the blocks sent so far are expected to have left
 
 
-def _busy_seconds_per_block(transfers: Iterable[_Transfer], depth: float) -> float:
-    """Return the time that the link spent on each transfer, if it takes `depth` concurrent transfers to fill it."""
+def _busy_seconds_per_block(transfers: Iterable[_Transfer]) -> float:
+    """Return the time during which any of the transfers was in progress, divided by their number."""
     in_order = sorted(transfers)
-    busy_s = 0.0
-    busy_until = [-math.inf] * math.ceil(depth)  # entry k: until when more than k transfers are in progress
+    busy_s, busy_until = 0.0, -math.inf
     for start, end in in_order:
-        for level, until in enumerate(busy_until):
-            busy_s += min(1, depth - level) * max(0.0, end - max(start, until))
-            busy_until[level], end = max(until, end), min(until, end)
-    return max(busy_s / depth / len(in_order), 1e-9)  # 0 would mean that nothing was measured
+        busy_s += max(0.0, end - max(start, busy_until))
+        busy_until = max(busy_until, end)
+    return max(busy_s / len(in_order), 1e-9)  # 0 would mean that nothing was measured
 
 
 class LinkPacer:
     """Measures and limits this worker's traffic to other hosts.
+
+    Args:
+        block_bytes: the usual size of a message.
 
     Attributes:
         push_s: time that a push of all blocks occupies this worker's link, or None until it is measured.
         blocks_sent: number of blocks sent so far, of which `remote_blocks_sent` went to other hosts.
     """
 
-    def __init__(self, queue: MessageQueue) -> None:
+    def __init__(self, queue: MessageQueue, block_bytes: int = 0) -> None:
         self._queue = queue
+        self._block_bytes = block_bytes
         self._clock = queue.transport.clock
-        self._is_real = not self._clock.simulated
         self._connections: dict[Peer, _Connection] = {}
         self._window = max(_MIN_MEASURED_BLOCKS, _MEASURED_PUSHES * queue.transport.blocks)
         self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=self._window)
         self._backlog_s = 0.0
+        self._next_departure = -math.inf
         self.blocks_sent = 0
         self.remote_blocks_sent = 0
         self.push_s: float | None = None
@@ -100,6 +105,15 @@ class LinkPacer:
             return not peer.pending
         return connection.busy_until <= self._clock.now() + self._backlog_s
 
+    def schedule(self, peer: Peer) -> float | None:
+        """Return when a new block may leave for a remote peer, so that it does not slow down the blocks before it."""
+        if not self.is_remote(peer):
+            return None
+        now = self._clock.now()
+        departure = min(max(now, self._next_departure), now + self._backlog_s)
+        self._next_departure = departure + _SPACING * (self.push_s or 0.0) / self._queue.transport.blocks
+        return departure
+
     def sent(self, peer: Peer, blocks: int = 1) -> None:
         """Count a sent block, and reserve the peer's connection for the time that `blocks` blocks take."""
         self.blocks_sent += 1
@@ -116,9 +130,16 @@ class LinkPacer:
         connection = self._connections.get(peer)
         if connection is None:
             return
+        max_depth = min(_MAX_DEPTH, max(1, _MAX_FRACTION_IN_TRANSIT * self._queue.transport.blocks))
+        end = max(end - self._slow_start_s(peer), start + (end - start) / max_depth)
         self._recent_transfers.append((connection, _Transfer(start, end)))
-        if self._is_real:  # TCP shares a link unevenly, so a connection can fall far behind its estimate
-            connection.busy_until = max(connection.busy_until, end + len(peer.pending) * connection.block_s)
+        # TCP shares a link unevenly, so a connection can fall far behind its estimate.
+        connection.busy_until = max(connection.busy_until, end + len(peer.pending) * connection.block_s)
+
+    def _slow_start_s(self, peer: Peer) -> float:
+        """Estimate how long a block waits for TCP's congestion window, which doubles with each round trip."""
+        windows = self._clock.simulated_bytes(self._block_bytes) / _TCP_INITIAL_WINDOW
+        return _COLD_FRACTION * math.log2(max(1, windows)) * self._queue.transport.round_trip_s(peer.member)
 
     def update(self, step_s: float) -> None:
         """Recompute the estimates from the recent transfers. `step_s` is the time until this worker can send again."""
@@ -126,12 +147,11 @@ class LinkPacer:
         self._connections = {peer: self._connections[peer] for peer in self._queue.peers if peer in self._connections}
         if not self._recent_transfers:
             return
-        depth = self._depth()
         by_connection = defaultdict(list)
         for connection, transfer in self._recent_transfers:
             by_connection[connection].append(transfer)
         for connection, transfers in by_connection.items():
-            connection.block_s = _busy_seconds_per_block(transfers, min(depth, _CONNECTION_DEPTH))
+            connection.block_s = _busy_seconds_per_block(transfers)
         fastest_s = min(connection.block_s for connection in by_connection)
         self._queue.status.set_link_interval_s(fastest_s)
         link_limited = (
@@ -139,14 +159,4 @@ class LinkPacer:
             for connection, transfer in self._recent_transfers
             if connection.block_s <= _SLOW_PEER_FACTOR * fastest_s
         )
-        self.push_s = self._queue.transport.blocks * _busy_seconds_per_block(link_limited, depth)
-
-    def _depth(self) -> float:
-        """Return how many concurrent transfers this worker needs to use its share of the host's link."""
-        if not self._is_real:
-            return 1
-        workers_on_host = 1 + sum(not self.is_remote(peer) for peer in self._queue.peers)
-        # The first transfers run one at a time. With the full depth, they would overstate the bandwidth by that factor.
-        warm_up = len(self._recent_transfers) / self._window
-        depth = 1 + (_LINK_DEPTH - 1) * warm_up / workers_on_host
-        return min(depth, max(1, _MAX_FRACTION_IN_TRANSIT * self._queue.transport.blocks))
+        self.push_s = self._queue.transport.blocks * _busy_seconds_per_block(link_limited)

@@ -69,10 +69,12 @@ class MessageQueue(Peers[Peer]):
     Attributes:
         masses: this worker's push-sum weight for each block of the model.
         on_delivered: if set, gets the receiver, and the start and end of the transfer, of each acknowledged message.
+        schedule: if set, returns the time at which a new message to a peer may leave, or None if it is not paced.
         decoding_needs_weights: whether a compressed message can only be decoded with the receiver's own weights.
     """
 
     on_delivered: Callable[[Peer, float, float], None] | None = None
+    schedule: Callable[[Peer], float | None] | None = None
     decoding_needs_weights = False
 
     def __init__(
@@ -265,26 +267,33 @@ class MessageQueue(Peers[Peer]):
             return
         self._sent_mass[mailbox] += message.shares
         header = MessageDetails(message.shares, message.step, message.slot_descriptor)
-        self._writer.announce(receiver, block, sequence, header, self._sent_mass[mailbox])
         transport = self.transport
-        if self.on_delivered is not None:
-            message.announced_at = transport.clock.now()
+        if self.schedule is not None:
+            message.announced_at = self.schedule(peer)
+        if not transport.same_host(transport.me, receiver):
+            self._writer.set_departure(receiver.rank, block, message.announced_at or 0.0)
+        self._writer.announce(receiver, block, sequence, header, self._sent_mass[mailbox])
         if transport.clock.simulated:
             slot = transport.slot(transport.me, message.slot_descriptor)
             nbytes = slot.nbytes
             if transport.clock.model_bytes is not None:
                 nbytes = transport.spec.bytes_for_scaling(slot, message.slot_descriptor)
-            transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
+            key = self._mailbox_key(transport.me, receiver, block)
+            transport.clock.send(key, receiver.rank, nbytes, departure=message.announced_at)
 
     def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
         """Return a unique name for one sender-to-receiver channel, by which the simulated clock tracks messages."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
-    def _free_acknowledged_slots(self, peer: Peer) -> None:
+    def _free_acknowledged_slots(self, peer: Peer, has_exited: bool = False) -> None:
+        clock, me = self.transport.clock, self.transport.me
+        simulates_delay = clock.simulated and not has_exited
         for block, message in [*peer.pending.items()]:
-            if peer.mailboxes.has_acknowledged(self.transport.me, block, message.id.sequence):
+            if simulates_delay and clock.acknowledgement_in_flight(self._mailbox_key(me, peer.member, block)):
+                continue
+            if peer.mailboxes.has_acknowledged(me, block, message.id.sequence):
                 del peer.pending[block]
-                self.transport.clock.recorder.confirm((self, message.id))
+                clock.recorder.confirm((self, message.id))
                 if self.on_delivered is not None and message.announced_at is not None:
                     self.on_delivered(peer, message.announced_at, self._transfer_end(peer, block))
 
@@ -441,7 +450,7 @@ class MessageQueue(Peers[Peer]):
         self._receive_all(peer)
         # Ask whether all acknowledgements have arrived before reading them, or a late one could be missed.
         acks_known = self.transport.acknowledgements_known(peer.member)
-        self._free_acknowledged_slots(peer)
+        self._free_acknowledged_slots(peer, has_exited=True)
         for message in peer.pending.values():
             if acks_known:
                 self._reclaim_message(message)

@@ -122,6 +122,7 @@ class PushPolicy(ABC):
     def set_pacer(self, pacer: LinkPacer | None) -> None:
         self._pacer = pacer
         self._queue.on_delivered = None if pacer is None else pacer.delivered
+        self._queue.schedule = None if pacer is None else pacer.schedule
 
     def receivers(self, step: int) -> list[Peer]:
         """Return the peers that are responsive and not currently rate-limited."""

@@ -99,8 +99,8 @@ class VectorGossip(PeerExchange):
         self._unchecked_copies: dict[MessageId, _BlockCopy] = {}  # checked for divergence before they are sent
         self._sent_bytes = 0
         self._merged_bytes = 0
-        message_bytes = spec.message_bytes(for_scaling=self.job.clock.model_bytes is not None)
-        self._byte_budget = ByteBudget(self.options.max_bandwidth, message_bytes, self.job.clock)
+        self._message_bytes = spec.message_bytes(for_scaling=self.job.clock.model_bytes is not None)
+        self._byte_budget = ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock)
         self._push_policy = self._policy(self._byte_budget)
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._rate_tuner: AutomaticRate | None = None
@@ -161,7 +161,7 @@ class VectorGossip(PeerExchange):
             self._copier.timer = DeviceTimer(self._copier.backend, blocks)
         return AutomaticRate(
             self.queue,
-            LinkPacer(self.queue),
+            LinkPacer(self.queue, self._message_bytes // blocks),
             self.options.highest_rate(self.transport.capacity),
             self._copier.timer,
             self._push_policy.separates_hosts,

@@ -65,11 +65,11 @@ class Cluster(Clock):
     def crosses_link(self, rank, other):
         return rank // self.per_node != other // self.per_node
 
-    def send(self, key, receiver, nbytes):
+    def send(self, key, receiver, nbytes, departure=None):
         sender, _, block = map(int, key.split()[1:])
         self.newest[key] = SimpleNamespace(sender=sender, receiver=receiver, block=block, time=self.now(), end=None)
         self.messages.append(self.newest[key])
-        self.network.send([Message(key, sender, receiver, nbytes, self.now())])
+        self.network.send([Message(key, sender, receiver, nbytes, departure or self.now())])
 
     def in_flight(self, key):
         return key in self.network.in_flight
@@ -169,23 +169,27 @@ def test_the_automatic_rate_fills_a_link_without_a_queue(copy_s, latency_s):
     assert cluster.transit_s() < 2 * max(1, copy_s / BLOCKS)
 
 
-def on_real_links(cluster):
-    """Pace as in a real job. The latency then stands for slow start, which no timestamp reveals."""
+def test_the_blocks_of_a_step_arrive_in_order_although_they_go_to_different_peers():
+    messages = [one for one in Cluster("auto", 2).train(20).train(8).messages if one.sender == 0 and one.end]
+    assert len({one.receiver for one in messages if one.time == messages[0].time}) == 2
+    assert all(earlier.end + 0.05 < later.end for earlier, later in itertools.pairwise(messages))
+
+
+@pytest.mark.parametrize(("round_trip_s", "depth"), [(0, 1), (0.5, 2)])
+def test_transfers_overlap_only_as_much_as_slow_start_leaves_the_link_idle(round_trip_s, depth):
+    """A block of 64 initial windows waits for three round trips, which no timestamp reveals."""
+    cluster = Cluster("auto", 16, latency_s=3 * round_trip_s)
     cluster.latency_s = 0.0
-    for tuner in cluster.tuners:
-        tuner.pacer._is_real = True
-    return cluster
-
-
-@pytest.mark.parametrize("idle_s", [0, 1.5])
-def test_the_automatic_rate_fills_a_link_that_a_single_transfer_leaves_partly_idle(idle_s):
-    cluster = on_real_links(Cluster("auto", 16, idle_s)).train(100).train(100)
+    for queue, tuner in zip(cluster.queues, cluster.tuners, strict=True):
+        queue.transport.round_trip_s = lambda _: round_trip_s
+        tuner.pacer._block_bytes = 64 * 14_600
+    cluster.train(100).train(100)
     assert 0.85 < cluster.copies_per_s(0) * 16 < 1.05
-    assert cluster.transit_s() < 4 * 16 / BLOCKS
+    assert cluster.transit_s() < 1.2 * depth * 16 / BLOCKS
 
 
-def test_a_real_connection_gets_no_block_while_it_is_behind():
-    cluster = on_real_links(Cluster("auto", 16)).train(60)
+def test_a_connection_gets_no_block_while_it_is_behind():
+    cluster = Cluster("auto", 16).train(60)
     queue, pacer = cluster.queues[0], cluster.tuners[0].pacer
     peer = next(peer for peer in queue.peers if peer.pending)
     cluster.network.now += 30
@@ -250,6 +254,7 @@ def test_transfer_times_exclude_the_clock_offset_and_the_latency_but_not_queuein
         sender.observe(time + offset, receiver.offset_s, time + latency + queued)
         receiver.observe(time, sender.offset_s, time + offset + latency + queued)
     assert receiver.transfer_end(3.0 + 3 * latency + 0.2 + offset) == pytest.approx(3.2, abs=1e-3)
+    assert receiver.transfer_end(3.0 + latency + 0.2 + offset, is_eager=True) == pytest.approx(3.2, abs=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -260,6 +265,7 @@ def test_transfer_times_exclude_the_clock_offset_and_the_latency_but_not_queuein
         ({"rho": "auto"}, 1e6, False, 1),
         ({"rho": "auto"}, 1e6, True, 16),
         ({"rho": "auto"}, 1e9, True, 32),
+        ({"rho": "auto", "compress": "modulo"}, 1e6, True, 8),
         ({"rho": "auto", "blocks": 2}, 1e9, True, 2),
         ({"rho": "auto", "peers": "uniform"}, 1e9, True, 8),
     ],
