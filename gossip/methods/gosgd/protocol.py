@@ -285,6 +285,20 @@ class MessageQueue(Peers[Peer]):
         """Return a unique name for one sender-to-receiver channel, by which the simulated clock tracks messages."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
+    def wait_for_simultaneous_merges(self) -> None:
+        """In simulated time, let the peers whose steps end at the same instant merge before this worker pushes.
+
+        Lower ranks run first, and would otherwise find their previous messages unread, and skip pushes.
+        """
+        clock, me = self.transport.clock, self.transport.me
+        if clock.simulated and any(
+            clock.is_due(peer.member) and not clock.in_flight(self._mailbox_key(me, peer.member, block))
+            for peer in self.peers
+            for block in peer.pending
+        ):
+            self.poll()  # those peers may in turn push to this worker
+            clock.yield_turn()
+
     def _free_acknowledged_slots(self, peer: Peer, has_exited: bool = False) -> None:
         clock, me = self.transport.clock, self.transport.me
         simulates_delay = clock.simulated and not has_exited

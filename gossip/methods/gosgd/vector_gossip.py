@@ -201,6 +201,7 @@ class VectorGossip(PeerExchange):
         self._copier.backend.wait_for_last_step()
         start_time = self.job.clock.now()
         self._compensation.count_update()
+        self.queue.wait_for_simultaneous_merges()
         self._push_policy.mass_factor = self._compensation.mass_factor
         self._push_policy.push_next(self.steps)
         self._push_policy.after_step(self.steps)

@@ -55,14 +55,14 @@ EVERY_CASE = [  # the first case of each method runs in CI
 ]
 
 
-def measured_per_step(key, combine=np.mean):
-    """Combine the workers' slopes, without the first third of the job and its end."""
+def measured_per_step(key):
+    """Average the workers' slopes, without the first third of the job and its end."""
     slopes = []
     for rank in range(WORKERS):
         values = {line["step"]: line[key] for line in lines(Path(f"run/workers/{rank}/metrics.jsonl"))}
         first, *_, last = [step for step in values if max(values) / 3 <= step < max(values)]
         slopes.append((values[last] - values[first]) / (last - first))
-    return combine(slopes)
+    return np.mean(slopes)
 
 
 @pytest.mark.slow
@@ -77,9 +77,7 @@ def test_the_prediction_matches_the_simulation(method, case, tmp_path, monkeypat
     capsys.readouterr()
     assert main(["explain", "job.yaml", *overrides, "--json"]) == 0
     explained = json.loads(capsys.readouterr().out)
-    # The prediction is for the busiest node. Where all nodes send alike, their mean estimates it with less noise.
-    busiest = max if case == "every_peer" else np.mean
-    node_bytes = measured_per_step("total_sent_bytes", busiest) * MODEL_BYTES / explained["vector_bytes"]
+    node_bytes = measured_per_step("total_sent_bytes") * MODEL_BYTES / explained["vector_bytes"]
     if method == "downpour" or "mode: async" in options:  # workers count both directions, and the server sends half
         node_bytes *= WORKERS / 2
     predicted = [explained["cluster"]["this"][key] for key in ("step_s", "inter_node_bytes")]
