@@ -31,14 +31,15 @@ def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
     """Train on the cluster that the section `simulate` describes, but in real time."""
     assert run.simulate and run.run.workers
     step_s, bytes_per_s = run.simulate.step_time, run.simulate.bytes_per_s
-    other_keys = run.simulate.model_dump(exclude_defaults=True).keys() - {"step_time", "bandwidth"}
+    other_keys = run.simulate.model_dump(exclude_defaults=True).keys() - {"step_time", "jitter", "bandwidth", "latency"}
     if other_keys or not isinstance(step_s, float) or not isinstance(bytes_per_s, float):
-        raise UserError(f"simulate: got {run.simulate}, expected only one step_time and one bandwidth")
+        raise UserError(f"simulate: got {run.simulate}, expected only one step_time, jitter, bandwidth and latency")
     job = run.model_dump(mode="json") | {"simulate": None}
     job["run"]["device"] = "cpu"  # workers on GPUs are spawned, and would not be paced
     trainer = [f"{__package__}.torchft_worker"] if with_torchft else ["gosgd", "train"]
-    program = [f"{__package__}.paced", str(_PACED_SHARE * step_s), *trainer]
-    with slow_links(run.run.workers, 8e-6 * bytes_per_s, 0) as network, torchrun(network, job, program) as hosts:
+    program = [f"{__package__}.paced", f"{_PACED_SHARE * step_s},{run.simulate.jitter},{run.seed}", *trainer]
+    links = slow_links(run.run.workers, 8e-6 * bytes_per_s, round_trip_ms=2e3 * run.simulate.latency_s)
+    with links as network, torchrun(network, job, program) as hosts:
         for host in hosts:
             host.wait_for_exit(timeout_s=None)
         seconds = time.monotonic() - hosts[0].started_at
@@ -69,13 +70,13 @@ def main(arguments: list[str] | None = None) -> None:
     with command_line.mistakes(command):
         overrides = [f"data.path={args.text.resolve()}", *(_QUICK if args.quick else ()), *args.overrides]
         jobs = combinations(str(STUDY), overrides)
-        if any(job.variant == TORCHFT for job in jobs):
+        if any(str(job.variant).startswith(TORCHFT) for job in jobs):
             require_torchft("variant=GoSGD")
         # Alternate the methods, so that a change of the machine's speed affects all of them.
         for job in sorted(jobs, key=lambda job: job.loaded.config.seed):
             run = job.loaded.config
             record = {"method": job.variant, "steps": run.train.steps, "seed": run.seed} | job.settings
-            record |= on_hosts(run, with_torchft=job.variant == TORCHFT)
+            record |= on_hosts(run, with_torchft=str(job.variant).startswith(TORCHFT))
             records.append(record)
             print(f"{job.name}: loss {record['loss']:.3f} after {record['seconds']:.0f} s", flush=True)
             report.finish(args, machine, records)

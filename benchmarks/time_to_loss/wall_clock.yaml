@@ -5,19 +5,23 @@ model: {width: 128}
 run: {workers: 4, eval_every: 0}
 simulate: {step_time: 400ms, model_size: null, bandwidth: 1.2Mbit/s, latency: 0}
 sweep:
-  seed: [0, 1, 2]
+  seed: [10, 11, 12]
 
+# torchft takes 400 steps. Each other method takes the fewest steps, in multiples of 10, with which its simulated
+# validation loss at seed 100 is at least 0.01 below torchft's. The margin is about the deviation between seeds.
 variants:
-  torchft:
+  torchft: &torchft
     exchange: {method: diloco, tau: 56, blocks: 7, overlap_steps: 7, outer_lr: 1, outer_momentum: 0.5, alpha: 0}
     optimizer: {lr: 0.008}
-  # The next three take the fewest steps, in multiples of 25, that reach torchft's loss.
   GoSGD:
     train: {steps: 250}
-  Streaming DiLoCo:
-    exchange: {method: diloco, compress: sign, tau: 2, blocks: 2, overlap_steps: 1, outer_lr: 1, outer_momentum: 0}
+  Streaming DiLoCo:  # without an outer optimizer, which the tuning rejected, this is compressed PerSyn
+    exchange: &persyn {method: diloco, compress: sign, tau: 2, blocks: 2, overlap_steps: 1, outer_lr: 1, outer_momentum: 0}
     train: {steps: 225}
-  one worker:
+  async_diloco:
+    exchange: {method: async_diloco}
+    train: {steps: 250}
+  one worker: &alone
     exchange: {method: none}
     optimizer: {lr: 0.008}
     train: {steps: 450}
