@@ -76,7 +76,7 @@ class LinkPacer:
         self._connections: dict[Peer, _Connection] = {}
         self._window = max(_MIN_MEASURED_BLOCKS, _MEASURED_PUSHES * queue.transport.blocks)
         self._recent_transfers: deque[tuple[_Connection, _Transfer]] = deque(maxlen=self._window)
-        self._backlog_s = 0.0
+        self._step_s = 0.0
         self._next_departure = -math.inf
         self.blocks_sent = 0
         self.remote_blocks_sent = 0
@@ -101,16 +101,18 @@ class LinkPacer:
         connection = self._connections.get(peer)
         if connection is None:
             return True
+        if self._next_departure > self._clock.now() + self._step_s:  # a copy after the next step will be fresher
+            return False
         if not connection.block_s:
             return not peer.pending
-        return connection.busy_until <= self._clock.now() + self._backlog_s
+        return connection.busy_until <= self._clock.now() + _BACKLOG_STEPS * self._step_s
 
     def schedule(self, peer: Peer) -> float | None:
         """Return when a new block may leave for a remote peer, so that it does not slow down the blocks before it."""
         if not self.is_remote(peer):
             return None
         now = self._clock.now()
-        departure = min(max(now, self._next_departure), now + self._backlog_s)
+        departure = min(max(now, self._next_departure), now + self._step_s)
         self._next_departure = departure + _SPACING * (self.push_s or 0.0) / self._queue.transport.blocks
         return departure
 
@@ -143,7 +145,7 @@ class LinkPacer:
 
     def update(self, step_s: float) -> None:
         """Recompute the estimates from the recent transfers. `step_s` is the time until this worker can send again."""
-        self._backlog_s = _BACKLOG_STEPS * step_s
+        self._step_s = step_s
         self._connections = {peer: self._connections[peer] for peer in self._queue.peers if peer in self._connections}
         if not self._recent_transfers:
             return

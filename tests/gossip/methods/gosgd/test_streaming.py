@@ -188,6 +188,15 @@ def test_transfers_overlap_only_as_much_as_slow_start_leaves_the_link_idle(round
     assert cluster.transit_s() < 1.2 * depth * 16 / BLOCKS
 
 
+def test_a_block_is_not_copied_if_it_could_only_leave_after_the_next_step():
+    cluster = Cluster("auto", 16).train(60)
+    (first, *others), pacer = cluster.queues[0].peers, cluster.tuners[0].pacer
+    cluster.network.now += 30
+    assert pacer.allowed(others) == others
+    assert pacer.schedule(first) == cluster.now()
+    assert others[0] not in pacer.allowed(others)
+
+
 def test_a_connection_gets_no_block_while_it_is_behind():
     cluster = Cluster("auto", 16).train(60)
     queue, pacer = cluster.queues[0], cluster.tuners[0].pacer
