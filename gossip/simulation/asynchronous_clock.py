@@ -22,7 +22,8 @@ from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.simulation.turns import TurnScheduler
 
 CONTROL_BYTES = 2 * 400
-"""What the announcement and the acknowledgement of a message add to a real link, with their TCP and UCX headers."""
+"""What the announcement and the acknowledgement of a message add to a real link, with their TCP and UCX headers.
+Only `rho: auto` pays them, because it chooses small blocks. All other exchanges are compared by their payload."""
 
 
 class AsynchronousClock(SimulatedClock):
@@ -144,8 +145,8 @@ class AsynchronousClock(SimulatedClock):
             self._sent[message] = receiver, nbytes + header_bytes
             request_s = latency_s = 0.0
             if self.crosses_link(self._job.rank, receiver):
-                header_bytes += CONTROL_BYTES
-                latency_s = self._cluster.latency_s
+                latency_s = self.latency_s
+                header_bytes += 0 if departure is None else CONTROL_BYTES
                 if departure is None or nbytes > MAX_EAGER_BYTES:
                     request_s = 2 * latency_s  # the announcement, and then the receiver's read request
             self._delays[message] = request_s, latency_s

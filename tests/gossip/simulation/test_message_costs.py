@@ -29,10 +29,10 @@ def test_exactly_equal_workers_send_equally_much(options, merges_before_update):
 @pytest.mark.parametrize(
     ("nbytes", "departure", "per_node", "arrival", "acknowledgement"),
     [
-        pytest.param(39_200, None, 1, 3 * 2 + 1, 9, id="requested"),
+        pytest.param(40_000, None, 1, 3 * 2 + 1, 9, id="requested"),
         pytest.param(39_200, 1.0, 1, 1 + 2 + 1, 6, id="paced and eager"),
         pytest.param(79_200, 1.0, 1, 1 + 3 * 2 + 2, 11, id="paced and too large"),
-        pytest.param(39_200, None, 2, 1, 1, id="within a node"),
+        pytest.param(40_000, None, 2, 1, 1, id="within a node"),
     ],
 )
 def test_a_message_pays_its_round_trips_and_control_bytes(nbytes, departure, per_node, arrival, acknowledgement):

@@ -125,7 +125,7 @@ def test_the_timeline_does_not_count_the_wait_for_a_slow_neighbour_as_sending():
 def test_a_message_is_merged_only_after_it_has_arrived():
     train("run", "run.workers=2", "run.log_every=1", "exchange.rho=1", "exchange.peers=uniform", *LINK)
     received = [line["exchange"]["received"] for line in lines(Path("run/workers/1/metrics.jsonl"))]
-    assert received[:4] == [0, 0, 0, 1], "it is sent at 1 s, and arrives at 3.1 s"
+    assert received[:4] == [0, 0, 0, 1], "it is sent at 1 s, and arrives at 3.3 s"
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ def ad_psgd_event_loop(step_times, latency, steps):
     inboxes, sent, waiting, finished = [[] for _ in ranks], [0 for _ in ranks], {}, {}
 
     def send(now, sender, receiver, is_request, values):
-        inboxes[receiver].append((now + latency, sender, is_request, values))
+        inboxes[receiver].append((now + 3 * latency, sender, is_request, values))  # announcement, request, data
         sent[sender] += 1
 
     def read(now, rank):
@@ -61,7 +61,7 @@ def ad_psgd_event_loop(step_times, latency, steps):
 
 
 def test_ad_psgd_matches_an_independent_event_loop():
-    step_times, latency, steps = [1.0, 1.371, 2.913, 0.773], 0.6137, 30
+    step_times, latency, steps = [1.0, 1.371, 2.913, 0.773], 0.2046, 30
     train(
         "run",
         "exchange={method: p2p}",
@@ -81,7 +81,7 @@ def test_simulated_model_size_scales_tensors_but_not_headers():
     cluster = "simulate={step_time: 1, model_size: 100MB, bandwidth: 50MB/s, latency: 0.25}"
     train("run", "exchange={method: p2p}", "run.workers=2", cluster)
     first, second, *_ = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
-    assert [*first, *second] == pytest.approx([1, 3.25, 4, 6.25], abs=1e-4)
+    assert [*first, *second] == pytest.approx([1.5, 3.75, 4.5, 6.75], abs=1e-4)
 
 
 def test_resume_restores_state_time_and_generator_and_disconnects_all_peers():
