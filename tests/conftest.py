@@ -39,6 +39,7 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 
 HERE = Path(__file__).parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
+pytest_plugins = ["support.parallel"]
 MODULES = ("benchmarks", "configs", "docs", "gosgd", "gossip", "launch", "regularizers", "tests", "trainers")
 LONGEST_FIRST = (
     "benchmarks",
@@ -61,13 +62,12 @@ def pytest_configure(config):
 
     With PYTHONDONTWRITEBYTECODE, as in many containers, every process would compile them for itself.
     """
-    if not hasattr(config, "workerinput"):
-        for folder in MODULES:
-            compileall.compile_dir(HERE.parent / folder, quiet=1)
-        place = tempfile.mkdtemp(prefix="tests-", dir=tempfile.gettempdir())
-        os.environ["TMPDIR"] = place
-        os.environ["GOSGD_CACHE_DIR"] = place
-        config.add_cleanup(lambda: shutil.rmtree(place, ignore_errors=True))
+    for folder in MODULES:
+        compileall.compile_dir(HERE.parent / folder, quiet=1, workers=2)
+    place = tempfile.mkdtemp(prefix="tests-", dir=tempfile.gettempdir())
+    os.environ["TMPDIR"] = place
+    os.environ["GOSGD_CACHE_DIR"] = place
+    config.add_cleanup(lambda: shutil.rmtree(place, ignore_errors=True))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -77,9 +77,7 @@ def fork_server():
         patch.setenv("PYTHONPATH", os.pathsep.join([str(HERE.parent), str(HERE)]), prepend=os.pathsep)
         forkserver.ensure_running()
     importlib.import_module("torch._dynamo")  # the first step of an optimizer does, and until then each fork
-    gc.collect()
-    gc.freeze()  # as in support/preloaded.py
-    gc.set_threshold(50_000)
+    importlib.import_module("support.preloaded")
 
 
 @pytest.fixture(scope="session")
@@ -103,6 +101,7 @@ def pytest_collection():
             patch.setattr(sys, "dont_write_bytecode", False)
             return (yield)
     finally:
+        gc.freeze()
         gc.enable()
 
 
@@ -120,8 +119,8 @@ def pytest_pycollect_makeitem(name):
 
 
 def pytest_itemcollected(item):
-    """Mark the users of `with_libraries` as slow, because its imports take half a minute in each test process."""
-    if "with_libraries" in item.fixturenames:
+    """Keep out of `make test` the users of `with_libraries`, whose imports are slow, and the benchmark tools."""
+    if "with_libraries" in item.fixturenames or item.nodeid.startswith("tests/benchmarks/"):
         item.add_marker(pytest.mark.slow)
 
 

@@ -1,8 +1,9 @@
-"""The last import of the tests' fork server: modules of the tests, the digits, and an end of garbage collections.
+"""The last import of each test process and its fork server: modules, caches, and an end of garbage collections.
 
 Forks do not have to read the digits again. A collection in a fork would visit and copy all objects of torch.
 """
 
+import argparse
 import functools
 import gc
 import importlib
@@ -17,6 +18,7 @@ digits._load_digits_array()
 # torchrun names each event of its rendezvous with `inspect.stack`, which searches all modules for every frame.
 rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
 rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
-gc.collect()
+argparse._ = functools.cache(argparse._)  # every command searches the disk for translations, three times per parser
 gc.freeze()
+gc.enable()
 gc.set_threshold(50_000)  # short jobs would otherwise spend much of their time in collections

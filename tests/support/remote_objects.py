@@ -29,7 +29,15 @@ _ENDING_S = 5.0
 CONTEXT = multiprocessing.get_context("forkserver")
 """Fork server of the test processes."""
 
-_PRELOADED = ["torch.distributed.run", "torch.nn.parallel", "torch._dynamo", "torch.utils.tensorboard"]
+_PRELOADED = [
+    "support.no_collections",
+    "torch.distributed.run",
+    "torch.utils.serialization",
+    "encodings.idna",
+    "torch.nn.parallel",
+    "torch._dynamo",
+    "torch.utils.tensorboard",
+]
 _OF_TEST_MODULES = ["pytest", "hypothesis"]  # a fork imports the module that defines its object
 _OURS = [
     "gosgd.launch.cli.main",

@@ -1,4 +1,4 @@
-"""Folders whose content one process of pytest-xdist makes for all of them."""
+"""Folders whose content one test process makes for all of them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 def filled_once(factory: pytest.TempPathFactory, name: str, fill: Callable[[Path], object]) -> Path:
     """Return the folder of this test run with a name. The first caller fills it, and the others wait for that."""
     own = factory.getbasetemp()
-    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / name
+    folder = Path(os.environ.get("GOSGD_TEST_SHARED_DIR", own)) / name
     with folder.with_name(f"{name}.lock").open("a+") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX)
         if not lock.seek(0, os.SEEK_END):

@@ -33,7 +33,7 @@ def _unpack() -> Path:
                 _extract(file, folder)
             else:
                 shutil.copy(file, folder)
-        with contextlib.suppress(OSError):  # another pytest-xdist worker was faster
+        with contextlib.suppress(OSError):  # another test process was faster
             folder.rename(target)
     return target
 

@@ -42,10 +42,11 @@ def test_digits_dataset_matches_scikit_learn(moved, monkeypatch):
     if moved:
         monkeypatch.setattr(digits, "_FILE", "elsewhere.csv.gz")
     images, labels = load_digits(return_X_y=True)
-    assert np.array_equal(digits._load_digits_array(), np.column_stack((images, labels)))
+    assert np.array_equal(digits._load_digits_array.__wrapped__(), np.column_stack((images, labels)))
 
 
 def test_missing_scikit_learn_reports_install_command(monkeypatch):
+    digits._load_digits_array.cache_clear()  # of support/preloaded.py
     monkeypatch.setitem(sys.modules, "sklearn", None)
     with pytest.raises(ValueError, match=r"'digits' needs scikit-learn: pip install .*\[demo\]"):
         built(name="digits")

@@ -1,0 +1,29 @@
+"""`pytest --processes` hides no failure."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "code", "expected"),
+    [
+        ("pass", 0, "3 passed"),
+        ("print(6 * 111111); assert False", 1, "666666"),
+        ("with subtests.test('part'): assert False", 1, "SUBFAILED[part]"),
+        ("os._exit(0)", 1, "1 tests have not finished, first test_b.py::test"),
+        ("no syntax", 2, "1 error during collection"),
+    ],
+)
+def test_the_outcome_of_each_fork_decides_the_exit_code(tmp_path, statement, code, expected):
+    for name, body in {"a": "pass", "b": statement, "c": "pass"}.items():
+        (tmp_path / f"test_{name}.py").write_text(f"import os\ndef test(subtests):\n    {body}\n")
+    variables = os.environ | {"PYTHONPATH": str(Path(__file__).parent), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "support.parallel", "--processes=2", "--basetemp=temporary"]
+    done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
+    assert done.returncode == code, done.stdout + done.stderr
+    assert expected in done.stdout
