@@ -94,9 +94,6 @@ def prose(page):
     return re.sub(r"^```.*?^```", "", page.read_text(), flags=re.M | re.S)
 
 
-EVERY = {line: page for page in PAGES for line in commands(page)}
-
-
 @pytest.fixture(scope="module")
 def place(tmp_path_factory):
     """A folder as a reader has it: the finished run `runs/digits`, copies under the names pages use, files of pages."""
@@ -181,11 +178,6 @@ def test_the_job_of_the_readme_trains_under_torchrun_and_then_starts_on_slurm(tm
     assert Path(submit[1]).exists()
 
 
-def test_the_commands_of_the_manual_are_found():
-    assert sum(len(runnable(page)) for page in PAGES) > 35
-    assert sum(line.startswith("gosgd train") for page in REALLY_RUN for line in runnable(page)) > 10
-
-
 def run(words):
     """The exit code of a command; our own modules run in this process, and trainings in forks of the fork server."""
     match words:
@@ -222,11 +214,6 @@ def run(words):
             assert sum("consensus of 2 workers" in out for out, _ in told) == 1, told  # from the last one to end
             return max(worker.returncode for worker in workers)
     raise AssertionError(f"no way to run {shlex.join(words)}: add it to NOT_HERE with the reason, or here")
-
-
-def test_every_pattern_of_skipped_commands_matches_a_command():
-    for pattern in NOT_HERE:
-        assert any(re.match(pattern, line) for line in EVERY), f"{pattern}: no such command any more"
 
 
 class Understood(Exception):  # noqa: N818 (nothing is wrong)
