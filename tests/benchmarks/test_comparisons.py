@@ -44,11 +44,13 @@ def test_small_samples_compare_every_regularizer_and_go_on_from_what_is_there(tm
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_maxmin_and_relu_have_as_many_parameters(tmp_path, capsys):
     root, out = synthetic_files.write(tmp_path / "data"), tmp_path / "out.json"
     maxmin.main(["--quick", "--data-root", str(root), "--json", str(out), "--results", str(tmp_path / "kept.jsonl")])
     assert (tmp_path / "kept.sweep/runs.csv").exists()
     compared = json.loads(out.read_text())["results"]
+    assert {name: len(seeds) for name, seeds in compared["accuracies"].items()} == {"relu": 1, "maxmin": 1}
     relu, doubled = compared["parameters"].values()
     assert abs(relu - doubled) < 0.02 * relu
     assert f"maxmin less relu: {paired_training.points(compared['gain'])} points" in capsys.readouterr().out

@@ -6,8 +6,8 @@ import math
 import pytest
 from support.tiny_pretrained import TEXTS, make_model
 
-from benchmarks.accuracy import maxmin, pretrained
-from benchmarks.common import network_namespaces, synthetic_files, wireguard
+from benchmarks.accuracy import pretrained
+from benchmarks.common import network_namespaces, wireguard
 from benchmarks.faults import bad_gradient, disturbed_job, tunnel
 from benchmarks.headline import __main__ as headline
 from benchmarks.progress import __main__ as progress
@@ -27,11 +27,6 @@ def quick(tmp_path):
 @pytest.fixture
 def results(tmp_path):
     return lambda: json.loads((tmp_path / "out.json").read_text())["results"]
-
-
-def test_maxmin_is_compared_with_relu(quick, results, tmp_path):
-    maxmin.main([*quick, "--data-root", str(synthetic_files.write(tmp_path / "data"))])
-    assert {name: len(seeds) for name, seeds in results()["accuracies"].items()} == {"relu": 1, "maxmin": 1}
 
 
 @pytest.mark.usefixtures("started")

@@ -1,6 +1,6 @@
 """Fixtures: runs of the scripts in forks of a process that has imported the large libraries."""
 
-import functools
+from urllib.parse import quote
 
 import pytest
 from own_loop import OF_GOSGD_ALONE, SCRIPT
@@ -35,10 +35,13 @@ def with_ddp(tmp_path_factory, with_libraries):
 def with_torchrun(tmp_path_factory, with_libraries):
     """Returns the run of balanced/train.py with some traits under torchrun, without their faults and delays."""
 
-    @functools.cache
     def reference(traits, ranks):
-        ddp = Run(tmp_path_factory.mktemp("torchrun"), with_libraries)
-        ddp.under_torchrun(SCRIPT, traits, ranks)
+        def train(folder):
+            Run(folder, with_libraries).under_torchrun(SCRIPT, traits, ranks)
+
+        name = quote(" ".join(["torchrun", str(ranks), *traits]), safe="")
+        ddp = Run(filled_once(tmp_path_factory, name, train), with_libraries)
+        ddp.output = (ddp.work / "output").read_text()
         return ddp
 
     def without_faults(traits, ranks=2):

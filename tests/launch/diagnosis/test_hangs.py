@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from support.commands import Command, environment, gosgd
+from support.gpus import gosgd_with_forks
 from support.interpreters import Fork
 from support.ports import free_port
 from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
@@ -171,7 +172,8 @@ def with_forks_of_torchrun(arguments):
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
 def test_gpu_wait_weight_drift_and_nan_loss_are_reported(tmp_path):
-    with troubled(tmp_path, "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12", "--steps=equal") as job:
+    troubles = "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12"
+    with troubled(tmp_path, troubles, "--steps=equal", program=gosgd_with_forks) as job:
         job.says(f"rank 1 * waits for its GPU at {line('read_from_busy_gpu')}")
         job.says(f"rank 1 * waits for its GPU at {line('backward')}")
         job.ends(0)
@@ -182,7 +184,7 @@ def test_gpu_wait_weight_drift_and_nan_loss_are_reported(tmp_path):
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
 def test_rank_blocked_on_busy_gpu_during_load_balancing_is_reported_as_waiting_for_gpu(tmp_path):
-    with troubled(tmp_path, "gpu busy_gpu=6", "--exchange=split=[3,1]") as job:
+    with troubled(tmp_path, "gpu busy_gpu=6", "--exchange=split=[3,1]", program=gosgd_with_forks) as job:
         job.says(f"rank 1 * waits for its GPU at {line('forward')}")
         job.ends(0)
 

@@ -105,17 +105,6 @@ def test_report_writes_self_contained_html_and_png_plots(finished, capsys, monke
     assert f"{summary['accuracy']:.2%}" in page.text
 
 
-@pytest.mark.slow
-def test_multi_run_report_shows_config_differences_and_worker_failures(finished, tmp_path):
-    assert report([*map(str, finished), "--out", str(tmp_path / "both.html")]) == 0
-    page = Page((tmp_path / "both.html").read_text())
-    said = " ".join(page.text)
-    assert "gossip and persyn<&>$^$" in said
-    assert "exchange.tau" in said
-    assert "signal 9" in said
-    assert (tmp_path / "both-faults.png").exists()
-
-
 def test_only_differing_config_keys_are_listed(finished):
     assert differing_keys(read_all(finished)) == ["data.batch_size", "exchange.method"]
     assert flatten({"a": {"b": 1}, "c": [{"name": "x"}], "d": [1, 2]}) == {"a.b": 1, "c.0.name": "x", "d": [1, 2]}
@@ -189,14 +178,28 @@ def test_invalid_arguments_print_one_line_error(finished, tmp_path, capsys, argu
     assert error.count("\n") == 1
 
 
+@pytest.fixture(scope="module")
+def page_of_both(finished, tmp_path_factory):
+    page = tmp_path_factory.mktemp("report") / "both.html"
+    assert report([*map(str, finished), "--out", str(page)]) == 0
+    return page
+
+
 @pytest.mark.slow
-def test_report_renders_in_browser(finished, tmp_path):
+def test_multi_run_report_shows_config_differences_and_worker_failures(page_of_both):
+    said = " ".join(Page(page_of_both.read_text()).text)
+    assert "gossip and persyn<&>$^$" in said
+    assert "exchange.tau" in said
+    assert "signal 9" in said
+    assert page_of_both.with_name("both-faults.png").exists()
+
+
+@pytest.mark.slow
+def test_report_renders_in_browser(page_of_both, tmp_path):
     from matplotlib import image
 
-    page = tmp_path / "page.html"
-    assert report([*map(str, finished), "--out", str(page)]) == 0
     shot = tmp_path / "shot.png"
-    browse(page.as_uri(), tmp_path / "profile", "--window-size=1200,3000", f"--screenshot={shot}")
+    browse(page_of_both.as_uri(), tmp_path / "profile", "--window-size=1200,3000", f"--screenshot={shot}")
     seen = image.imread(shot)[..., :3]
     ground = seen[2, 2]
     cards = (abs(seen - 1.0).max(2) < 0.01).mean()
