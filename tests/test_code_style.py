@@ -21,7 +21,10 @@ ROOT = Path(__file__).parent.parent
         [sys.executable, "-m", "ruff", "check"],
         [sys.executable, "-m", "ruff", "format", "--check"],
         pytest.param([sys.executable, "-m", "mypy"], marks=pytest.mark.slow),
-        [sys.executable, "-c", "from importlinter.cli import lint_imports_command as lint; lint()"],
+        pytest.param(
+            [sys.executable, "-c", "from importlinter.cli import lint_imports_command as lint; lint()"],
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["ruff", "ruff-format", "mypy", "import-linter"],
 )
@@ -92,6 +95,7 @@ def test_an_editable_installation_is_not_hidden_by_the_checkout(tmp_path) -> Non
     assert subprocess.run(command, cwd=tmp_path, env=clean, check=False).returncode == 0
 
 
+@pytest.mark.slow
 def test_a_copy_without_symbolic_links_is_not_installed(tmp_path) -> None:
     (tmp_path / "src/gosgd").mkdir(parents=True)
     (tmp_path / "src/gosgd/__init__.py").touch()

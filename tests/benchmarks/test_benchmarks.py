@@ -73,6 +73,7 @@ def test_memory_of_gossip_is_measured_in_copies_of_the_weights(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_peak_memory_of_balanced_sync_is_compared_with_that_of_fully_sync(tmp_path, capsys):
     memory.main(["--quick", "--synchronous-only", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]

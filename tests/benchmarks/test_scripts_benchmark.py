@@ -76,6 +76,7 @@ def test_public_code_comes_from_its_commit_and_every_replacement_must_match(tmp_
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forked_launchers")
+@pytest.mark.nightly
 def test_one_worker_alone_is_clearly_worse_than_two_after_the_same_steps(tmp_path):
     path = tmp_path / "out.json"
     scripts.main(["--scripts=loop", "--launchers=torchrun,alone", "--step-s=1e-5", "--limit-s=250", f"--json={path}"])

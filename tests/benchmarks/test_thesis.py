@@ -44,7 +44,7 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", recipe.names())
-@pytest.mark.in_ci("comparison_digits", "figure_a_2", "table_5_1")
+@pytest.mark.in_ci("comparison_digits", "figure_a_2")
 def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys):
     thesis.main([name, "--scale", "smoke", "--out", str(tmp_path)])
     said = capsys.readouterr().err

@@ -244,6 +244,7 @@ def states(folder: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("method", METHODS)
+@pytest.mark.slow
 def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
     wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]  # no worker takes the other's steps
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
@@ -271,6 +272,7 @@ def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
         assert all(torch.equal(learned[0][name], learned[1][name]) for name in learned[0])
 
 
+@pytest.mark.slow
 def test_regularizer_moving_averages_are_synced_across_workers_when_enabled(job, capsys):
     wanted = ["exchange={method: persyn, tau: 1}", "train.exchange_regularizer_state=true", "run.dir=run"]
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err

@@ -327,6 +327,7 @@ class Backwards(nn.Module):
 
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
+@pytest.mark.slow
 def test_classifier_not_registered_last_must_be_selected_explicitly(compiled):
     model, x, y = Backwards(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model)

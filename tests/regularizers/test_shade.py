@@ -198,6 +198,7 @@ def test_state_dict_restores_moving_averages():
     assert all(torch.equal(a, b) for a, b in zip(shade.buffers(), again.buffers(), strict=True))
 
 
+@pytest.mark.slow
 def test_shade_loss_compiles_with_fullgraph():
     torch._dynamo.reset()
     compiled = torch.compile(shade_loss, backend="eager", fullgraph=True)

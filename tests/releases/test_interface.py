@@ -22,6 +22,10 @@ ANNOUNCED = [
     "exchange[async_diloco].outer_momentum: the default changed from 0.0 to 'auto'",
 ]
 """Changes that the changelog names. They apply to new jobs only."""
+RECORDS = [
+    pytest.param(path, marks=() if path.stem == "interface_6aef368" else pytest.mark.slow)
+    for path in sorted(HERE.glob("interface_*.json"))
+]
 
 
 def changes_since(record):
@@ -29,7 +33,7 @@ def changes_since(record):
     return breaking_changes(old, describe(old["exports"], old["python"]))
 
 
-@pytest.mark.parametrize("record", sorted(HERE.glob("interface_*.json")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
 def test_the_interface_of_a_release_is_kept(record):
     changes = [change for change in changes_since(record) if change not in ANNOUNCED]
     assert not changes, "\n".join(["programs written for this release would break:", *changes])

@@ -86,6 +86,7 @@ READERS = {
         for command in commands
     ],
 )
+@pytest.mark.slow
 def test_a_command_refuses_a_newer_file_and_changes_nothing(make_newer, command, capsys, caplog):
     run = copy_of("3d812c8/downpour")
     path, known = make_newer(run)

@@ -24,6 +24,7 @@ def working_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_a_report_reads_all_figures_of_a_run(name):
     (run,) = read_all([STORED / name])
     stored = json_of(STORED / name / "final/summary.json")
@@ -56,6 +57,7 @@ def test_the_summary_of_the_first_release_does_not_count_for_a_later_job():
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_the_final_model_is_loaded(name):
     run = copy_of(name)
     model = load_completed_run(RunDirectory(run)).model

@@ -89,7 +89,14 @@ def assert_same_state(stored, rank):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in RUNS if name not in [*UNTRACED, REPLICATED, SHARDED]])
 @pytest.mark.in_ci(
-    "8fae1bd/*", "8466932/*", "fe1f08b/*", "???????/gosgd", "3d812c8/downpour", "3d812c8/gpt", "9*/simulated"
+    "8fae1bd/*",
+    "8466932/*",
+    "fe1f08b/shards",
+    "fe1f08b/table",
+    "6aef368/gosgd",
+    "3d812c8/downpour",
+    "3d812c8/gpt",
+    "9*/simulated",
 )
 def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variable(name):
     run = copy_of(name)
@@ -120,6 +127,19 @@ def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variab
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", UNTRACED)
+@pytest.mark.in_ci(
+    "*/async_diloco",
+    "*/balanced_sync",
+    "*/blocks",
+    "*/merge",
+    "*/int8",
+    "*/p2p",
+    "*/modulo",
+    "*/choco",
+    "*/rule",
+    "directory_9/overlap",
+    "directory_10/streamed",
+)
 def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(name, capsys):
     run = copy_of(name)
     had_no_rule = name.endswith("/async_diloco") and "orthogonalize" not in (run / "config.resolved.yaml").read_text()

@@ -43,6 +43,7 @@ def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("name", SCRIPT_RUNS)
+@pytest.mark.slow
 def test_status_and_report_read_the_run_of_a_script(name, capsys):
     assert main(["status", str(STORED / name), "--json"]) == 0
     status = json.loads(capsys.readouterr().out)
@@ -87,6 +88,7 @@ def test_a_stopped_script_ends_with_the_weights_and_evaluations_of_torchrun(undi
     torch.testing.assert_close(torch.load("model.pt"), torch.load(undisturbed / "model.pt"))
 
 
+@pytest.mark.slow
 def test_a_stopped_script_with_gossip_makes_only_its_remaining_steps(undisturbed, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     before = json_of(STORED / "1edf36b/script_stopped_with_gossip/final/summary.json")

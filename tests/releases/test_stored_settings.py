@@ -47,7 +47,7 @@ def resumed(config, *overrides, workers=None):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.in_ci("8fae1bd/*", "1edf36b/*", "8466932/*", "*/gosgd")
+@pytest.mark.in_ci("8fae1bd/*", "1edf36b/*", "8466932/*")
 def test_resuming_by_the_name_of_the_recipe_changes_only_the_overrides(name, capsys):
     recipe = yaml.safe_load((copy_of(name) / "config.yaml").read_text())["name"]
     replaced = {"exchange.server": "process"} if name.endswith("sharded") else {}

@@ -19,11 +19,13 @@ def stored_sweep(request, tmp_path, monkeypatch):
     copy_of(f"{request.param}/sweep").rename("sweep")
 
 
+@pytest.mark.slow
 def test_its_runs_are_not_trained_again(stored_sweep, capsys):
     assert main([*COMMANDS["sweep"], "--dry-run"]) == 0
     assert "2 runs in sweep: 2 finished" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_its_runs_are_trained_again_after_a_change_of_the_table(stored_sweep, capsys):
     with Path("table.csv").open("a") as table:
         table.write("0.5,red,yes,plum\n")

@@ -313,6 +313,7 @@ def test_a_slow_worker_without_exchange_continues_from_its_own_checkpoint(source
     assert last_steps(source.parent / "run", [0]) == [30]
 
 
+@pytest.mark.slow
 def test_switching_to_fully_sync_resumes_all_workers_from_one_checkpoint(source):
     train(source, source.parent / "run", 2, f"exchange={METHODS['persyn']}", "train.steps=10")
     train(source, source.parent / "run", 2, f"exchange={METHODS['fully_sync']}", "train.steps=20", resume=True)

@@ -71,7 +71,7 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=1:14 late two_updates"),
     ],
 )
-@pytest.mark.in_ci("*logs", "*unused", "*prefetcher", "* gather*", "*two_updates")
+@pytest.mark.in_ci("*unused", "*prefetcher", "*two_updates")
 def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
     train(run, traits)
     with run.output_on_failure():
@@ -86,6 +86,7 @@ def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_three_ranks_wait_for_two_that_die_together(run, with_torchrun):
     train(run, "die=0:9,2:9", ["--workers", "3"])
     torch.testing.assert_close(result(run, "result-2.pt"), result(with_torchrun("", ranks=3)))

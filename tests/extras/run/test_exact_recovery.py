@@ -46,7 +46,7 @@ def train(run, kind, faults, options=(), code=0):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.in_ci("loader", "trainer")
+@pytest.mark.in_ci("trainer")
 def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
     faults = "1:KILL:forward:7 0:KILL:backward:14 1:KILL:evaluation:20 0:KILL:save:40 1:KILL:update:54 0:KILL:log:60"
     train(run, kind, faults)
@@ -55,7 +55,7 @@ def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.in_ci("own_batches", "lightning")
+@pytest.mark.in_ci("lightning")
 def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
     faults = "0:TERM:backward:28 1:TERM:backward:28 1:KILL:repeats:5 0:KILL:update:66 1:KILL:update:66"
     train(run, kind, faults)

@@ -138,6 +138,7 @@ def test_rows_move_under_accelerate_the_trainer_and_lightning(tmp_path_factory, 
 
 
 @pytest.mark.parametrize("traits", ["accumulate=2 processes=2 sparse", slow("accumulate=3 always_sync view")])
+@pytest.mark.in_ci("*sparse")
 def test_a_fixed_split_holds_from_the_first_step(run, with_torchrun, traits):
     train(run, f"{traits} memory=16,8", THREE_TO_ONE)
     check_same_files(run, with_torchrun(traits))
@@ -243,6 +244,7 @@ def test_no_gradient_is_lost_or_counted_twice_if_a_rank_dies_with_moved_rows(run
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
+@pytest.mark.in_ci("helper")
 def test_without_a_restart_the_survivor_has_the_gradient_of_exactly_its_own_rows(
     run, tmp_path_factory, with_libraries, rank
 ):

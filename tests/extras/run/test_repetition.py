@@ -80,6 +80,7 @@ def test_each_line_that_lacks_a_value_is_named(run):
 
 
 @pytest.mark.parametrize("fault", ["die=60", "die=40 stop"])
+@pytest.mark.in_ci("*stop")
 def test_weights_that_a_script_has_put_aside_for_an_evaluation_are_the_trained_ones(run, check_exact, fault):
     train(run, traits := f"swap in=evaluation {fault}")
     check_exact(traits)

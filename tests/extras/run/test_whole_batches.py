@@ -51,6 +51,7 @@ def test_whole_batches_move_in_the_ratio_of_the_split(run, check_result, traits)
 
 
 @pytest.mark.parametrize("traits", ["batch=1 logs=500", "batch=4 logs=500"], ids=["moved", "cut"])
+@pytest.mark.in_ci("moved")
 def test_the_mean_loss_of_the_training_does_not_grow_with_the_part_of_rank_0(run, check_result, traits):
     train(run, traits, ["--exchange", "split=[3,1]"])
     assert result(run)["mean"] == pytest.approx(check_result(traits, ["model"])["mean"], rel=0.1)  # that is rank 0's

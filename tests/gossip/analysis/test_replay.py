@@ -24,6 +24,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize(("name", "kind"), [*((name, "batch_norm") for name in METHODS), ("gosgd", "mlp")])
+@pytest.mark.slow
 def test_replay_matches_final_weights_of_real_workers(team, tmp_path, name, kind):
     method, options = METHODS[name]
     job = team(method, 3, options, kind=kind, spread=1.0, trace=tmp_path)

@@ -195,6 +195,7 @@ def twice_around(job: Job) -> None:
             queue.poll()
 
 
+@pytest.mark.slow
 def test_audit_accounts_for_all_push_sum_mass_despite_concurrent_transfers():
     """Two: details and running totals are used in turn, so the second overwrites what a word read earlier selects."""
     moment, balanced = 0, 0

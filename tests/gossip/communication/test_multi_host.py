@@ -392,6 +392,7 @@ def test_network_thread_polls_less_often_on_slow_link():
 
 
 @pytest.mark.parametrize("disturbed_read", range(6))
+@pytest.mark.slow
 def test_a_downloaded_snapshot_is_whole_if_the_peer_publishes_meanwhile(hosts, monkeypatch, disturbed_read):
     here, there = hosts(0, blocks=3), hosts(1, blocks=3)
     reader, writer = Publisher(here), Publisher(there)

@@ -84,6 +84,7 @@ def test_size_and_error(row):
 @each_row
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("length", [1, 1001])
+@pytest.mark.slow
 def test_in_place_path_equals_encode_and_decode_and_alters_no_input(row, dtype, length):
     own, sent = nearby_vectors(length, dtype)
     random_state = torch.get_rng_state()

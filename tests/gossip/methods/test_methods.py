@@ -36,6 +36,7 @@ def spread(weights: np.ndarray) -> float:
 
 @pytest.mark.parametrize("workers", [2, 3])
 @EVERY
+@pytest.mark.slow
 def test_exchange_leaves_identical_weights_unchanged(team, method, workers):
     job = team(method, workers)
     job.ask("start")
@@ -117,6 +118,7 @@ def test_floating_buffers_are_averaged_and_counters_are_not(team, method):
 
 
 @EVERY
+@pytest.mark.slow
 def test_every_worker_can_read_published_weights_of_all_peers(team, method):
     job = team(method, 2)
     job.ask("start")

@@ -260,6 +260,7 @@ RECORDED = {
 
 
 @pytest.mark.parametrize("row", RECORDED)
+@pytest.mark.slow
 def test_final_weights_match_trace_replay(team, tmp_path, row):
     method, hosts, options = RECORDED[row]
     job = team(method, 3, options=options, hosts=hosts, kind="batch_norm", spread=1.0, trace=tmp_path)

@@ -69,6 +69,7 @@ def test_push_sum_mixing_rate_matches_second_eigenvalue():
 
 
 @pytest.mark.parametrize(("period", "tau"), [(64, 1), (200, 1), (7, 30_000)])
+@pytest.mark.slow
 def test_periodic_averaging_message_count_and_consensus_error_match_closed_form(period, tau):
     config = MatrixConfig(schedule=schedules.average_every, period=period, tau=tau)
     schedule = config.exchanges(8)

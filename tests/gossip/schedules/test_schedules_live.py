@@ -98,6 +98,7 @@ def check_training(job, after, mean, trace):
 @pytest.mark.parametrize(
     "case", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.nightly) for one in CASES]
 )
+@pytest.mark.slow
 def test_real_workers_and_their_trace_replay_match_numpy_reference(team, tmp_path, case):
     options, matrices = CASES[case]
     check_training(team("matrix", M, options, worker=Descending, trace=tmp_path), *expected(matrices), tmp_path)

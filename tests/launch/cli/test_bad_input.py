@@ -107,6 +107,7 @@ def test_invalid_config_is_reported_with_file_line_and_key(job, capsys, text, ex
 
 
 @pytest.mark.parametrize(("arguments", "expected"), ARGUMENTS.values(), ids=ARGUMENTS.keys())
+@pytest.mark.slow
 def test_invalid_command_line_argument_is_reported(job, capsys, arguments, expected):
     (job / "taken").mkdir()
     (job / "taken" / "notes.txt").write_text("mine")

@@ -74,6 +74,7 @@ def test_a_huge_period_costs_no_time(explain, options):
         ("simulate.jitter=0.7 simulate.step_time=1", "gosgd"),
     ],
 )
+@pytest.mark.slow
 def test_diloco_is_advised_for_few_equal_workers(explain, layout, method):
     assert explain("cifar10", "--model-size=4GB", *LINK, *layout.split()).startswith(f"exchange: {{method: {method}")
 

@@ -101,6 +101,7 @@ def test_memory_is_listed_by_component_and_a_job_that_does_not_fit_is_refused(jo
         ("{method: easgd, mode: async, tau: 2}", None, None),
     ],
 )
+@pytest.mark.slow
 def test_every_method_is_explained(job, capsys, roughly, exchange, gap, error):
     assert explained(capsys, "--workers", "1", f"exchange={exchange}")["others"] == []
     figures = explained(capsys, "--workers", "4", f"exchange={exchange}")
@@ -233,6 +234,7 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
         (0.01, "--workers 2 train.replicate=2", ["async_diloco", "sign", "modulo", "train.replicate"]),
     ],
 )
+@pytest.mark.slow
 def test_the_advice_follows_the_link_and_the_hosts(copies, words, choices, job, capsys, roughly):
     weights = explained(capsys, "exchange={method: none}", "--workers", "1")["vector_bytes"]
     link = ["--bandwidth", f"{8 * copies * weights / 0.5 / 1e3:.5f}kbit/s", "--step-time", "0.5s"]

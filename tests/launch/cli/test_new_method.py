@@ -72,6 +72,7 @@ def test_custom_method_is_accepted_by_explain_consensus_train_and_replay_command
     assert replayed["moves"]["mix"] > 0 and replayed["largest_relative"] < 1e-5
 
 
+@pytest.mark.slow
 def test_custom_method_is_selected_by_class_import_path(job, capsys, monkeypatch):
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
     (job / "mine.py").write_text(METHOD.replace("@METHODS.register(NeighboursConfig)\n", ""))

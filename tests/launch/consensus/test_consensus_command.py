@@ -57,6 +57,7 @@ def test_table_shows_simulated_error_theoretical_error_and_message_count(here, c
         ("--methods persyn,fully_sync --rhos 0.01 --steps 90", [False, True]),
     ],
 )
+@pytest.mark.slow
 def test_unconverged_simulations_are_flagged(capsys, options, converged):
     assert main([*SMALL, "--dim", "20", *options.split(), "--json", "-"]) == 0
     out, err = capsys.readouterr()
@@ -113,6 +114,7 @@ def test_long_simulation_is_subsampled_without_aliasing_exchange_period(here, ca
     assert sum(late) / len(late) / 5 == pytest.approx(3 * 19 / 8, rel=0.1)
 
 
+@pytest.mark.slow
 def test_plot_and_json_files_are_written(here, capsys):
     assert main([*SMALL, "--plot", "consensus.png", "--json", "consensus.json", "--methods", "gosgd,none,easgd"]) == 0
     assert (here / "consensus.png").read_bytes().startswith(b"\x89PNG")
@@ -125,6 +127,7 @@ def test_single_worker_has_zero_consensus_error(here, capsys):
     assert all(run["mean"] == [0.0] * 40 for run in runs)
 
 
+@pytest.mark.slow
 def test_real_processes_match_simulated_consensus_error(here, capsys):
     """A file in the working directory does not hide a package of the same name."""
     (here / "launch.py").write_text("raise RuntimeError('theirs')\n")

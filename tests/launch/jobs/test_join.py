@@ -22,6 +22,7 @@ def pid(job, worker: int) -> int:
     return int((job / "run" / "workers" / str(worker) / "pid").read_text())
 
 
+@pytest.mark.slow
 def test_workers_can_join_and_leave_running_job(job, capfd):
     def join_and_leave() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)

@@ -116,6 +116,7 @@ def test_invalid_options_of_chaos_are_rejected(options, expected, tmp_path, caps
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.slow
 def test_chaos_rejects_too_short_run_and_expands_tilde_in_output_path(job, capsys, monkeypatch):
     monkeypatch.setenv("HOME", str(job))
     command = ["chaos", "small.yaml", "--steps", "5", "train.stop=each", "--duration", "1s", "--kill-every", "1h"]

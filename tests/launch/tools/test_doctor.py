@@ -36,6 +36,7 @@ def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+@pytest.mark.slow
 def test_nixl_probe_succeeds_when_one_process_is_slow(tmp_path):
     with reaped([in_new_process(Prober, tmp_path, rank, rank == 0) for rank in range(2)]) as probers:
         for prober in probers:
@@ -43,6 +44,7 @@ def test_nixl_probe_succeeds_when_one_process_is_slow(tmp_path):
         assert all("over NIXL" in result for result in ask_all(probers, "nixl"))
 
 
+@pytest.mark.slow
 def test_timed_out_probe_processes_are_killed_and_check_fails():
     first, *others = checks.exchange(0.05)
     assert (first.name, first.broken) == ("gossip", True)

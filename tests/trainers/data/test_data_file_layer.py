@@ -163,6 +163,7 @@ def test_texts_with_line_breaks_and_commas_cause_no_warning():
     assert not built(name="text", path="t.csv", context=4).warnings
 
 
+@pytest.mark.slow
 def test_a_cell_may_be_longer_than_the_default_limit_of_csv(read):
     assert read("t.csv", csv_of(["a" * 200_000, "b"]).encode()).summary
 

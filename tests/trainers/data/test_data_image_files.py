@@ -173,6 +173,7 @@ DAMAGES = {
 
 @pytest.mark.parametrize("in_memory", [True, False])
 @pytest.mark.parametrize("cause", DAMAGES)
+@pytest.mark.slow
 def test_a_corrupt_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
     folder(tmp_path, PETS)
     clean = read(tmp_path)

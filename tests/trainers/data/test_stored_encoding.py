@@ -51,6 +51,7 @@ def train(*overrides):
 
 
 @pytest.mark.parametrize("lost", ["final/model.safetensors", "encoding.json"], ids=["killed", "release 0.6"])
+@pytest.mark.slow
 def test_resume_with_new_rows_and_reordered_columns_keeps_feature_encoding(lost, capsys):
     before = train().preprocess(ROWS)
     Path("run", lost).unlink()
@@ -74,6 +75,7 @@ def test_resume_with_new_rows_and_reordered_columns_keeps_feature_encoding(lost,
         (ROWS, ["task={name: regression}"], "got regression"),
     ],
 )
+@pytest.mark.slow
 def test_resume_with_incompatible_data_reports_mismatch(rows, overrides, says, capsys):
     train("train.steps=1")
     rows.to_csv("rows.csv", index=False)

@@ -67,6 +67,7 @@ def test_equal_metric_does_not_count_as_improvement():
 
 
 @pytest.mark.parametrize("lost", ["final", "checkpoints"])
+@pytest.mark.slow
 def test_a_resume_keeps_the_best_model_and_counts_repeated_evaluations_once(lost):
     first = train()
     saved = BEST.read_bytes()
@@ -75,6 +76,7 @@ def test_a_resume_keeps_the_best_model_and_counts_repeated_evaluations_once(lost
     assert BEST.read_bytes() == saved
 
 
+@pytest.mark.slow
 def test_a_run_that_has_stopped_early_continues_only_with_more_patience():
     first = train()
     assert "stopped early; raise train.monitor.patience" in plan().describe_if_finished()
@@ -134,6 +136,7 @@ def test_summary_table_shows_loss_after_early_stopping_with_partitioned_data():
 
 @pytest.mark.parametrize("step", [40, 70], ids=["best", "last"])
 @pytest.mark.parametrize("grace_s", [600, 0.001], ids=["completed", "repeated"])
+@pytest.mark.slow
 def test_evaluation_due_at_shutdown_is_not_lost_on_resume(step, grace_s):
     whole = train()
     shutil.rmtree("run")
@@ -146,6 +149,7 @@ def test_evaluation_due_at_shutdown_is_not_lost_on_resume(step, grace_s):
 
 
 @pytest.mark.parametrize("has_digest", [True, False], ids=["current", "earlier release"])
+@pytest.mark.slow
 def test_changed_held_out_data_of_same_size_resets_best_model_tracking(has_digest, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         if not has_digest:

@@ -182,6 +182,7 @@ def test_new_text_is_evaluated_without_training_corpus():
         ("data.path=./data/rows.csv", 0, "set data.test_path instead"),
     ],
 )
+@pytest.mark.slow
 def test_evaluate_rejects_or_warns_about_misleading_overrides(override, code, says, capsys):
     train("digits", MLP, TABLE)
     Path("odd.csv").write_text("size,colour,kind\n1,red,aa\n")
@@ -198,6 +199,7 @@ def test_evaluate_warns_if_the_data_has_changed(capsys):
 
 
 @pytest.mark.parametrize("name", [name for name in RUNS if name.endswith(("/gosgd", "/gpt"))])
+@pytest.mark.slow
 def test_evaluating_legacy_run_reproduces_stored_loss(name):
     run = gosgd.open_run(copy_of(name))
     assert run.evaluate()["loss"] == pytest.approx(json_of(STORED / name / "final/summary.json")["loss"], rel=1e-4)

@@ -95,6 +95,7 @@ def test_predict_accepts_file_format_different_from_training_file(capsys):
     ],
     ids=range(7),
 )
+@pytest.mark.slow
 def test_an_ambiguous_number_in_a_file_from_another_locale_is_reported(decimal, text, is_doubtful, capsys):
     rows = ROWS.assign(size=ROWS["size"] * 4)
     rows.to_csv("rows.csv", sep=";" if decimal == "," else ",", decimal=decimal, index=False)
@@ -133,6 +134,7 @@ def test_csv_output_escapes_spreadsheet_formulas():
     ],
     ids=range(9),
 )
+@pytest.mark.slow
 def test_bad_input_is_reported_and_failed_predict_writes_no_output(text, arguments, code, says, capsys):
     train("digits", *TABLE)
     Path("new.csv").write_text(text)

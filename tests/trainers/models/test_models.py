@@ -44,7 +44,7 @@ def batch(shape, size=8):
     ("name", "activation", "normalization"),
     list(itertools.product(SMALL, get_args(Activation), get_args(Normalization))),
 )
-@pytest.mark.in_ci("*-relu-batch", "cnn-*")
+@pytest.mark.in_ci("*-relu-batch", "cnn-maxmin-layer", "cnn-elu-group", "cnn-leaky_relu-none", "cnn-selu-none")
 def test_logits_have_a_column_per_class_and_a_step_lowers_the_loss(name, activation, normalization):
     options = {"activation": activation, "normalization": normalization, "match_parameters": False}
     config = MODELS.config(name)(**options, **SMALL[name])

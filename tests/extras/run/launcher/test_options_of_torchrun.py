@@ -161,6 +161,7 @@ def test_a_command_for_two_nodes_runs_with_all_options_of_gosgd(job, host, addre
         ("--nnodes=2 --rdzv-backend=none --rdzv-endpoint=127.0.0.1:1 train.py", "torchrun: .*'none'"),
     ],
 )
+@pytest.mark.slow
 def test_a_mistake_that_is_found_under_torchrun_has_no_traceback(job, command, message):
     with start(job, command) as process:
         assert process.wait() == 2

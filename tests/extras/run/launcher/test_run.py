@@ -203,6 +203,7 @@ def test_a_faulty_script_ends_with_one_message(job, parts, expected_code, messag
     assert error.count("Traceback") == error.count("KeyError: 'of the user'") == (expected_code == 1)
 
 
+@pytest.mark.slow
 def test_workers_with_the_same_samples_get_a_warning(job):
     code, _, error = run(job, before="DataLoader = lambda data, batch_sampler: data.split(40)")
     assert code == 0, error

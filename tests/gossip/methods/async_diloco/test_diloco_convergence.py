@@ -80,6 +80,7 @@ def test_converges_on_linear_regression_with_large_bias():
     assert run_workers(2, train)[0] < 1e-3
 
 
+@pytest.mark.slow
 def test_unstable_outer_optimizer_warns_once_per_worker(caplog):
     assert final_error(0, 2, 150, period=5, outer_lr=1.3, outer_momentum=0.9) > 1
     assert caplog.text.count("grow exponentially") == 2

@@ -110,6 +110,7 @@ def test_worker_that_fails_to_commit_last_step_still_ends_with_correct_weights(t
     assert [job.workers[1].ask("close"), job.workers[0].answer()].count(True) == 1
 
 
+@pytest.mark.slow
 def test_restarted_and_new_workers_receive_model_optimizer_and_scheduler_state(team):
     job = team(2, capacity=3)
     first, second = job.workers

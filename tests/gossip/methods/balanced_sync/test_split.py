@@ -69,6 +69,7 @@ LARGE_CHANGES = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), LARGE_CHANGES)
 @pytest.mark.parametrize(("noise", "steps", "excess"), [(0, 2, 1.03), (0.05, 2, 1.1), (0.1, 3, 1.25)])
+@pytest.mark.in_ci("0.05-*")
 def test_batch_split_adapts_to_large_speed_change(before, after, noise, steps, excess):
     for seed in SEEDS:
         job = Job(before, noise=noise, seed=seed)
@@ -129,6 +130,7 @@ def test_batch_split_follows_gradual_speed_change_with_few_distinct_batch_sizes(
 @pytest.mark.parametrize("overhead", [4, 16, 64, 256])
 @pytest.mark.parametrize("largest_pass", [None, 64])
 @pytest.mark.parametrize("costs", [[1, 1, 1, 1.3], [1, 1, 1, 2], [1, 1, 2, 5]])
+@pytest.mark.in_ci("costs0-None-*", "costs1-64-16", "costs2-64-256")
 def test_micro_batch_overhead_does_not_make_split_oscillate(costs, largest_pass, overhead):
     job = Job(costs, noise=0.03, overhead=overhead, largest_pass=largest_pass)
     job.steps(400)  # a high fixed cost is approached in small changes

@@ -93,6 +93,7 @@ def speed_of_first_worker(disturb, joining=0):
     return run_workers(4, train, joining)[0]
 
 
+@pytest.mark.slow
 def test_dead_workers_do_not_inflate_effective_learning_rate(monkeypatch):
     monkeypatch.setattr(peers, "_LIVENESS_CHECK_INTERVAL_S", 0)  # failure detection uses the real clock
 
@@ -166,6 +167,7 @@ def with_master_weights(**options):
     return max(run_workers(2, train))[1:]
 
 
+@pytest.mark.slow
 def test_master_weights_keep_their_learning_rate():
     moves, _ = with_master_weights()
     assert moves == pytest.approx([1, 1], abs=0.045)

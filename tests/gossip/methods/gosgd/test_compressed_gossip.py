@@ -93,6 +93,7 @@ def test_bfloat16_weights():
 
 
 @pytest.mark.parametrize(("bits", "error"), [(2, 1.4), (4, 0.7)])
+@pytest.mark.slow
 def test_rare_rows_of_an_embedding_learn_at_their_rate_and_unused_rows_stay(bits, error):
     def update(vector):
         rows = torch.zeros(200, 128)

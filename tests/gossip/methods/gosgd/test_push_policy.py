@@ -68,6 +68,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 5])
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
+@pytest.mark.in_ci("2-0.1-1-1", "5-0.1-2-5", "5-0.4-2-1")
 def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push_sum_mass(workers, rho, merges, slow):
     members = queues(workers)
     budget, choose = ByteBudget(None, MESSAGE), chooser("exponential")
@@ -81,6 +82,7 @@ def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push
 @pytest.mark.parametrize("merges", [1, 2])
 @pytest.mark.parametrize("rho, least", [(1.0, 0.97), (2.5, 2.4), (4.0, 3.8), (7.0, 6.2)])
 @pytest.mark.parametrize("kind, peers", [(ProportionalPushes, "exponential"), (RandomPushes, "uniform")])
+@pytest.mark.in_ci("*-2.5-*", "*-7.0-*-1")
 def test_message_rate_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
     """At rho = 7 some are skipped, because a worker has not read the last one."""
     members = queues(8)

@@ -116,6 +116,7 @@ def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
     ("model", "padding"), [(make_model, 0), (lambda: nn.Linear(2, 1, bias=False), 4)], ids=["buffers", "empty block"]
 )
 @pytest.mark.parametrize(("options", "tolerance"), [(INT8, 0.015), (MODULO, 1.5)], ids=["int8", "modulo"])
+@pytest.mark.slow
 def test_network_transfer_size_equals_message_size(workers, monkeypatch, model, padding, options, tolerance):
     monkeypatch.setenv("UCX_TLS", "tcp")
     sender, receiver = workers(*[options | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
