@@ -92,8 +92,9 @@ def _replay(dry_run: DryRun, peers: Sequence[Sequence[int]], tau: float) -> Iter
                 receivers.append(partners[rank])
             else:
                 act_after(rank, due)
-        if receivers:
-            network.send([Message(None, rank, receiver, nbytes, network.now) for receiver in receivers])
+        for receiver in receivers:
+            read_request_s = 2 * dry_run.cluster.latency_s * dry_run.crosses_link(rank, receiver)
+            network.send([Message(None, rank, receiver, nbytes, network.now + read_request_s)])
 
     for rank in range(len(peers)):
         act_after(rank, 1)
