@@ -22,8 +22,8 @@ class BlockStream:
     """Tracks which blocks a worker has to send.
 
     Attributes:
-        due: the number of receivers for each unsent block, least recently sent first. A waiting block does not go
-            stale, because it is only copied when it leaves.
+        due: the number of receivers for each unsent block, least recently sent first if some had to wait. A waiting
+            block does not go stale, because it is only copied when it leaves.
     """
 
     def __init__(self, blocks: int) -> None:
@@ -64,8 +64,9 @@ class BlockStream:
         turns = range(first_turn, self._turns)
         new = {turn % self._blocks: len(turns[i :: self._blocks]) for i, turn in enumerate(turns[: self._blocks])}
         self._overdue |= new.keys() & self.due.keys()
+        order = self._send_order if self.due else new  # in the stream's order, no two workers share a receiver
         # Missed pushes do not add up to a burst.
-        self.due = {block: new.get(block, 1) for block in self._send_order if block in new or block in self.due}
+        self.due = {block: new.get(block, 1) for block in order if block in new or block in self.due}
 
     def mark_sent(self, block: int) -> None:
         del self.due[block]

@@ -98,6 +98,12 @@ class PushPolicy(ABC):
         self._byte_budget = budget
         self._unsent_blocks: list[tuple[Peer, int, int]] = []
 
+    def step(self, step: int) -> None:
+        """Send all that is due after a local step."""
+        self._queue.wait_for_simultaneous_merges()
+        self.push_next(step)
+        self.after_step(step)
+
     @abstractmethod
     def after_step(self, step: int) -> None:
         """Send this worker's weights to zero or more peers, as the policy decides for this step."""

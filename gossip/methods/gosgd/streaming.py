@@ -46,7 +46,10 @@ class StreamingPushes(PushPolicy):
 
     def after_step(self, step: int) -> None:
         self._queue.status.add_planned_pushes(self.rho - self.intra_host_rho, self.intra_host_rho)
+        self._queue.wait_for_simultaneous_merges()  # only now, or the peers would see a step without its planned pushes
         self.while_paused(step)
+
+    step = after_step
 
     def while_paused(self, step: int) -> None:
         """Send the blocks that are due. The stream also moves on if only the peers take steps."""

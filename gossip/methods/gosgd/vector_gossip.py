@@ -201,10 +201,8 @@ class VectorGossip(PeerExchange):
         self._copier.backend.wait_for_last_step()
         start_time = self.job.clock.now()
         self._compensation.count_update()
-        self.queue.wait_for_simultaneous_merges()
         self._push_policy.mass_factor = self._compensation.mass_factor
-        self._push_policy.push_next(self.steps)
-        self._push_policy.after_step(self.steps)
+        self._push_policy.step(self.steps)
         receiving.poll(self.queue, self.steps)
         self._compression_monitor.end_step()
         self._copier.backend.end_step()
