@@ -407,10 +407,13 @@ class NetworkThread(threading.Thread):
 
     def _release_messages(self, remote: RemotePeer, now: float) -> bool:
         """Add the messages that are due to `remote.departed`, and send small ones. Return whether there were any."""
+        announced = self._announcements(remote)
+        if announced == [*remote.departed.values()]:  # as in almost every poll
+            return False
         rank, outbox = remote.member.rank, MailboxReader(self._control_block, self._mailboxes)
         has_released = False
-        for block, word in enumerate(self._announcements(remote)):
-            if word == remote.departed.get(block, 0) or (departure := outbox.departure(rank, block)) > now:
+        for block, word in enumerate(announced):
+            if word == remote.departed.setdefault(block, 0) or (departure := outbox.departure(rank, block)) > now:
                 continue
             remote.departed[block], has_released = word, True
             sequence = control_block.unpack_sequence(word)
@@ -423,11 +426,11 @@ class NetworkThread(threading.Thread):
                     remote.connection.send(self._codec.encode_weights(weights))
         return has_released
 
-    def _announcements(self, remote: RemotePeer) -> memoryview:
-        """Return a view of this worker's latest announcement to a peer, for each block."""
+    def _announcements(self, remote: RemotePeer) -> list[int]:
+        """Return this worker's latest announcement to a peer, for each block."""
         assert isinstance(self._control_block, memoryview)
         start = control_block.announcement_index(self._mailboxes.of(remote.member.rank, 0))
-        return self._control_block[start :: control_block.ANNOUNCEMENT_SIZE][: self._mailboxes.blocks]
+        return self._control_block[start :: control_block.ANNOUNCEMENT_SIZE][: self._mailboxes.blocks].tolist()
 
     def _unread_blocks(self, remote: RemotePeer) -> list[int]:
         return remote.unread_blocks(self._worker_id, self._control_block, self._mailboxes)
