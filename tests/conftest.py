@@ -43,6 +43,7 @@ pytest_plugins = ["support.parallel"]
 MODULES = ("benchmarks", "configs", "docs", "gosgd", "gossip", "launch", "regularizers", "tests", "trainers")
 LONGEST_FIRST = (
     "benchmarks",
+    "gossip/compression",
     "extras",
     "system",
     "launch",
@@ -148,6 +149,14 @@ def pytest_runtest_setup(item):
         needed, found = marker.kwargs.get("devices", 1), importlib.import_module("torch").cuda.device_count()
         if found < needed:
             pytest.skip(f"too few GPUs here: got {found}, expected {needed}")
+
+
+@pytest.fixture
+def one_chart(monkeypatch):
+    """Reports of this process draw only their first chart, for tests that look at none. All of them take seconds."""
+    from gosgd.launch.report import charts
+
+    monkeypatch.setattr(charts, "_CHARTS", {"overview": charts._CHARTS["overview"]})
 
 
 @pytest.fixture

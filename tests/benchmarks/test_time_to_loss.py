@@ -99,6 +99,7 @@ def test_a_released_command_that_no_sweep_can_express_runs_the_release(git_histo
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_saved_runs_of_the_release_give_its_published_table(git_history, capfd):
     Path("benchmarks/results").mkdir(parents=True)
     benchmark.main(["--phase=report", "--results=benchmarks/results/time_to_loss.jsonl", "--json=a.json", "--page"])
