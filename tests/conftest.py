@@ -152,14 +152,6 @@ def pytest_runtest_setup(item):
 
 
 @pytest.fixture
-def one_chart(monkeypatch):
-    """Reports of this process draw only their first chart, for tests that look at none. All of them take seconds."""
-    from gosgd.launch.report import charts
-
-    monkeypatch.setattr(charts, "_CHARTS", {"overview": charts._CHARTS["overview"]})
-
-
-@pytest.fixture
 def stand_in_log(tmp_path, monkeypatch):
     """The log of the stand-in for CUDA, for this process and those that it starts."""
     from support.gpus import Log

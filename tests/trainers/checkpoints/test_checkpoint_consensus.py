@@ -212,7 +212,6 @@ def Network(unreadable):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unreadable", [[], [1], [2]], ids=["all", "only_its_own", "only_an_older_one"])
-@pytest.mark.usefixtures("one_chart")
 def test_a_final_model_without_a_worker_is_repaired_or_marked(unreadable):
     Path("dying.py").write_text(DYING)
     model = f"model={{name: 'dying:Network', unreadable: {unreadable}}}"

@@ -43,7 +43,6 @@ def test_a_run_stops_early_and_its_best_model_can_be_loaded_and_continued(capfd)
     assert "exist only while it runs" in capfd.readouterr().err
 
 
-@pytest.mark.usefixtures("one_chart")
 def test_a_sweep_tunes_an_option_of_the_function():
     Path("study.yaml").write_text("base: loop.yaml\ntune: {loop.lr: [0.00001, 0.1]}\n")
     assert main(["sweep", "study.yaml", SIMULATED]) == 0
