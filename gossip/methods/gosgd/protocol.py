@@ -294,7 +294,8 @@ class MessageQueue(Peers[Peer]):
         if clock.simulated and any(
             clock.is_due(peer.member) and not clock.in_flight(self._mailbox_key(me, peer.member, block))
             for peer in self.peers
-            for block in peer.pending
+            for block, message in peer.pending.items()
+            if not peer.mailboxes.has_acknowledged(me, block, message.id.sequence)
         ):
             self.poll()  # those peers may in turn push to this worker
             clock.yield_turn()
