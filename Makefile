@@ -21,7 +21,7 @@ COMMA := ,
 BIN := $(VENV)/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
 
-.PHONY: train test test-slow test-cpu test-cuda test-all cuda-stand-in ci-packages coverage lint docs clean
+.PHONY: train test test-slow test-cuda test-all cuda-stand-in ci-packages coverage lint docs clean
 
 train: $(VENV)/.demo
 	$(BIN)/gosgd train digits --workers 4 run.dir=runs/digits-$$(date +%Y%m%d-%H%M%S)
@@ -38,10 +38,6 @@ test: $(VENV)/.dev
 test-slow: $(VENV)/.dev
 	$(BIN)/python $(PYTEST) -m 'slow $(IN_CI)' --durations 10 $(SELECTION)
 
-# Both of the above in one run, so that quick and slow tests share their imports and jobs.
-test-cpu: $(VENV)/.dev
-	$(BIN)/python $(PYTEST) -m 'not gpu $(IN_CI)' --durations 30 $(SELECTION)
-
 # The tests with the marker `gpu`, on four GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
 STAND_IN := $(CURDIR)/build/cuda_stand_in
 GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
@@ -50,7 +46,7 @@ test-cuda: cuda-stand-in
 
 # The stand-in is written for the pinned version of torch.
 test-all: IN_CI :=
-test-all: test-cpu $(if $(filter pinned,$(VERSIONS)),test-cuda)
+test-all: test test-slow $(if $(filter pinned,$(VERSIONS)),test-cuda)
 
 cuda-stand-in: $(VENV)/.dev
 	$(MAKE) --no-print-directory --directory tests/cuda_stand_in PYTHON=$(CURDIR)/$(BIN)/python BUILD=$(STAND_IN)
