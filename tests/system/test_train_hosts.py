@@ -431,6 +431,7 @@ class Other(socketserver.ThreadingTCPServer):
     allow_reuse_address = True
 
 
+@pytest.mark.slow
 def test_missing_master_or_busy_port_fails_all_hosts(job, cluster):
     hosts = cluster(2)
     hosts.start(1, "small.yaml", timeout_s=1)

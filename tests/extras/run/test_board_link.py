@@ -125,6 +125,7 @@ def test_a_record_has_its_exact_time_as_soon_as_it_appears(tmp_path):
     assert late == [True] * 30
 
 
+@pytest.mark.slow
 def test_changes_reach_all_other_hosts_in_their_order(job):
     sender, *_ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.b), job.start(3, job.c)
     sender.ask("change", ("put", "gone", b"x"), ("replace", "state", b"old"))
@@ -294,6 +295,7 @@ def test_several_senders_transfer_a_large_record_once(job):
     assert link.carried < 1.1 * LARGE
 
 
+@pytest.mark.slow
 def test_a_record_arrives_whole_after_a_cut_in_its_middle(job):
     link = job.narrow_link_to(job.start(0, job.b))
     link.allowed = 100_000

@@ -42,6 +42,7 @@ def test_noise_moves_no_row(ranks, steps):
     assert not simulate(steps, lambda step: ranks * [0.3], noise=0.3, setup_s=0.0).moved
 
 
+@pytest.mark.slow
 def test_noise_moves_no_row_before_its_size_is_known():
     assert not any(simulate(20, lambda step: [2, 2], noise=0.3, seed=seed).moved for seed in range(200))
 

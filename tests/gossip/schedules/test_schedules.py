@@ -132,6 +132,7 @@ def test_problematic_schedule_warns_with_cause(schedule, cause):
     assert cause in warning
 
 
+@pytest.mark.slow
 def test_infrequent_global_average_avoids_disconnected_graph_warning():
     def hierarchical(step, workers):
         return schedules.halves(step, workers) if (step + 1) % 500 else schedules.averaging(step, workers)

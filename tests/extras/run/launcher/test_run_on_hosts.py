@@ -62,6 +62,7 @@ def test_a_script_under_torchrun_survives_the_death_of_a_worker(job):
     assert torch.load("model.pt") == pytest.approx(3, abs=0.1)
 
 
+@pytest.mark.slow
 def test_a_missing_script_under_torchrun_is_reported_once(job):
     with start_torchrun(job, "-m", "gosgd", "run", "missing.py") as process:
         assert process.wait() == 1

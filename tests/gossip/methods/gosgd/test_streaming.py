@@ -163,6 +163,7 @@ def test_a_worker_that_joins_is_in_phase_and_nobody_sends_a_burst():
 
 
 @pytest.mark.parametrize(("copy_s", "latency_s"), [(2, 0), (8, 0), (8, 2), (40, 0)])
+@pytest.mark.slow
 def test_the_automatic_rate_fills_a_link_without_a_queue(copy_s, latency_s):
     cluster = Cluster("auto", copy_s, latency_s).train(10 + copy_s).train(max(100, 8 * copy_s))
     assert 0.85 < cluster.copies_per_s(0) * copy_s <= 1
@@ -176,6 +177,7 @@ def test_the_blocks_of_a_step_arrive_in_order_although_they_go_to_different_peer
 
 
 @pytest.mark.parametrize(("round_trip_s", "depth"), [(0, 1), (0.5, 2)])
+@pytest.mark.slow
 def test_transfers_overlap_only_as_much_as_slow_start_leaves_the_link_idle(round_trip_s, depth):
     """A block of 64 initial windows waits for three round trips, which no timestamp reveals."""
     cluster = Cluster("auto", 16, latency_s=3 * round_trip_s)
@@ -207,6 +209,7 @@ def test_a_connection_gets_no_block_while_it_is_behind():
     assert not pacer.allowed([peer])
 
 
+@pytest.mark.slow
 def test_the_automatic_rate_keeps_the_links_of_stragglers_busy():
     generator = random.Random(0)
     for step_s in (one_straggler, lambda rank: generator.lognormvariate(-0.25, 0.7)):
@@ -215,6 +218,7 @@ def test_the_automatic_rate_keeps_the_links_of_stragglers_busy():
         assert cluster.transit_s() < 3
 
 
+@pytest.mark.slow
 def test_the_automatic_rate_follows_a_link_that_changes():
     cluster = Cluster("auto", 4).train(20)
     for copy_s in (16, 4):
@@ -224,6 +228,7 @@ def test_the_automatic_rate_follows_a_link_that_changes():
         assert cluster.tuners[0].rho * copy_s == pytest.approx(0.8, abs=0.2)
 
 
+@pytest.mark.slow
 def test_a_slow_uplink_neither_holds_back_other_hosts_nor_collects_mass():
     cluster = Cluster("auto", 2)
     cluster.network.set_uplink(0, MODEL_BYTES / 30)
@@ -239,6 +244,7 @@ def test_workers_share_the_link_of_their_host_and_gossip_faster_within_it():
     assert cluster.copies_per_s(0, [1]) > 0.8
 
 
+@pytest.mark.slow
 def test_the_automatic_rate_keeps_a_chosen_topology():
     cluster = Cluster("auto", 4, per_node=2, peers="ring").train(20).train(32)
     assert {(one.receiver - one.sender) % WORKERS for one in cluster.messages} == {1}
@@ -249,6 +255,7 @@ def test_the_automatic_rate_keeps_a_chosen_topology():
     ("options", "bottleneck"),
     [({"max_bandwidth": MODEL_BYTES / 8}, "max_bandwidth"), ({"slot_limit": 3}, "send buffers"), ({}, "link")],
 )
+@pytest.mark.slow
 def test_the_reported_rates_count_the_messages_of_the_last_50_steps(options, bottleneck):
     cluster = Cluster("auto", 2, per_node=2, **options).train(21).train(50)
     rate = cluster.tuners[0].rate
