@@ -21,7 +21,6 @@ from gosgd.launch.report.timeline_chart import draw_breakdown, draw_timeline
 from gosgd.trainers.run_files.worker_records import pace_between
 
 _MAX_RUNS = 6
-_GRID_COLUMNS = 12  # divisible by any number of subplots in a row
 _MAX_LABELS = 20
 """Maximum number of workers labelled in a legend, or of classes labelled on an axis."""
 _EVENT_STYLES = {
@@ -55,13 +54,15 @@ class WorkerChart(NamedTuple):
         figure, grid = axes.subplot_grid(len(shown_runs), self.columns, height)
         if len(shown_runs) < len(runs):
             figure.suptitle(f"{len(shown_runs)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
-        layout = figure.add_gridspec(len(shown_runs), _GRID_COLUMNS)
+        # Any number of subplots must fill a row. With more columns than that needs, wide legends collapse the layout.
+        grid_columns = math.lcm(*range(1, self.columns + 1))
+        layout = figure.add_gridspec(len(shown_runs), grid_columns)
         for row, (panels, run) in enumerate(zip(grid, shown_runs, strict=True)):
             self.draw(run, *panels)
             for axis in filter(axes.is_empty, panels):
                 axis.remove()
             if panels := [axis for axis in panels if axis in figure.axes]:
-                width = _GRID_COLUMNS // len(panels)
+                width = grid_columns // len(panels)
                 for index, axis in enumerate(panels):
                     axis.set_subplotspec(layout[row, index * width : (index + 1) * width])
                 panels[0].set_title(axes.wrap_label(run.name, 100), loc="left")

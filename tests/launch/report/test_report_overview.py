@@ -111,6 +111,18 @@ def test_plots_tell_a_waiting_worker_from_the_straggler(tmp_path):
     assert "missing for workers 1" in render_html(read_runs([tmp_path]), [])
 
 
+@pytest.mark.slow
+def test_a_run_without_traffic_leaves_room_for_the_legends_of_the_others(tmp_path):
+    for name in ("pair", "silent"):
+        write_loop_run(tmp_path / name)
+    for path in tmp_path.glob("silent/workers/*/metrics.jsonl"):
+        write_lines(path, [json.loads(line) | {"sent_bytes_to": {}} for line in path.read_text().splitlines()])
+    (figure,) = figures("time-breakdown", tmp_path)
+    figure.draw_without_rendering()
+    bars, traffic, _ = figure.axes
+    assert bars.get_tightbbox().x1 < traffic.get_tightbbox().x0
+
+
 def test_status_marks_the_straggler_and_watch_ends_with_the_job(tmp_path, capsys):
     write_loop_run(tmp_path)
     assert main(["status", str(tmp_path), "--json"]) == 0
