@@ -4,7 +4,7 @@ A queued message goes stale, and its mass misses updates. Each acknowledgement t
 transfer ended. The time during which any of its blocks was in transit, divided by their number, is what a block costs
 on the link. This includes the effect of other traffic, so workers that share a link each find their share.
 
-Blocks that share the link all arrive late, so they leave one after another. They overlap only by the round trips in
+Blocks that share the link all arrive late, so they leave one after another. More are in flight for round trips in
 which a transfer leaves the link idle: those of its request and of TCP's slow start do not count as time in transit.
 
 The same measurement for a single peer limits the traffic to a host whose link is slower than the others.
