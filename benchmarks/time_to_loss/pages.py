@@ -32,6 +32,11 @@ def _stored(name: str) -> Records:
     return records
 
 
+def _label(variant: str) -> str:
+    """Name a variant after its tuned settings. Without an outer optimizer, Streaming DiLoCo only averages."""
+    return variant.replace("Streaming DiLoCo", "compressed PerSyn")
+
+
 def _cell(runs: Records, key: str, digits: int) -> str:
     return spread([run[key] for run in runs], digits)
 
@@ -43,26 +48,41 @@ def _sweep_table(variants: Records) -> str:
         times = [time for run in runs if isinstance(time := run["simulated_seconds_to_target"], float)]
         duration = f"{fmean(run['simulated_seconds'] for run in runs):.0f}"
         rows.append(
-            [variant["method"], _cell(runs, "loss", 3), duration, mean_and_deviation(times, len(runs), digits=0)]
+            [
+                _label(variant["method"]),
+                _cell(runs, "loss", 3),
+                duration,
+                mean_and_deviation(times, len(runs), digits=0),
+            ]
         )
     return report.grid(["method", "final loss", "seconds", "seconds to target"], rows)
 
 
-def _wall_clock_table(with_simulation: bool) -> str:
+def _wall_clock_table(with_steps: bool) -> str:
     real = _stored("wall_clock")
-    simulated = {variant["method"]: variant["runs"] for variant in _stored("wall_clock_simulated")}
-    rows = [["method", "seconds", "test loss", "steps", "simulated seconds", "simulated loss"]]
+    rows = [["method", "seconds", "test loss", "steps"]]
     for method in dict.fromkeys(run["method"] for run in real):
-        runs, simulations = [run for run in real if run["method"] == method], simulated.get(method, [])
-        rows.append([method, _cell(runs, "seconds", 0), _cell(runs, "loss", 3), str(runs[0]["steps"])])
-        rows[-1] += [_cell(simulations, "simulated_seconds", 0), _cell(simulations, "loss", 3)]
-    header, *body = (row if with_simulation else row[:3] for row in rows)
+        runs = [run for run in real if run["method"] == method]
+        rows.append([_label(method), _cell(runs, "seconds", 0), _cell(runs, "loss", 3), str(runs[0]["steps"])])
+    header, *body = (row if with_steps else row[:3] for row in rows)
     return report.grid(header, body)
+
+
+def _fidelity_table(records: Records) -> str:
+    rows = []
+    for round_trip_ms in sorted({run["round_trip_ms"] for run in records}):
+        runs = [run for run in records if run["round_trip_ms"] == round_trip_ms]
+        losses = [_cell(runs, key, 3) for key in ("loss", "simulated_loss")]
+        megabytes = [f"{fmean(run[key] for run in runs) / 1e6:.1f}" for key in ("sent_bytes", "simulated_sent_bytes")]
+        rows.append([f"{round_trip_ms:g} ms", _cell(runs, "seconds", 0), *losses, *megabytes])
+    return report.grid(["round trip", "seconds", "test loss", "simulated", "MB sent", "simulated"], rows)
 
 
 def _table(name: str) -> str:
     if name in ("wall_clock", "headline"):
-        return _wall_clock_table(with_simulation=name == "wall_clock")
+        return _wall_clock_table(with_steps=name == "wall_clock")
+    if name == "wall_clock_fidelity":
+        return _fidelity_table(_stored(name))
     return _sweep_table(_stored(name))
 
 
@@ -84,7 +104,7 @@ def save_plot(path: Path) -> None:
         # A later variant of a method, such as "Streaming DiLoCo, 250 steps", fits the plotted time and replaces it.
         curves = {variant["method"].partition(",")[0]: variant["curve"] for variant in _stored(name)}
         for method, style in _CURVES.items():
-            label = method.replace("async_diloco", "asynchronous DiLoCo")
+            label = _label(method).replace("async_diloco", "asynchronous DiLoCo")
             axis.plot(curves[method]["seconds"], curves[method]["loss"], style, label=label)
         axis.set(title=title, xlabel="simulated seconds", xlim=(0, 430), ylim=(2, 2.9))
         axis.grid(alpha=0.3)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from benchmarks.common import command_line, network_namespaces, report
 from benchmarks.common.joining_hosts import torchrun
 from benchmarks.common.torchft_job import require_torchft
 from benchmarks.simulation.automatic_rate import slow_links
+from benchmarks.simulation.jobs import train
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.trainers.config import RunConfig
@@ -47,6 +49,7 @@ def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
         counter = ["cat", "/sys/class/net/eth0/statistics/tx_bytes"]
         counted = [int(subprocess.check_output([*network.inside(host), *counter])) for host in range(len(hosts))]
     return {
+        "round_trip_ms": 2e3 * run.simulate.latency_s,
         "loss": summary["loss"],
         "seconds": seconds,
         "training_seconds": summary["seconds"],
@@ -55,9 +58,16 @@ def on_hosts(run: RunConfig, with_torchft: bool) -> dict[str, Any]:
     }
 
 
+def simulated(run: RunConfig) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as folder:
+        summary = train(run.model_dump(mode="json"), Path(folder, "run")).summary
+    return {"simulated_loss": summary["loss"], "simulated_sent_bytes": summary["sent_bytes_per_worker"]}
+
+
 def main(arguments: list[str] | None = None) -> None:
     command = command_line.parser("time_to_loss.wall_clock", __doc__)
     command.add_argument("--text", type=Path, required=True, help="the training text")
+    command.add_argument("--simulate", action="store_true", help="also run each job in simulated time")
     command.add_argument("overrides", nargs="*", metavar="KEY=VALUES", help="as for gosgd sweep, such as variant=GoSGD")
     args, machine = command_line.begin(command, arguments)
     if reason := network_namespaces.why_none():
@@ -77,6 +87,8 @@ def main(arguments: list[str] | None = None) -> None:
             run = job.loaded.config
             record = {"method": job.variant, "steps": run.train.steps, "seed": run.seed} | job.settings
             record |= on_hosts(run, with_torchft=str(job.variant).startswith(TORCHFT))
+            if args.simulate:
+                record |= simulated(run)
             records.append(record)
             print(f"{job.name}: loss {record['loss']:.3f} after {record['seconds']:.0f} s", flush=True)
             report.finish(args, machine, records)

@@ -11,7 +11,8 @@ from torch import nn
 
 from benchmarks.common.network_namespaces import why_none
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import pages, released_version, sweep_file, torchft_worker, wall_clock
+from benchmarks.time_to_loss import paced, pages, released_version, sweep_file, torchft_worker, wall_clock
+from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.sweep.combinations import combinations
 
 COMPARISONS = """
@@ -132,6 +133,14 @@ def test_the_pages_show_the_stored_results(page):
     assert pages.filled(page) == page.read_text()
 
 
+def test_a_paced_host_has_the_stragglers_of_the_simulation(monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    monkeypatch.setenv("RANK", "2")
+    (job,) = combinations(str(wall_clock.STUDY), ["variant=GoSGD", "seed=7", "simulate.jitter=0.7"])
+    simulated = StepTimes(job.loaded.config.simulate, workers=4, seed=7)
+    assert [*map(paced.step_times("0.4", "0.7", "7"), range(5))] == [simulated.of(2, step) for step in range(5)]
+
+
 def test_the_fragments_of_torchft_are_equal_and_hold_tied_weights_once():
     model = nn.Sequential(*(nn.Linear(size, 1, bias=False) for size in (2, 3, 5, 5)))
     model[3].weight = model[2].weight
@@ -144,8 +153,9 @@ def test_the_fragments_of_torchft_are_equal_and_hold_tied_weights_once():
 @pytest.mark.skipif(bool(why_none()), reason=why_none())
 def test_wall_clock_time_covers_the_paced_steps_and_the_start():
     Path("text").write_text("to be or not to be, that is the question " * 100)
-    wall_clock.main(["--quick", "--text=text", "--json=a.json"])
+    wall_clock.main(["--quick", "--simulate", "--text=text", "--json=a.json", "simulate.latency=5ms"])
     (run,) = json.loads(Path("a.json").read_text())["results"]
     assert run["seconds"] > run["training_seconds"] > 2
+    assert run["round_trip_ms"] == 10 and run["simulated_loss"] < math.log(256) - 0.1
     assert run["interface_bytes"] > run["sent_bytes"]
     assert run["loss"] < math.log(256) - 0.1
