@@ -28,7 +28,9 @@ def pace(seconds: float | Callable[[int], float]) -> None:
 
     def before_forward(*_: object) -> None:
         nonlocal deadline
-        deadline = deadline or time.monotonic() + (seconds(steps[os.getpid()]) if callable(seconds) else seconds)
+        if deadline is None:
+            step_s = seconds(steps[os.getpid()]) if callable(seconds) else seconds
+            deadline = time.monotonic() + step_s
 
     def before_update(*_: object) -> None:
         nonlocal deadline

@@ -159,7 +159,7 @@ class AsynchronousClock(SimulatedClock):
     def acknowledgement_in_flight(self, message: Hashable) -> bool:
         if self._queue is None or self._queue.all_idle or message not in self._delays or message not in self._transfers:
             return False
-        # Count from the arrival. From the merge would assume that equal workers stay exactly in phase.
+        # Count from the arrival, not the merge: equal workers merge in phase here, but real ones do not.
         (_, arrival), (_, latency_s) = self._transfers[message], self._delays[message]
         return self._now < arrival + latency_s
 
