@@ -11,6 +11,7 @@ from support.two_hosts import D, announce, meet, shown, two_hosts, vector
 from gosgd.gossip.communication.membership.control_block import MailboxLayout
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader, MailboxWriter
 from gosgd.gossip.communication.transports.remote import network_thread
+from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 MAILBOXES = MailboxLayout(2, 1)
@@ -66,3 +67,25 @@ def test_status_updates_do_not_reveal_a_message_before_its_departure(pair):
     assert not receiver._remote(sender.me).announcements and not shown(sender, receiver)
     depart_in(sender, 0)
     until(lambda: shown(sender, receiver))
+
+
+def test_a_message_that_is_announced_during_a_status_update_waits_for_its_departure(pair, monkeypatch):
+    sender, receiver = pair
+    network = sender._network
+    build_update, unread_blocks, updates = network._build_update, network._unread_blocks, []
+    bytes_read_for_message(sender, receiver)
+
+    def announce_first(remote):
+        depart_in(sender, 1e6)
+        announce(sender, receiver, 4.0, sequence=2)
+        return unread_blocks(remote)
+
+    def build_with_race(remote):
+        network._unread_blocks = unread_blocks if updates else announce_first
+        updates.append(build_update(remote))
+        network._unread_blocks = unread_blocks
+        return updates[-1]
+
+    monkeypatch.setattr(network, "_build_update", build_with_race)
+    until(lambda: updates)
+    assert MailboxReader(RemoteControlBlock(updates[0].words), MAILBOXES).departure(1, 0) < time.monotonic()

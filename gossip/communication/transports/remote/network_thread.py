@@ -437,10 +437,9 @@ class NetworkThread(threading.Thread):
 
     def _build_update(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
-        announced = self._announcements(remote)
-        unread_blocks = [
-            block for block in self._unread_blocks(remote) if announced[block] == remote.departed.get(block)
-        ]
+        unread_blocks = self._unread_blocks(remote)
+        announced = self._announcements(remote)  # only now, because the training thread may announce in between
+        unread_blocks = [block for block in unread_blocks if announced[block] == remote.departed.get(block)]
         remote.has_unread = bool(unread_blocks)
         control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes, unread_blocks)
         # Before exiting, send all counters, because peers need them to check that the push-sum weight is conserved.
