@@ -39,6 +39,11 @@ def test_a_command_that_needs_linux_prints_one_line(system, command):
     assert MESSAGE in line and "Docker or WSL 2" in line
 
 
+def test_macos_does_not_hide_an_unrelated_error():
+    result = run(f"{MACOS}sys.modules['gosgd.launch.cli.parser'] = None\n{COMMAND}", "recipes", "list")
+    assert "cli.parser" in result.stderr and MESSAGE in result.stderr
+
+
 def test_macos_lists_the_recipes():
     result = run(MACOS + COMMAND, "recipes", "list")
     assert result.returncode == 0 and "digits" in result.stdout

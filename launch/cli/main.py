@@ -79,7 +79,8 @@ def _run(arguments: Sequence[str] | None) -> int:
             print_message(f"{error.filename or 'standard output'}: {error.strerror}")
             return FAILED
         if sys.platform != "linux" and isinstance(error, (AttributeError, ImportError, OSError)):
-            print_message(LINUX_REQUIRED)  # not checked up front, because `status` and `recipes` work on macOS
+            # Not checked up front, because `status` and `recipes` work on macOS.
+            print_message(f"{LINUX_REQUIRED}; got {type(error).__name__}: {error}")
             return INVALID_INPUT
         return report_error(error)
 
