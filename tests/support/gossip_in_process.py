@@ -29,7 +29,7 @@ def gossip_workers():
     made = []
     torch.manual_seed(0)
 
-    def start(*options, model=make_model, own_hosts=False, apart=True, steps=0):
+    def start(*options, model=make_model, own_hosts=False, apart=True, steps=0, states=()):
         count, store = len(options), HashStore()
         directories.extend(ShmDirectory.create(count + 1, count) for _ in range(count if own_hosts else 1))
         if own_hosts:
@@ -39,6 +39,8 @@ def gossip_workers():
         else:
             jobs = [Job(rank, count, rank, directories[0], supervised=True) for rank in range(count)]
         made.extend(gosgd.GoSGD(model(), job=job, **own) for job, own in zip(jobs, options, strict=True))
+        for worker, state in zip(made, states, strict=False):
+            worker.load_state_dict(state)
         with ThreadPoolExecutor(len(made)) as pool:
             [*pool.map(lambda worker: worker.start(steps), made)]
         for worker in made:

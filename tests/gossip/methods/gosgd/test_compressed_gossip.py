@@ -161,6 +161,19 @@ def test_workers_that_resume_without_their_distances_meet_at_their_mean(workers,
     assert not caplog.messages
 
 
+def test_a_checkpoint_with_other_blocks_resumes_without_shifting_the_mean(workers, caplog):
+    """Between hosts, releases up to 0.10.0 chose half as many blocks."""
+    with gossip_workers() as start:
+        before = start(*[MODULO | {"blocks": 2}] * 2, model=tensors(8192), apart=False)
+        train(before, 5, noise(1e-3))
+        states = [worker.state_dict() for worker in before]
+    team = workers(*[MODULO | {"blocks": 4}] * 2, model=tensors(8192), apart=False, steps=5, states=states)
+    mean = consensus(team)
+    train(team, 30)
+    assert max((worker.flat.vector - mean).abs().max() for worker in team) < 1e-6
+    assert "starts afresh" in caplog.text
+
+
 def test_a_resume_of_close_workers_needs_few_exact_messages(workers):
     team = workers(*[MODULO] * 3, model=lambda: nn.ParameterList([1 + 1e-3 * torch.randn(8192)]), apart=False, steps=9)
     train(team, 10, noise(1e-3))
