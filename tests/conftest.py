@@ -13,8 +13,10 @@ import signal
 import sys
 import tempfile
 from fnmatch import fnmatchcase
+from itertools import islice
 from multiprocessing import forkserver
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import settings
@@ -25,6 +27,8 @@ settings.load_profile("tests")
 os.environ.setdefault("GOSGD_SECRET", "of these tests and no others")
 # Set before torch is imported, and inherited by all processes: threads beyond the number of cores wait for each other.
 os.environ |= {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+# Also inherited: a waking thread, such as gloo's, does not preempt the thread that has woken it.
+os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 ON_GPUS = "GOSGD_TEST_GPU" in os.environ
 """Whether only the tests with the marker `gpu` run, or only the others, which expect workers on the CPU."""
 if not ON_GPUS:
@@ -149,6 +153,16 @@ def pytest_runtest_setup(item):
         needed, found = marker.kwargs.get("devices", 1), importlib.import_module("torch").cuda.device_count()
         if found < needed:
             pytest.skip(f"too few GPUs here: got {found}, expected {needed}")
+
+
+@pytest.fixture
+def few_plots(monkeypatch):
+    """Reports of this process draw two charts. All take many seconds, and have their own tests."""
+    from gosgd.launch.report import charts, group_charts
+
+    panels = group_charts.single_panels
+    monkeypatch.setattr(charts, "_CHARTS", {name: charts._CHARTS[name] for name in ("mass", "pace")})
+    monkeypatch.setattr(charts, "group_charts", SimpleNamespace(single_panels=lambda groups: islice(panels(groups), 1)))
 
 
 @pytest.fixture

@@ -143,6 +143,7 @@ def runnable(page):
     [pytest.param(page, marks=pytest.mark.nightly if page in REPEATED else ()) for page in filter(runnable, PAGES)],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
+@pytest.mark.usefixtures("few_plots")
 def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
     """They run in their order, because one may use the files of another; a failure does not end the test."""
     monkeypatch.setattr(plots, "HERE", here / "plots")

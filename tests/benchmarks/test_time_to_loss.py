@@ -73,7 +73,9 @@ def test_released_engines_and_options_outside_the_study_still_plan_runs():
 @pytest.mark.slow
 def test_a_sweep_trains_and_is_reported_again(monkeypatch):
     Path("text").write_text("to be or not to be, that is the question " * 100)
+    Path("matplotlib.py").write_text("raise ImportError")  # plots would take longer than the sweep
     benchmark.main(["--quick", "--text=text", "--engines=one_worker", "--results=runs.jsonl", "--json=a.json"])
+    Path("matplotlib.py").unlink()
     (record,) = json.loads(Path("a.json").read_text())["results"]
     (run,) = record["runs"]
     assert run["loss"] < math.log(256) - 0.1

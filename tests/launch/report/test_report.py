@@ -139,6 +139,7 @@ def test_fault_plot_includes_worker_that_failed_before_logging_metrics(finished,
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["report.html", "report-mass.png"])
 @pytest.mark.in_ci("report-mass.png")
+@pytest.mark.usefixtures("few_plots")
 def test_report_does_not_write_through_symlinks(finished, tmp_path, capsys, name):
     shutil.copytree(finished[0], tmp_path / "theirs", ignore=shutil.ignore_patterns("report*"))
     (tmp_path / "mine").write_text("mine")
@@ -149,6 +150,7 @@ def test_report_does_not_write_through_symlinks(finished, tmp_path, capsys, name
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("few_plots")
 def test_single_metrics_record_is_plotted_as_visible_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     from gosgd.launch.report.charts import render_charts

@@ -16,6 +16,8 @@ from support.tiny_pretrained import TEXTS, make_model
 from torch import nn
 
 import gosgd
+from gosgd.launch.report.page import render_html
+from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.checkpoints.file_format import to_tensor_file
 from gosgd.trainers.checkpoints.selection import load_for_consensus
 from gosgd.utils.errors import UserError
@@ -220,6 +222,5 @@ def test_a_final_model_without_a_worker_is_repaired_or_marked(unreadable):
     expected = torch.stack([torch.load(f"seen-{rank}.pt")["weights"]["head.weight"] for rank in ranks]).mean(0)
     torch.testing.assert_close(load_file("run/final/model.safetensors")["head.weight"], expected)
     assert json.loads(Path("run/final/summary.json").read_text())[key] == [2]
-    assert main(["report", "run"]) == 0
     note = "lacks the last weights of workers [2]" if 2 in unreadable else "workers [2] from their checkpoints"
-    assert note in Path("run/report.html").read_text()
+    assert note in render_html(read_all([Path("run")]), [])

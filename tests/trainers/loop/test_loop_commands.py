@@ -45,6 +45,7 @@ def test_a_run_stops_early_and_its_best_model_can_be_loaded_and_continued(capfd)
 
 def test_a_sweep_tunes_an_option_of_the_function():
     Path("study.yaml").write_text("base: loop.yaml\ntune: {loop.lr: [0.00001, 0.1]}\n")
+    Path("matplotlib.py").write_text("raise ImportError")  # plots would take longer than the sweep
     assert main(["sweep", "study.yaml", SIMULATED]) == 0
     options = [gosgd.open_run(file.parent).config["loop"] for file in Path().rglob("config.resolved.yaml")]
     runs = sorted((one["held_out"], one["lr"]) for one in options)

@@ -10,6 +10,8 @@ from support.commands import Command, environment
 from support.remote_objects import until
 from support.run_files import lines
 
+from gosgd.launch.cli.main import main as command_line
+
 LOOP = """
 import os, signal, sys, time
 from pathlib import Path
@@ -85,6 +87,7 @@ def test_the_summary_has_the_consensus_error_of_the_last_weights(job):
     assert json.loads((job / "run/final/summary.json").read_text())["consensus_error"] == pytest.approx(2 * 3**2)
 
 
+@pytest.mark.usefixtures("few_plots")
 def test_a_killed_first_worker_returns_and_all_end_with_the_saved_consensus(job):
     during = """
         if exchange.me == (0, 0) and exchange.steps == 5:
@@ -105,8 +108,7 @@ def test_a_killed_first_worker_returns_and_all_end_with_the_saved_consensus(job)
     assert [event["event"] for event in lines(job / "runs/train/events.jsonl")] == ["failure", "restart"]
     assert json.loads((job / "runs/train/final/summary.json").read_text())["steps"] in (300, 301)
     assert lines(job / "runs/train/workers/1/metrics.jsonl")[-1]["exchange"]["sent"] > 0
-    with Command(job, ["report", "runs/train"], environment()) as report:
-        assert report.wait() == 0, report.output(1)
+    assert command_line(["report", "runs/train"]) == 0
     assert "script train.py" in (job / "runs/train/report.html").read_text()
 
 
