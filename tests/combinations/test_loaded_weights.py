@@ -53,7 +53,9 @@ def distance(models, expected):
 @pytest.mark.slow
 @pytest.mark.parametrize(("load", "workers"), [("load_state_dict", 2), ("load_weights", 3), ("load_head", 2)])
 @pytest.mark.parametrize("name", EXCHANGES)
-@pytest.mark.in_ci(*(f"{name}-load_state_dict-2" for name in IN_CI), "diloco_with_sign-*")
+@pytest.mark.in_ci(
+    *(f"{name}-load_state_dict-2" for name in IN_CI), "diloco_with_sign-load_weights-3", "*sign-load_head-2"
+)
 def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
     def loaded(seed):
         return {key: value for key, value in values(seed).items() if load != "load_head" or "head" in key}

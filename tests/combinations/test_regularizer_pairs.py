@@ -151,8 +151,8 @@ def check(row):
 
 
 def cases():
-    """CI runs the eager rows, and the first row of each way to compile."""
-    seen = set()
+    """CI runs the eager rows, and the first row that wraps the model or compiles blocks in place."""
+    seen = {"model_in_place", "blocks"}
     for row in ROWS:
         mark = pytest.mark.nightly if row["compiled"] in seen else pytest.mark.slow
         seen.add(row["compiled"])

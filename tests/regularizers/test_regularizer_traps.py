@@ -98,7 +98,7 @@ WAYS = [
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.in_ci("compiled-shade", "compiled-vcl", "compiled-manual")
+@pytest.mark.in_ci("compiled-shade", "compiled-vcl")
 def test_equivalent_ways_to_run_model_give_same_penalty_gradients_and_state(name, way):
     for got, expected in zip(three_passes(name, way), three_passes(name, Way()), strict=True):
         assert got.dtype == torch.float32

@@ -22,7 +22,6 @@ FEW_ROWS = 4 * BATCH
 @pytest.mark.in_ci(
     "loop_epochs-rank0-inside_epoch",
     "loop_fixed_range-rank1-before_save",
-    "trainer_epochs-rank0-before_save",
     "lightning_epochs-rank1-inside_epoch",
 )
 def test_the_job_survives_a_death(name, rank, place, run, with_ddp):

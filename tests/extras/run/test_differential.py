@@ -26,7 +26,6 @@ NEED_EQUAL_PARTS = {"loop_gan"}
 @pytest.mark.slow
 @pytest.mark.in_ci(
     *BASIC,
-    "loop_one_cycle",
     "loop_logged_loss",
     "loop_gan",
     "loop_collectives",

@@ -81,7 +81,7 @@ def test_rounded_weights_keep_a_consensus_and_the_mean(team, schedule, compress)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["complete", "one_peer_exponential", "ring"])
-@pytest.mark.in_ci("complete", "one_peer*")
+@pytest.mark.in_ci("one_peer*")
 def test_modulo_follows_tiny_updates_and_recovers_from_a_jump(team, schedule):
     workers = team("matrix", M, {"schedule": schedule, "compress": "modulo"}, worker=StreamedWorker)
     initial = workers.ask("weights")[0]

@@ -130,7 +130,7 @@ def test_a_message_is_merged_only_after_it_has_arrived():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-@pytest.mark.in_ci("gosgd_blocks", "gosgd_auto", "downpour", "p2p", "async_diloco")
+@pytest.mark.in_ci("gosgd_auto", "downpour", "p2p", "async_diloco")
 def test_wall_clock_delays_do_not_change_result(method, monkeypatch):
     train("plain", METHODS[method], IRREGULAR)
     monkeypatch.setenv("DELAYS", "1")
@@ -148,6 +148,7 @@ def test_a_simulated_model_is_streamed_in_the_blocks_of_a_real_one():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly  # CI has test_explain_against_simulation.py
 def test_explain_predicts_the_traffic_of_the_automatic_rate(capsys):
     settings = ["exchange.rho=auto", "simulate={step_time: 1, model_size: 100MB, bandwidth: 25MB/s}", "train.steps=40"]
     train("run", *settings)

@@ -80,6 +80,7 @@ def test_each_hang_type_is_diagnosed_and_job_continues_afterwards(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("parallelism", ["", "fsdp"])
+@pytest.mark.in_ci("fsdp")
 def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallelism):
     with troubled(tmp_path, f"evaluation=3 stuck_after_loop {parallelism}") as job:
         job.says(

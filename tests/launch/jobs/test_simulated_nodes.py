@@ -114,7 +114,7 @@ MATRICES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", MATRICES)
-@pytest.mark.in_ci("blocks", "rule")
+@pytest.mark.in_ci("rule")
 def test_replicated_job_with_killed_process_matches_unreplicated_job(case, monkeypatch):
     settings = [*MATRICES[case], "simulate=null", "run.workers=2", "run.checkpoint_every=4", "optimizer.momentum=0.9"]
     train("plain", *settings)
