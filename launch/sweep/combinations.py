@@ -306,9 +306,10 @@ class _SweepFile:
             return Document({})
         if not isinstance(base, str):
             raise self._value_error(("base",), base, "a YAML file or the name of a recipe")
-        sibling_path = self._path.parent / base
+        naming_file, _, _ = self._source_location(("base",)).rpartition(":")  # may be a file that this one extends
+        siblings = [Path(naming_file).parent / base, self._path.parent / base]
         try:
-            return read_document(sibling_path if sibling_path.is_file() else base, RunConfig)[2]
+            return read_document(next(filter(Path.is_file, siblings), base), RunConfig)[2]
         except ConfigError as error:
             raise ConfigError(f"{self._source_location(('base',))}: base: {error}") from None
 

@@ -168,6 +168,17 @@ def test_similar_variant_names_select_their_own_runs_and_folders(tmp_path):
     assert folders == ["SGD", "SGD-prime", "sgd_v2", "plus-momentum", "minus-momentum", "one-peer", "基线"]
 
 
+@pytest.mark.parametrize("folders", [["shared"], ["shared", "mine"], ["mine"]], ids="+".join)
+def test_an_inherited_base_is_first_looked_up_beside_the_file_that_names_it(tmp_path, folders):
+    for folder, text in (("shared", "base: job.yaml"), ("mine", "extends: ../shared/study.yaml")):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "study.yaml").write_text(text)
+    for folder in folders:
+        (tmp_path / folder / "job.yaml").write_text(f"extends: digits\nname: {folder}")
+    (run,) = combinations(str(tmp_path / "mine/study.yaml"), [])
+    assert run.loaded.config.name == folders[0]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("metric", "code"), [("val_accuracy", 2), ("rmse", 2), ("local_accuracy", 0)])
 def test_the_metric_of_the_target_is_checked_before_training(tmp_path, capsys, metric, code):
