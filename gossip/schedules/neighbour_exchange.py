@@ -12,7 +12,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.gossip.communication.clock import Clock
-from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.runtime.devices.transfer_pipeline import ChunkTransfer, Finish, Scratch, TransferPipeline, bucket_size
 from gosgd.gossip.weights.weight_means import summation_dtype
@@ -59,14 +58,13 @@ class MixingTraffic(NamedTuple):
     def bytes_sent_by(self, rank: int) -> int:
         return round(self.messages_sent_by(rank) * self.nbytes) if self.own_bytes is None else self.own_bytes
 
-    def record(self, recorder: Recorder, rank: int, workers: int) -> None:
+    def bytes_per_peer(self, rank: int, workers: int) -> list[tuple[int, int]]:
         peers = [(rank + 1) % workers]
         if not self.is_all_reduce:
             receivers, senders = (np.maximum(rows - 1, 0) for rows in self.move.messages)
             peers = receivers[senders == rank].tolist()
-        if total := self.bytes_sent_by(rank):
-            for index, peer in enumerate(peers):
-                recorder.send(peer, (total + index) // len(peers))  # equal parts with an exact sum
+        total = self.bytes_sent_by(rank)  # in equal parts with an exact sum
+        return [(peer, (total + index) // len(peers)) for index, peer in enumerate(peers) if total]
 
     def simulate(self, clock: Clock, group: dist.ProcessGroup | None) -> None:
         if self.is_all_reduce:

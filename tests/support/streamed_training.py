@@ -105,6 +105,10 @@ class StreamedWorker(Learner):
         self.exchange.state_dict()  # waits for the background
         return stats | {"observed_bytes": self.observed_bytes, "lines": self.lines}
 
+    def counted_bytes(self):
+        """Return the total and the sum over the peers, without waiting for the background."""
+        return self.exchange.count_sent_bytes(), sum(self.exchange.job.clock.recorder.sent_bytes.values())
+
     def close(self):
         self.exchange.close()
         return self.weights()

@@ -319,7 +319,8 @@ class MatrixExchange(Overlapping):
             model_bytes = MixingTraffic.of(transfer.move, self.flat.vector).nbytes
             self._sent_messages += num_messages * transfer.nbytes / model_bytes
         self._sent_bytes += transfer.bytes_sent_by(self.job.rank)
-        transfer.record(self.job.clock.recorder, self.job.rank, self.job.workers)
+        for peer, nbytes in transfer.bytes_per_peer(self.job.rank, self.job.workers):
+            self.job.clock.recorder.send(peer, nbytes)
         transfer.simulate(self.job.clock, self.group)
 
     # ---- push-sum

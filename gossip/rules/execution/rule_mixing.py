@@ -43,6 +43,7 @@ class _Tally:
 
     messages: float = 0
     nbytes: int = 0
+    bytes_per_peer: list[tuple[int, int]] = field(default_factory=list)
     is_counted: bool = False
     out_of_range: list[Tensor] = field(default_factory=list)
 
@@ -82,7 +83,7 @@ class RuleMixing(BlockMixing):
         self._workspaces: dict[tuple[torch.dtype, torch.device], Workspace] = {}
         self._tallies: dict[int, _Tally] = {}
         self._running_tally = _Tally()
-        self._known_traffic: dict[Hashable, tuple[float, int]] = {}  # by block and matrix
+        self._known_traffic: dict[Hashable, tuple[float, int, list[tuple[int, int]]]] = {}  # by block and matrix
         self._exchanged_leads: set[int] = set()
         self._in_thread = False
         context = None
@@ -160,7 +161,7 @@ class RuleMixing(BlockMixing):
         # After its first exchange, a built-in rule always sends the same bytes for the same matrix.
         repeats = self._in_thread and is_built_in(self.rule) and lead in self._exchanged_leads
         if repeats and len(self._known_traffic) < _MAX_KNOWN_EXCHANGES:
-            self._known_traffic[lead, transfer.op.key] = tally.messages, tally.nbytes
+            self._known_traffic[lead, transfer.op.key] = tally.messages, tally.nbytes, tally.bytes_per_peer
         self._exchanged_leads.add(lead)
 
     def start(self, transfer: PendingTransfer) -> None:
@@ -168,7 +169,8 @@ class RuleMixing(BlockMixing):
         # In simulated time, too, this exchange begins only when the previous one has ended.
         if previous := next(reversed(self.in_flight.values()), None):
             self._job.clock.wait_for_background(previous.simulated_ends, 0)
-        tally = self._tallies[transfer.lead] = _Tally()
+        known = self._known_traffic.get((transfer.lead, transfer.op.key))
+        tally = self._tallies[transfer.lead] = _Tally(is_counted=known is not None)
 
         def prepare() -> None:
             self._running_tally = tally
@@ -179,17 +181,25 @@ class RuleMixing(BlockMixing):
         self.in_flight[transfer.lead] = transfer
         if not self._in_thread:
             self._count(tally, transfer.lead)
-        elif known := self._known_traffic.get((transfer.lead, transfer.op.key)):
-            self._count(_Tally(*known), transfer.lead)
-            tally.is_counted = True
+        elif known is not None:
+            expected = _Tally(*known)
+            self._count(expected, transfer.lead)
+            self._record(expected.bytes_per_peer)
 
     # ---- metrics
 
     def _on_traffic(self, traffic: MixingTraffic) -> None:
         self._running_tally.messages += traffic.messages_sent_by(self._job.rank)
         self._running_tally.nbytes += traffic.bytes_sent_by(self._job.rank)
-        traffic.record(self._job.clock.recorder, self._job.rank, self._job.workers)
+        bytes_per_peer = traffic.bytes_per_peer(self._job.rank, self._job.workers)
+        self._running_tally.bytes_per_peer += bytes_per_peer
+        if not self._running_tally.is_counted:
+            self._record(bytes_per_peer)
         traffic.simulate(self._job.clock, self._neighbours.group)
+
+    def _record(self, bytes_per_peer: list[tuple[int, int]]) -> None:
+        for peer, nbytes in bytes_per_peer:
+            self._job.clock.recorder.send(peer, nbytes)
 
     def _on_range(self, out_of_range: Tensor) -> None:
         self._running_tally.out_of_range.append(out_of_range)

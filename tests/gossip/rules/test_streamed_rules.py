@@ -51,6 +51,19 @@ def test_both_rounds_of_several_blocks_run_in_the_background(team):
     assert all(stats["sent_bytes"] for stats in ask_all(others, "stats"))  # while the first one calls nothing
 
 
+@pytest.mark.slow
+def test_bytes_per_peer_include_an_exchange_in_flight_like_the_total(team):
+    workers = team("diloco", M, {"tau": 4, "overlap_steps": 2, "compress": "int8"}, worker=StreamedWorker)
+    workers.ask("train", 15)
+    first, *others = workers.workers
+    first.ask("train", 1)  # its exchange cannot finish before the others take this step
+    total, to_peers = first.ask("counted_bytes")
+    ask_all(others, "train", 1)
+    assert total == to_peers > 0
+    first.ask("stats")  # waits for the exchange
+    assert first.ask("counted_bytes") == (total, total)
+
+
 class StochasticRounding(gosgd.Compressor):
     """It has state, and draws from the global generator."""
 
