@@ -117,6 +117,15 @@ def test_a_preempted_job_resumes_without_losing_a_step(job, method, phase, seed)
         assert weight == pytest.approx(STEPS if method == "diloco" else 2 * STEPS, abs=0.01)
 
 
+@pytest.mark.nightly
+def test_eager_messages_in_flight_do_not_delay_a_checkpoint(job):
+    exchange = "exchange={method: gosgd, rho: auto, blocks: 32, wire_dtype: float16}"  # of 47 kB
+    with on_slow_link(job, exchange) as hosts:
+        until(lambda: len(completed_steps(job, 0)) > STEPS / 2)
+        preempt(job, hosts)
+    resume(job, exchange)
+
+
 def test_a_signal_to_a_waiting_worker_interrupts_the_evaluation_of_its_peer(job):
     """Only one worker has a sample to evaluate, and the other waits in a collective."""
     (job / "job.yaml").write_text(JOB)

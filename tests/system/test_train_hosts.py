@@ -145,8 +145,9 @@ def merged_twice(job):
 @needs_network
 @pytest.mark.parametrize("seconds", CUTS_S)
 @pytest.mark.slow
-def test_training_survives_host_failure_and_network_partition(job, cluster, seconds):
-    (job / "hosts.yaml").write_text(JOB)
+@pytest.mark.parametrize("rho", ["0.5", pytest.param("auto", id="eager", marks=pytest.mark.nightly)])
+def test_training_survives_host_failure_and_network_partition(job, cluster, seconds, rho):
+    (job / "hosts.yaml").write_text(JOB.replace("rho: 0.5", f"rho: {rho}"))
     (job / "slowly.py").write_text(SLOWLY)
     with network(3) as net:
         hosts = cluster(3, net)
@@ -178,7 +179,10 @@ def test_training_survives_host_failure_and_network_partition(job, cluster, seco
         until(lambda: logs[0].read_text().count("worker 2 is reachable") > 1)
         until(lambda: all(f"worker {rank} is reachable" in logs[1].read_text() for rank in (0, 1)))
         views = hosts.views()
-        assert distance(views) < apart
+        if rho == "auto":  # a transfer that spans the partition lowers the measured bandwidth for a while
+            until(lambda: distance(views) < apart / 2)
+        else:
+            assert distance(views) < apart
         ledger = audit(Union(views), 3, 100_000)
         assert (ledger.balanced, len(ledger.held)) == (True, 3)
         for process in hosts.running.values():
