@@ -24,6 +24,7 @@ _CURVES = {
     "one worker": "k--",
     "no communication": "k:",
 }
+_STRAGGLERS = " with stragglers"
 Records = list[dict[str, Any]]
 
 
@@ -60,12 +61,15 @@ def _sweep_table(variants: Records) -> str:
 
 def _wall_clock_table(with_steps: bool) -> str:
     real = _stored("wall_clock")
-    rows = [["method", "seconds", "test loss", "steps"]]
-    for method in dict.fromkeys(run["method"] for run in real):
-        runs = [run for run in real if run["method"] == method]
-        rows.append([_label(method), _cell(runs, "seconds", 0), _cell(runs, "loss", 3), str(runs[0]["steps"])])
-    header, *body = (row if with_steps else row[:3] for row in rows)
-    return report.grid(header, body)
+    columns = ["seconds", "test loss", "steps"][: 3 if with_steps else 2]
+
+    def cells(variant: str) -> list[str]:
+        runs = [run for run in real if run["method"] == variant]
+        return [_cell(runs, "seconds", 0), _cell(runs, "loss", 3), str(runs[0]["steps"])][: len(columns)]
+
+    methods = dict.fromkeys(run["method"].removesuffix(_STRAGGLERS) for run in real)
+    rows = [[_label(method), *cells(method), *cells(method + _STRAGGLERS)] for method in methods]
+    return report.grid(["method", *columns, "stragglers: seconds", *columns[1:]], rows)
 
 
 def _fidelity_table(records: Records) -> str:

@@ -140,7 +140,7 @@ _TEMPLATES = [
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
         "`{}`",
         lambda cluster: cluster.has_slow_link,
-        f"[First with Muon and stragglers]({_LANGUAGE_MODEL}#random-stragglers)",
+        f"With Muon and stragglers, [first or second]({_LANGUAGE_MODEL})",
         exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
     ),
     Recommendation(
