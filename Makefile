@@ -40,7 +40,9 @@ test-slow: $(VENV)/.dev
 
 # The tests with the marker `gpu`, on four GPUs of the stand-in for CUDA. Only this target needs a C++ compiler.
 STAND_IN := $(CURDIR)/build/cuda_stand_in
-GPU_TESTS = $(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests)
+# The longest files come first, so that all processes end together.
+LONGEST_GPU_TESTS := tests/gpu/test_scripts_on_gpus.py tests/gpu/test_gpu_nodes.py
+GPU_TESTS = $(LONGEST_GPU_TESTS) $(filter-out $(LONGEST_GPU_TESTS),$(shell grep -rl --include 'test_*.py' 'mark\.gpu' tests))
 test-cuda: cuda-stand-in
 	PYTHONPATH=$(STAND_IN) STANDIN_GPUS=4 GOSGD_TEST_GPU=1 $(BIN)/python $(PYTEST) -m 'gpu $(IN_CI)' $(GPU_TESTS) $(SELECTION)
 

@@ -4,6 +4,7 @@ Property tests use the same examples in every run and have no time limit of thei
 """
 
 import compileall
+import contextlib
 import functools
 import gc
 import importlib
@@ -75,23 +76,40 @@ def pytest_configure(config):
     config.add_cleanup(lambda: shutil.rmtree(place, ignore_errors=True))
 
 
-@pytest.fixture(scope="session", autouse=True)
-def fork_server():
-    """Start the fork server outside of the tests' folders, and prepare this process for the forks of `gosgd train`."""
+def pytest_sessionstart(session):
+    """Start the fork server of all test processes. It imports torch while the tests are collected."""
+    if session.config.option.collectonly:
+        return
+    importlib.import_module("support.remote_objects")  # lists what the server imports
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join([str(HERE.parent), str(HERE)]), prepend=os.pathsep)
         forkserver.ensure_running()
+    forkserver._forkserver.ensure_running = lambda: None  # it calls waitpid, which fails in a fork of this process
+
+
+def pytest_collection_finish(session):
+    """Import what the jobs of the tests need, before `--processes` forks this process."""
+    if session.config.option.collectonly:
+        return
     importlib.import_module("torch._dynamo")  # the first step of an optimizer does, and until then each fork
     importlib.import_module("support.preloaded")
+    if any("with_libraries" in item.fixturenames for item in session.items):
+        _preloaded_libraries(session.config)
+
+
+@functools.cache
+def _preloaded_libraries(config):
+    from support.preloaded_libraries import preloaded
+
+    stack = contextlib.ExitStack()
+    config.add_cleanup(stack.close)
+    return stack.enter_context(preloaded())
 
 
 @pytest.fixture(scope="session")
-def with_libraries():
+def with_libraries(request):
     """Runs programs in forks of a process that has imported transformers, Lightning and other large libraries."""
-    from support.preloaded_libraries import preloaded
-
-    with preloaded() as run:
-        yield run
+    return _preloaded_libraries(request.config)
 
 
 @pytest.hookimpl(wrapper=True)

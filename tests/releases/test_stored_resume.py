@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.interpreters import FORKING_SUBPROCESS
 from support.run_files import lines
 from support.stored_runs import LOOP_RUNS, RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
 
@@ -17,6 +18,7 @@ import gosgd
 from gosgd.gossip.analysis import replay
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.cli.main import main
+from gosgd.launch.workers import group_processes
 from gosgd.trainers.checkpoints.file_format import read, read_metadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.trainers.local_step.balanced_step import BalancedTrainer
@@ -175,8 +177,9 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
     "name", ["3425efa/overlap", *STREAMED, *COMPRESSED, "61306f0/diloco_4_bits", REPLICATED, SHARDED]
 )
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
-def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name):
+def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name, monkeypatch):
     """These checkpoints hold overlapped exchanges in flight, or lie between two exchanges."""
+    monkeypatch.setattr(group_processes, "subprocess", FORKING_SUBPROCESS)
     run = copy_of(name)
     for file in run.glob("checkpoints/*/step-000000012*"):
         file.unlink()

@@ -103,7 +103,7 @@ def fork_shards() -> None:
     """Let this process and its forks start the further processes of a sharded worker as forks, too."""
     from gosgd.launch.workers import group_processes
 
-    group_processes.subprocess = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
+    group_processes.subprocess = FORKING_SUBPROCESS
 
 
 class Fork(subprocess.Popen[bytes]):
@@ -121,6 +121,10 @@ class Fork(subprocess.Popen[bytes]):
         self._child_created = True
         if not self.pid:
             run_in_fork(args[2:] if args[1] == "-u" else args[1:], environment, self._own_session)
+
+
+FORKING_SUBPROCESS = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
+"""Replaces the module `subprocess`."""
 
 
 def _fork_with_usable_resolver() -> int:

@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from support.commands import environment
 from support.remote_objects import in_new_process, reaped, until
@@ -73,7 +74,15 @@ class _Parent:
 
 @contextlib.contextmanager
 def preloaded(libraries: Sequence[str] = LIBRARIES) -> Iterator[Callable[..., str]]:
-    """Yield a function that runs a program in a folder, checks its exit code, and returns its output."""
+    """Yield a function that runs a program in a folder, checks its exit code, and returns its output.
+
+    Forks of this process may call it too.
+    """
+    lock = multiprocessing.get_context("fork").Lock()
+
+    def ask(*call: object) -> Any:
+        with lock:
+            return parent.ask(*call)
 
     def run(
         folder: Path,
@@ -82,9 +91,9 @@ def preloaded(libraries: Sequence[str] = LIBRARIES) -> Iterator[Callable[..., st
         expected_code: int = 0,
         variables: Mapping[str, str] | None = None,
     ) -> str:
-        pid = parent.ask("start", folder, program, arguments, {**environment(), **(variables or {})})
+        pid = ask("start", folder, program, arguments, {**environment(), **(variables or {})})
         try:
-            (code,) = until(lambda: parent.ask("exit_codes", pid))
+            (code,) = until(lambda: ask("exit_codes", pid))
         except BaseException:
             os.kill(pid, signal.SIGTERM)
             print((folder / "output").read_text())  # pytest shows it with the failure
