@@ -154,6 +154,7 @@ def test_ring_exponential_and_custom_topologies_select_expected_peers():
 @pytest.mark.slow
 @pytest.mark.parametrize(("delivery", "ratio"), [("instant", 0.7), ("queued", 0.8)])
 @pytest.mark.parametrize("rho", [0.1, 0.4])
+@pytest.mark.in_ci("0.1-*")
 def test_adaptive_peers_lower_consensus_error_at_equal_message_rate(rho, delivery, ratio):
     world = ConsensusSimConfig(8, 16, 400, repeats=8, delivery=delivery, seed=3)
     uniform, adaptive = compare([GoSGDConfig(rho=rho, peers="uniform"), GoSGDConfig(rho=rho, peers="adaptive")], world)

@@ -37,6 +37,7 @@ def spread(weights: np.ndarray) -> float:
 @pytest.mark.parametrize("workers", [2, 3])
 @EVERY
 @pytest.mark.slow
+@pytest.mark.in_ci("*-2")
 def test_exchange_leaves_identical_weights_unchanged(team, method, workers):
     job = team(method, workers)
     job.ask("start")

@@ -309,9 +309,8 @@ def test_a_job_for_several_nodes_is_rejected(capsys):
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize(
-    "method", ["gosgd", *(pytest.param(name, marks=pytest.mark.nightly) for name in ("ring", "downpour"))]
-)
+@pytest.mark.nightly  # CI simulates GPU workers in test_jobs_on_gpus.py, without new interpreters
+@pytest.mark.parametrize("method", ["gosgd", "ring", "downpour"])
 def test_workers_on_gpus_take_the_same_simulated_time(method):
     overrides, seconds = CLOSED_FORMS[method]
     if method == "ring":  # two workers, so that each can have a GPU for NCCL

@@ -134,6 +134,7 @@ def test_missing_shared_memory_directory_is_rejected(job, capsys, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_unknown_config_key_exits_with_code_2_without_traceback(job):
     done = subprocess.run(
         [sys.executable, "-m", "gosgd", "train", "small.yaml", "exchange.roh=0.1"],

@@ -141,6 +141,7 @@ def test_a_suspended_worker_catches_up_without_undoing_the_training(peers, caplo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [slice(None), slice(128), slice(1)], ids=["all", "one group", "one weight"])
+@pytest.mark.in_ci("one weight")
 def test_workers_that_resume_far_apart_without_state_converge_on_a_ring(workers, part):
     team = workers(*[MODULO | {"peers": "ring"}] * 3, model=tensors(1024), apart=False)
     team[0].flat.vector[part] += 1
