@@ -84,7 +84,8 @@ def pytest_sessionstart(session):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join([str(HERE.parent), str(HERE)]), prepend=os.pathsep)
         forkserver.ensure_running()
-    forkserver._forkserver.ensure_running = lambda: None  # it calls waitpid, which fails in a fork of this process
+    # Later calls would use waitpid, which fails in a fork of this process.
+    forkserver.ensure_running = forkserver._forkserver.ensure_running = lambda: None
 
 
 def pytest_collection_finish(session):
