@@ -45,7 +45,6 @@ def test_exchange_times_every_variant_in_the_same_processes(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_trainer_is_compared_with_the_loop_by_hand(tmp_path, capsys):
     trainer.main(["--rounds", "2", "--steps", "3", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]
@@ -55,7 +54,6 @@ def test_trainer_is_compared_with_the_loop_by_hand(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_regularizers_are_timed_in_turns_with_the_plain_step(tmp_path, capsys):
     regularizers.main(["--quick", "--json", str(tmp_path / "out.json")])
     document = written(tmp_path / "out.json")
@@ -67,7 +65,6 @@ def test_regularizers_are_timed_in_turns_with_the_plain_step(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_memory_of_gossip_is_measured_in_copies_of_the_weights(tmp_path):
     memory.main(["--model", "7m", "--rounds", "1", "--steps", "1", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]
@@ -86,7 +83,6 @@ def test_the_peak_memory_of_balanced_sync_is_compared_with_that_of_fully_sync(tm
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_the_recovery_from_a_stop_waits_for_the_time_limit(tmp_path, capsys):
     recovery_time.main(["--quick", "--json", str(tmp_path / "out.json")])
     (row,) = written(tmp_path / "out.json")["results"]
@@ -139,7 +135,6 @@ def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.nightly
 def test_stress_counts_torn_and_doubled_messages_of_members_that_are_killed(tmp_path, capsys):
     stress.main(["--quick", "--messages", "3000", "--json", str(tmp_path / "out.json")])
     found = written(tmp_path / "out.json")["results"]

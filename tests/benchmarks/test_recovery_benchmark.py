@@ -9,7 +9,6 @@ from benchmarks.scripts.recovery import long_job
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forked_launchers")
-@pytest.mark.nightly
 def test_a_late_restart_and_its_journal_are_measured(tmp_path):
     long_job.main(["--quick", "--json", str(tmp_path / "out.json")])
     found = json.loads((tmp_path / "out.json").read_text())["results"]
