@@ -64,7 +64,7 @@ class Worker:
 @pytest.mark.slow
 @pytest.mark.parametrize("dtypes", DTYPES)
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.in_ci("diloco-int4-mixed", "choco_top_k-float16", "async_diloco-mixed")
+@pytest.mark.in_ci("choco_top_k-float16", "async_diloco-mixed")
 def test_representable_updates_arrive(team, case, dtypes):  # noqa: F811
     generator = np.random.default_rng(0)
     mean, offset = generator.integers(-8, 9, (2, SIZE)) * (generator.random(SIZE) < 0.2)

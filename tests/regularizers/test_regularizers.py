@@ -245,7 +245,7 @@ def states(folder: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.slow
-@pytest.mark.in_ci("fully_sync", "persyn", "gosgd")
+@pytest.mark.in_ci("gosgd")
 def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
     wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]  # no worker takes the other's steps
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err

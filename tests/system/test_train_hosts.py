@@ -474,7 +474,7 @@ def test_the_final_consensus_error_has_the_last_weights_of_all_hosts(job, cluste
 @needs_nixl
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shard", "replicate"])
-@pytest.mark.in_ci("shard")
+@pytest.mark.nightly
 def test_workers_of_several_processes_finish_along_the_chain_and_resume(job, cluster, kind):
     """Without gossip, the final model is the plain mean of the last checkpoints."""
     for last, resume in ((3, ()), (6, ("--resume", "auto"))):

@@ -30,6 +30,7 @@ def test_equal_parts_can_be_asked_for_and_keep_batch_normalization_as_it_is(run,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("traits", ["join", "zero", "hook=power"])
+@pytest.mark.in_ci("join")
 def test_ddp_that_gosgd_cannot_follow_runs_as_under_torchrun(run, with_torchrun, traits):
     train(run, traits)
     check_same_files(run, with_torchrun(traits))
@@ -71,7 +72,7 @@ def test_a_death_ends_a_script_without_ddp(run):
         slow("die=1:14 late two_updates"),
     ],
 )
-@pytest.mark.in_ci("*unused", "*prefetcher", "*two_updates")
+@pytest.mark.in_ci("*unused")
 def test_the_others_wait_for_a_dead_rank_and_end_with_the_result_of_torchrun(run, with_torchrun, traits):
     train(run, traits)
     with run.output_on_failure():
@@ -172,6 +173,7 @@ def test_the_job_starts_again_if_all_ranks_die(run, with_torchrun):
 
 
 @pytest.mark.parametrize("traits", ["stop=0:14,1:14 accumulate=2", slow("stop=0:21,1:21 scaler")])
+@pytest.mark.in_ci("*accumulate=2")
 def test_a_stopped_job_resumes_with_its_whole_state(run, with_torchrun, traits):
     options = ["--run-dir", str(run.folder / "run-0"), "--steps", "equal", "--resume", "auto"]
     train(run, traits, options)

@@ -19,11 +19,7 @@ FEW_ROWS = 4 * BATCH
 @pytest.mark.parametrize("place", ["inside_epoch", "before_save"])
 @pytest.mark.parametrize("rank", [0, 1], ids="rank{}".format)
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.in_ci(
-    "loop_epochs-rank0-inside_epoch",
-    "loop_fixed_range-rank1-before_save",
-    "lightning_epochs-rank1-inside_epoch",
-)
+@pytest.mark.in_ci("loop_fixed_range-rank1-before_save", "lightning_epochs-rank1-inside_epoch")
 def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)
     run.under_gosgd(case.script, DEATH=f"{rank}:{PLACES[place]}")

@@ -55,7 +55,7 @@ def test_same_results_as_ddp(name, run, with_ddp):
 
 @pytest.mark.parametrize("name", [name for name in CASES if "old_" not in name])
 @pytest.mark.slow
-@pytest.mark.in_ci(*BASIC, "loop_warmup_and_scaler")
+@pytest.mark.in_ci("loop_epochs", "loop_warmup_and_scaler")
 def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
     case, ddp = CASES[name], with_ddp(name)
     split = "equal" if name in DEPEND_ON_PARTS else "[3,1]"

@@ -55,7 +55,7 @@ def test_kills_at_any_moment_leave_no_trace(run, check_result, kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.in_ci("lightning")
+@pytest.mark.nightly
 def test_a_stop_and_the_death_of_all_leave_no_trace(run, check_result, kind):
     faults = "0:TERM:backward:28 1:TERM:backward:28 1:KILL:repeats:5 0:KILL:update:66 1:KILL:update:66"
     train(run, kind, faults)

@@ -116,7 +116,7 @@ def test_all_ranks_start_again_if_the_script_has_clipped_a_gradient_with_moved_r
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["inside", "outside"])
-@pytest.mark.in_ci("outside")
+@pytest.mark.nightly
 def test_moved_rows_run_compiled(tmp_path_factory, with_libraries, order):
     ddp, run = both_runs(tmp_path_factory, with_libraries, "../moved/compiled", [order])
     torch.testing.assert_close(result(run)["weights"], result(ddp)["weights"])
@@ -158,6 +158,7 @@ def test_rows_move_in_low_precision(run, with_torchrun, traits, tolerance):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_rows_move_between_four_ranks_in_groups(run, with_torchrun):
     train(run, "", ["--group-size", "2", "--exchange", "split=[7,5,3,1]"])
     check_same_files(run, with_torchrun("", ranks=4))
@@ -203,6 +204,7 @@ def test_a_fast_worker_gets_rows_and_the_terminal_says_so(run, with_torchrun):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_worker_that_joins_computes_rows_and_the_result_stays_that_of_torchrun(run, with_torchrun):
     def join():
         until(lambda: run.notes("forward", 0))
@@ -233,7 +235,7 @@ def test_a_worker_that_joins_computes_rows_and_the_result_stays_that_of_torchrun
         slow("die=1:15 in=backward"),
     ],
 )
-@pytest.mark.in_ci("die=1:15", "*two_models")
+@pytest.mark.in_ci("die=1:15")
 def test_no_gradient_is_lost_or_counted_twice_if_a_rank_dies_with_moved_rows(run, with_torchrun, death):
     """The first of the two accumulated passes has moved its rows before. The whole batch never fits on rank 1."""
     train(run, f"{death} accumulate=2 memory=16,8", THREE_TO_ONE)

@@ -57,6 +57,7 @@ def test_the_mean_loss_of_the_training_does_not_grow_with_the_part_of_rank_0(run
     assert result(run)["mean"] == pytest.approx(check_result(traits, ["model"])["mean"], rel=0.1)  # that is rank 0's
 
 
+@pytest.mark.nightly
 def test_a_fast_worker_gets_batches_of_one_sample_from_a_slow_one(run, check_result):
     train(run, "slow=0.1 epochs=3")
     check_result("epochs=3")

@@ -151,6 +151,7 @@ def test_elastic_flag_rejects_jobs_that_need_fixed_membership(job, capsys, argum
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+@pytest.mark.nightly
 def test_pod_processes_join_and_leave_during_training(job, start):
     (job / "bin/python").write_text(REAL_PYTHON)
     (job / "bin/sleep").unlink()  # between two calls of `gosgd status`, each of which is a new interpreter

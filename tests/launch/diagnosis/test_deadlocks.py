@@ -42,6 +42,7 @@ def test_deadlock_stops_job_and_saves_model(tmp_path, troubles, place, cause):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_unmatched_all_reduce_is_diagnosed_during_load_balancing(tmp_path):
     with troubled(tmp_path, "lone_reduce=5", "--exchange=split=[3,1]", GOSGD_HANG_S="60") as job:
         job.says("are divided into 3 on rank 0, 1 on rank 1")

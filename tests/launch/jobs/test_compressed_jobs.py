@@ -29,7 +29,7 @@ def test_simulated_modulo_is_reproducible_and_sends_more_messages():
 
 
 @pytest.mark.parametrize("fault", ["SIGKILL", "nan"])
-@pytest.mark.in_ci("SIGKILL")
+@pytest.mark.nightly
 def test_workers_converge_again_after_a_restart_or_divergence(monkeypatch, fault):
     options = MODULO, "train.steps=60", "run.checkpoint_every=5", "optimizer.name=support.simulated_jobs:PatientSGD"
     expected = train("undisturbed", *options)
@@ -40,6 +40,7 @@ def test_workers_converge_again_after_a_restart_or_divergence(monkeypatch, fault
     assert last_statistics("run", 1)["out_of_range"] < 0.2
 
 
+@pytest.mark.nightly
 def test_a_replicated_job_resumes():
     options = MODULO, "run.workers=2", "train.replicate=2", "optimizer.schedule={name: constant}"
     loss = train("run", *options)["loss"]

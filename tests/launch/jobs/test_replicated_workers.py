@@ -158,6 +158,7 @@ def test_worker_restarts_all_replicas_and_rejoins_after_one_is_killed(job):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+@pytest.mark.nightly
 def test_hosts_with_different_replica_counts_can_join(host, address):
     a, b, c = host("a"), host("b"), host("c")
     a.begin(address, "--workers", "1", "train.steps=2000", "train.replicate=2")

@@ -78,7 +78,7 @@ PREPARATIONS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", recipes())
-@pytest.mark.in_ci("digits", "gpt", "finetune")
+@pytest.mark.in_ci("digits", "gpt")
 def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
     def train(steps):
         """Return the messages of one start."""

@@ -19,7 +19,7 @@ def test_streamed_diloco_equals_the_unsharded_job():
 
 
 @pytest.mark.parametrize("method", ["diloco", "persyn"])
-@pytest.mark.in_ci("diloco")
+@pytest.mark.nightly
 def test_a_killed_job_resumes_bitwise_from_the_state_of_each_shard(monkeypatch, method):
     check_resumes_bitwise(train, monkeypatch, method)
 

@@ -120,6 +120,7 @@ def test_host_that_joins_a_p2p_job_ends_with_the_same_model(host, address):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_host_that_joins_a_loop_job_follows_its_schedule(host, address):
     a, b = host("a"), host("b")
     for one in (a, b):

@@ -242,6 +242,7 @@ def test_a_rank_whose_moved_rows_fail_on_one_of_two_hosts_is_restarted_with_equa
 
 @pytest.mark.slow
 @needs_nixl
+@pytest.mark.nightly
 def test_rows_move_between_hosts_and_a_restart_on_one_of_them_is_waited_for(job, host, address):
     def start(node):
         words = ["--exchange", "split=[3,1]", OWN_LOOP, "accumulate=2", "die=1:15", "memory=16,8"]
@@ -257,6 +258,7 @@ def test_rows_move_between_hosts_and_a_restart_on_one_of_them_is_waited_for(job,
 
 @pytest.mark.slow
 @needs_nixl
+@pytest.mark.nightly
 def test_a_host_that_has_joined_keeps_the_state_until_the_first_one_takes_its_ranks_again(tmp_path, host, address):
     server, first, guest, traits = host("server"), host("a"), host("b"), ["rows=96", "epochs=20"]
     words = ["run", "--listen", address, "--workers=2", "--wait-for-restart=inf", "--exchange=method=balanced_sync"]
