@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from support.commands import Command, environment
 from support.interpreters import python
-from support.remote_objects import until
+from support.remote_objects import PATIENCE_S, until
 
 from benchmarks.common import synthetic_files
 from benchmarks.common.training_loops import NETWORKS
@@ -159,7 +159,7 @@ def test_engines_take_turns_with_a_plain_loop_and_a_slowed_worker_takes_its_time
     task = dataclasses.replace(slow, pairs=2, turn=10)
     model, images = NETWORKS["200k"].build(), synthetic_files.images(100, 10, 28, 3, seed=0)
     with job_processes.ForkServer(Path(sys.executable), task.module) as fork_server:
-        job_result = job_processes.run(fork_server, task, model, images, patience_s=10, limit_s=50)
+        job_result = job_processes.run(fork_server, task, model, images, patience_s=PATIENCE_S, limit_s=PATIENCE_S)
     found = job_figures.figures(job_result, task, target=0.0)
     assert job_result.outcome == job_processes.FINISHED and found["steps"] == [10, 10] and found["met_per_step"] == 0.1
     assert found["target_s"] is None and found["samples_per_s"] > 0

@@ -10,9 +10,12 @@ import observed_workers
 import torch
 from safetensors.torch import load_file
 from support import commands
+from support.remote_objects import PATIENCE_S
 from tiny_components import FEATURES, network, read_table
 from torch.nn import functional
 from trainer_options import BASE, DIMENSIONS
+
+from gosgd.launch.supervisor import fork_server
 
 
 class _WithoutPandas:
@@ -28,6 +31,8 @@ def _launcher(arguments):
     sys.meta_path.insert(0, _WithoutPandas)
     os.environ["LAUNCHER"] = str(os.getpid())
     observed_workers.install()
+    # After a timeout, workers would start in new interpreters, where nobody observes them.
+    fork_server._RESPONSE_TIMEOUT_S = fork_server._IMPORT_TIMEOUT_S = PATIENCE_S
     return commands.gosgd(arguments)
 
 
