@@ -104,7 +104,7 @@ _TEMPLATES = [
         "a fast network and random stragglers",
         "`{}`",
         lambda cluster: not cluster.has_slow_link,
-        f"[1.9 times as fast as DDP]({_STUDY}#fast-network), and ties with AD-PSGD and Downpour",
+        f"[1.8 times as fast as DDP]({_STUDY}#fast-network), and ties with AD-PSGD and Downpour",
         stragglers="random",
         exchange={"method": "gosgd", "rho": "auto"},
     ),
