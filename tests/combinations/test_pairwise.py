@@ -23,7 +23,7 @@ from gosgd.launch.report.page import write_comparison
 from gosgd.launch.sweep.comparison import read_runs
 
 SEED = 0
-ROWS_IN_CI = 2
+ROWS_IN_CI = 3
 FORBIDDEN = [frozenset(pair) for conflict in CONFLICTS for pair in itertools.product(*conflict)]
 ACCEPTED = covering_array(DIMENSIONS, set(FORBIDDEN), SEED)
 # Each of these rows has a single conflict, which no other one can mask.

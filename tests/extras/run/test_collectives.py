@@ -65,7 +65,7 @@ def in_threes(place, death, names):
         *in_threes("step", "2:during", [*NEED_A_RANK, "checkpoints"]),
     ],
 )
-@pytest.mark.in_ci("epoch-batch_isend*", "step-broadcast-*")
+@pytest.mark.in_ci("epoch-all_reduce-*", "epoch-batch_isend*", "step-broadcast-*")
 def test_operations_wait_for_the_restart_of_a_rank(run, under_torchrun, place, death, names):
     run.under_gosgd(ALL, [place, *names], options=["--workers", "3"], DEATH=death)
     assert len(list(run.work.glob("died-*"))) == len(names)
