@@ -14,6 +14,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.utils.errors import ConfigError
+from gosgd.utils.unprofiled import unprofiled
 
 _CHECKSUM_TOLERANCE = 1e-6
 """Checksum tolerance, because different hosts may round the matrix entries differently."""
@@ -32,6 +33,7 @@ class MatrixConsistencyCheck:
         self._checksum_weights = np.sin(np.arange((workers + 1) ** 2, dtype=np.float64) ** 2)
         self._is_training = self._any_worker_training = True
 
+    @unprofiled()
     def announce(self, moves: Sequence[Mix], error_message: str, settings: object = None) -> Callable[[], None]:
         """Start an asynchronous check that all workers passed the same mixing matrices and `settings`.
 

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gosgd.utils.errors import ConfigError
+from gosgd.utils.unprofiled import unprofiled
 
 _DESCRIPTION_BYTES = 96
 _MAX_PENDING = 256
@@ -37,6 +38,7 @@ class CallCheck:
         self._group = group
         self._pending: deque[_CallComparison] = deque()
 
+    @unprofiled()
     def announce(self, description: str, neighbours: Iterable[int] = ()) -> None:
         """Send `description` to the neighbouring ranks and start receiving theirs, for `wait` to compare later."""
         group = self._group

@@ -1,5 +1,7 @@
 """Update rules on real workers equal NumPy loops in the papers' notation, resume, and notice a disagreement."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -252,3 +254,19 @@ def test_update_rule_combined_with_push_sum_mixing_matrix_raises(team):
     job = team("matrix", 3, {"schedule": schedules.push, "rule": gosgd.UpdateRule}, worker=Quadratic)
     with pytest.raises(RemoteError, match="do not support push-sum"):
         job.ask("descend", 1)
+
+
+class Profiled(Quadratic):
+    def profiled_step(self):
+        with torch.profiler.profile() as profile:
+            self.descend(1)
+        return {event.name for event in profile.events() if event.name.startswith(("c10d:", "gloo:"))}
+
+
+def test_profile_omits_the_checks_that_outlive_a_step(team):
+    """torch writes into freed memory if an operation of gloo ends after the profiler that has recorded its start."""
+    schedule = partial(schedules.average_every, period=3)
+    workers = team("matrix", 2, {"schedule": schedule, "rule": gosgd.FedProx(0.7)}, worker=Profiled)
+    workers.ask("descend", 2)
+    assert workers.ask("profiled_step") == [{"c10d::send", "c10d::recv_", "gloo:send", "gloo:recv"}] * 2  # the exchange
+    assert workers.ask("profiled_step") == [set(), set()]
