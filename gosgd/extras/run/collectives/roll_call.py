@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 
 from gosgd.extras.run.collectives.call import CPU
+from gosgd.extras.run.ranks.board import RecordChange
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import END, Status
 from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
@@ -238,8 +239,12 @@ class RollCalls:
         own = RollCallEntry(ranks.own.generation, ranks.own.host, invitation.about, kept)
         self._put(f"{name}-{ranks.rank}.{own.generation}", pickle.dumps(own))
         ranks.wait(lambda: board.has(name) or invitation.is_done() or self._decide(name, invitation))
-        record = board.get(name)
-        return None if record is None else pickle.loads(record)
+        if (record := board.get(name)) is None:
+            return None
+        # Every rank sends the list. A member that saw a result first would skip the operation, and block the others.
+        board.on_change(name, RecordChange.PUT)
+        entries: dict[int, RollCallEntry] = pickle.loads(record)
+        return entries
 
     def _decide(self, name: str, invitation: Invitation) -> bool:
         """Write the list of members, if it is complete and no lower rank will do so."""

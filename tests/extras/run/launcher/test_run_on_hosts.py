@@ -325,3 +325,47 @@ def test_three_hosts_resume_with_the_losses_of_all_ranks(tmp_path, host, address
             json.loads((at / f"losses-{node}.json").read_text()) for at in (one.folder, tmp_path / "ddp")
         )
         assert found == pytest.approx(expected, rel=1e-9), one.errors()
+
+
+STALLED_LINK = """
+import threading
+
+import torch
+import torch.distributed as dist
+
+from gosgd.extras.run.process import current_process
+from gosgd.extras.run.ranks.record_writer import RecordWriter
+
+dist.init_process_group("gloo")
+dist.barrier()
+is_over = threading.Event()
+if dist.get_rank() == 0:  # its records reach the last host only after the broadcast
+    ranks, send = current_process().ranks, RecordWriter.send
+    stalled = ranks._link._senders[ranks.status(2).host, False].thread
+
+    def send_late(*arguments):
+        if threading.current_thread() is stalled and arguments[1].startswith("call-") and arguments[1] not in before:
+            is_over.wait()
+        send(*arguments)
+
+    before = ranks.board.names()
+    RecordWriter.send = send_late
+value = torch.tensor([7 + dist.get_rank()])
+dist.broadcast(value, 0)
+is_over.set()
+dist.all_reduce(value)
+assert value.item() == 3 * 7
+"""
+
+
+@pytest.mark.slow
+@needs_nixl
+def test_a_broadcast_completes_if_one_receiver_has_finished_before_another_hears_of_it(host, address):
+    """The late rank must not take the early one's result from the board, because the source would wait for it."""
+    hosts, port = [host(f"node-{node}") for node in range(3)], address.split(":")[1]
+    nodes = ["--nnodes=3", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}"]
+    for node, one in enumerate(hosts):
+        (one.folder / "train.py").write_text(STALLED_LINK)
+        one.start("run", *nodes, f"--node-rank={node}", "--max-restarts=0", "train.py")
+    for one in hosts:
+        one.ends()
