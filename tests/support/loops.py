@@ -43,6 +43,8 @@ def held_out_loss(model):
 
 
 def signal_once(worker, step, at, number=signal.SIGTERM):
+    if "GOSGD_SHARD" in os.environ:  # only a worker's first process acts on stop signals
+        return
     if worker.rank == 1 and at is not None and step >= at and not Path("signalled").exists():
         Path("signalled").touch()
         os.kill(os.getpid(), number)
