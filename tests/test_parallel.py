@@ -15,7 +15,7 @@ import pytest
         ("pass", 0, "3 passed"),
         ("print(6 * 111111); assert False", 1, "666666"),
         ("with subtests.test('part'): assert False", 1, "SUBFAILED[part]"),
-        ("os._exit(0)", 1, "1 tests have not finished, first test_b.py::test"),
+        ("os._exit(0)", 1, "have not finished, first test_b.py::test"),  # its fork may already have taken test_c.py
         ("no syntax", 2, "1 error during collection"),
     ],
 )
