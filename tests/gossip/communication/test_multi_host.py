@@ -334,7 +334,8 @@ def test_user_exception_propagates_and_stops_discovery_thread(one_of_two, monkey
     ):
         exchange.start()
         raise ZeroDivisionError
-    assert not [thread for thread in threading.enumerate() if thread.name == "gosgd-registrar"]
+    # `close` does not join the thread, which may be blocked on a lost store.
+    until(lambda: all(thread.name != "gosgd-registrar" for thread in threading.enumerate()))
 
 
 def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch):
