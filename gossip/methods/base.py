@@ -476,6 +476,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
+    def load_job_step(self, job_step: int) -> None:
+        """Before `start`, set the global step of a worker that resumes at another step, without a state of its own."""
+        self._loaded_job_step = job_step
+
     def _steps_in_checkpoint(self) -> int:
         """Return the step count of the loaded checkpoint, summed over all workers."""
         return (self._loaded_job_step or self.steps) * self.job.workers

@@ -15,6 +15,7 @@ from support.small_checkpoints import steps as saved_steps
 from support.train_workers import train
 
 from gosgd.trainers.checkpoints.file_format import read, read_metadata, to_tensor_file
+from gosgd.trainers.run_files.run_directory import read_lines
 
 CONFIG = """
 name: small
@@ -55,7 +56,8 @@ def stopped_run(tmp_path, method, *workers):
         changed = {"job_step": job_step, "center": state["vector"].clone(), "version": contained}
         state["exchange"] |= {name: value for name, value in changed.items() if name in state["exchange"]}
         about = dataclasses.replace(about, step=step, job_step=job_step, weights_step=contained)
-        to_tensor_file(about, state).write(path_of(checkpoints, rank, step))
+        if step:  # a worker saves nothing before its first step
+            to_tensor_file(about, state).write(path_of(checkpoints, rank, step))
         path.unlink()
     return source, folder
 
@@ -108,6 +110,36 @@ def test_steps_count_although_no_worker_had_heard_of_them_when_it_saved(tmp_path
     launch(source, folder, 2, f"exchange={METHODS[method]}", "train={steps: 25, stop: each}", "--resume", "auto")
     summary = json.loads((folder / "final/summary.json").read_text())
     assert (summary["steps"], summary["steps_total"]) == (25, 50)
+
+
+STOPPED_WORKERS = {  # for each worker its step and the job's step, and then the steps at which they resume
+    "second_not_begun": ([(13, 6), (0, 0)], [13, 0]),
+    "first_not_begun": ([(0, 0), (13, 6)], [0, 13]),
+    "finished_early": ([(60, 35), (50, 55)], [60, 50]),
+    "checkpoint_lost": ([(30, 25), (0, 0)], [30, 25]),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", STOPPED_WORKERS)
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "p2p", "downpour", "easgd"])
+@pytest.mark.in_ci("downpour-first_not_begun", "gosgd-finished_early", "gosgd-checkpoint_lost")
+def test_with_stop_each_a_worker_takes_exactly_its_remaining_steps(tmp_path, capfd, method, case):
+    workers, first_steps = STOPPED_WORKERS[case]
+    source, folder = stopped_run(tmp_path, method, *((step, job_step, job_step) for step, job_step in workers))
+    logs = [folder / f"workers/{rank}/metrics.jsonl" for rank in range(2)]
+    for log in logs:
+        log.unlink()
+    settings = "train={steps: 60, stop: each}", "run.checkpoint_every=0", "run.log_every=1", "run.eval_at_start=true"
+    launch(source, folder, 2, f"exchange={METHODS[method]}", *settings, "--resume", "auto")
+    for log, first_step in zip(logs, first_steps, strict=True):
+        assert [line["step"] for line in read_lines(log) if "loss" in line] == [*range(first_step + 1, 61)]
+    job_step = max(job_step for _, job_step in workers)
+    assert json.loads((folder / "final/summary.json").read_text())["steps"] == job_step + (120 - sum(first_steps)) // 2
+    assert ("its own step is unknown" in capfd.readouterr().err) == (case == "checkpoint_lost")
+    assert all(line["step"] > 0 for line in read_lines(folder / "metrics.jsonl")), "these are not the initial weights"
+    weights = torch.cat([one.flatten() for one in load_file(folder / "final/model.safetensors").values()])
+    assert weights.mean().item() == pytest.approx(job_step, abs=0.01)
 
 
 def test_checkpoint_of_unresponsive_worker_records_weight_staleness(tmp_path):

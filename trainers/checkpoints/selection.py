@@ -345,6 +345,13 @@ def estimate_global_step(folder: Path, job: int, workers: int | None = None) -> 
     return sum(last_steps.get(rank, 0) for rank in ranks) // max(1, len(ranks))
 
 
+def last_saved_steps(folder: Path, workers: int) -> list[int]:
+    """Return the step of each rank's newest checkpoint from a job with this many workers, or 0 if there is none."""
+    oldest_first = sorted(_read_all_metadata(folder), key=lambda metadata: (metadata.job, metadata.step))
+    steps = {metadata.worker: metadata.step for metadata in oldest_first if metadata.workers == workers}
+    return [steps.get(rank, 0) for rank in range(workers)]
+
+
 def check_checkpoint_numel(folder: Path, dimension: int) -> None:
     """Check that the newest checkpoints match the model's size, before resuming overwrites any of the run's files.
 

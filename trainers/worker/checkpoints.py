@@ -20,6 +20,7 @@ from gosgd.trainers.checkpoints.selection import (
     Checkpoints,
     estimate_global_step,
     find_common_step,
+    last_saved_steps,
     peek_newest_states,
 )
 from gosgd.trainers.checkpoints.shard_states import describe_shard_states
@@ -77,6 +78,7 @@ class WorkerCheckpoints:
             interval=options.run.checkpoint_every,
             independent=exchange.coordination.own_checkpoints_only,
         )
+        self.restored_global_step = 0
         self.simulated_times: list[float] = []
         self.consensus_error: float | None = None  # before the last exchange, which the saved weights cannot tell
         # Personalized layers (`exchange.local`) are never averaged, so they are restored separately.
@@ -205,10 +207,25 @@ class WorkerCheckpoints:
             self._time_log.restore(state["totals"])
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
-        # Without a checkpoint of its own, a worker resumes at the mean step count of all workers (`job_step`).
-        return worker_hooks.first_step(
-            steps if saved_by_this_worker else None, state["exchange"].get("job_step", steps)
-        )
+        self.restored_global_step = state["exchange"].get("job_step", steps)
+        own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
+        return worker_hooks.first_step(own_step, self.restored_global_step)
+
+    def _recover_own_step(self, checkpoint: Checkpoint, step_scale: float) -> int | None:
+        """Return the step count of a worker that has loaded a peer's checkpoint, or None to resume at the global step.
+
+        It matters with `train.stop=each`, for a worker that had not begun, or had finished long before its peers.
+        """
+        exchange, rank, (metadata, _) = self._exchange, self._exchange.me.rank, checkpoint
+        continues_same_job = rank < metadata.workers == exchange.job.workers and self.has_same_method(checkpoint)
+        if not (self._options.stop == "each" and exchange.coordination.rejoins and continues_same_job):
+            return None
+        saved_steps = last_saved_steps(self._directory.checkpoints, metadata.workers)
+        if sum(saved_steps) // metadata.workers >= metadata.job_step:  # the checkpoints account for all steps
+            exchange.load_job_step(self.restored_global_step)
+            return round(step_scale * saved_steps[rank])
+        _log.warning("worker %d: its own step is unknown, so it resumes at step %d", rank, self.restored_global_step)
+        return None
 
     def _check_no_checkpoints_exist(self) -> None:
         """Raise an error if checkpoints exist but none could be read, rather than silently restarting from step 0."""

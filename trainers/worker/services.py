@@ -176,7 +176,7 @@ class WorkerServices:
         """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
         exchange = self.exchange
         restored_step = self._checkpoints.restore(self._should_resume)
-        self._evaluation.snapshot_initial_weights(restored_step)
+        self._evaluation.snapshot_initial_weights(restored_step or self._checkpoints.restored_global_step)
         exchange.start(restored_step, lambda: self._stop.interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
