@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from multiprocessing import resource_tracker
 from pathlib import Path
@@ -43,6 +44,8 @@ def python(arguments: Sequence[str]) -> int:
         exec(compile(program, "<string>", "exec"), {"__name__": "__main__"})
     elif first == "-m":
         sys.argv = rest
+        # Unlike a new interpreter, a fork may already have the module, if an earlier test has imported it.
+        warnings.filterwarnings("ignore", ".* found in sys.modules after import", RuntimeWarning)
         runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
     else:
         _SCRIPT_GLOBALS.append(runpy.run_path(first, run_name="__main__"))
