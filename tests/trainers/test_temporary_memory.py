@@ -150,7 +150,7 @@ def saving(size, folder, role, dtype, channels_last):
         load_unexchanged_state(model, unexchanged_state(model, flat))
         save_model(model, folder)
 
-    return action, 0
+    return action, (8 << 20) * channels_last  # like the writer, the checksum's thread holds two reordered pieces
 
 
 @pytest.mark.slow
