@@ -477,7 +477,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
     def load_job_step(self, job_step: int) -> None:
-        """Before `start`, set the global step of a worker that resumes at another step, without a state of its own."""
+        """Restore only the global step, for a worker that resumes from a peer's checkpoint. Call it before `start`."""
         self._loaded_job_step = job_step
 
     def _steps_in_checkpoint(self) -> int:

@@ -150,7 +150,8 @@ def saving(size, folder, role, dtype, channels_last):
         load_unexchanged_state(model, unexchanged_state(model, flat))
         save_model(model, folder)
 
-    return action, (8 << 20) * channels_last  # like the writer, the checksum's thread holds two reordered pieces
+    # Like the writer, the checksum's thread holds two reordered pieces of 4 MiB.
+    return action, (8 << 20) if channels_last else 0
 
 
 @pytest.mark.slow

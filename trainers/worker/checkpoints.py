@@ -216,7 +216,9 @@ class WorkerCheckpoints:
 
         It matters with `train.stop=each`, for a worker that had not begun, or had finished long before its peers.
         """
-        exchange, rank, (metadata, _) = self._exchange, self._exchange.me.rank, checkpoint
+        exchange = self._exchange
+        rank = exchange.me.rank
+        metadata, _ = checkpoint
         continues_same_job = rank < metadata.workers == exchange.job.workers and self.has_same_method(checkpoint)
         if not (self._options.stop == "each" and exchange.coordination.rejoins and continues_same_job):
             return None
