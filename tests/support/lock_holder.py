@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from pathlib import Path
 
 from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock
@@ -23,6 +24,10 @@ class Holder:
 
     def find_a_job(self, token: str) -> str:
         return str(ShmDirectory.find_or_create(token, 2, 2).path)
+
+    def start_threads(self, count: int) -> None:
+        for _ in range(count):
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
 
     def fork_a_child(self) -> int:
         child = os.fork()

@@ -129,11 +129,17 @@ MEASURED = "COVERAGE_PROCESS_CONFIG" in os.environ
 
 
 def process_state(pid: int) -> str:
-    """One-letter state of a process in /proc; empty if it does not exist."""
+    """One-letter state of a process in /proc; empty if it does not exist.
+
+    /proc shows "Z" once the main thread has exited. The process holds its locks and sockets until its last thread has,
+    so it counts as running until then.
+    """
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return ""
+    state, threads = fields[0], int(fields[17])
+    return "R" if state == "Z" and threads > 1 else state
 
 
 def until(ready: Callable[[], Any]) -> Any:

@@ -7,13 +7,14 @@ import stat
 from pathlib import Path
 
 import pytest
+from support.launching import kill_all
 from support.lock_holder import Holder
 from support.remote_objects import answers, in_new_process, process_state, reaped, until
 
 from gosgd.gossip.communication.membership import shm_directory
 from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.membership.liveness_locks import LockProbe, lock, unlock
+from gosgd.gossip.communication.membership.liveness_locks import LockProbe, is_held, lock, unlock
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file, remove_stale, root
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -117,6 +118,18 @@ def test_lock_stays_held_when_queried_and_is_released_when_owner_dies(tmp_path):
         finally:
             os.kill(child, signal.SIGKILL)
             until(lambda: process_state(child) in ("", "Z"))
+
+
+def test_kill_all_waits_for_locks_of_processes_with_threads(tmp_path):
+    """The order in which the threads of a killed process exit varies, so there are several processes."""
+    paths = [tmp_path / f"{index}.lock" for index in range(10)]
+    with reaped([in_new_process(Holder, str(path)) for path in paths]) as holders:
+        answers(holders)
+        for holder, path in zip(holders, paths, strict=True):
+            assert holder.ask("lock")
+            holder.ask("start_threads", 4)
+            kill_all([holder.pid])
+            assert not is_held(path)
 
 
 def test_remove_stale_deletes_only_directories_of_dead_jobs(job):
