@@ -142,6 +142,18 @@ def process_state(pid: int) -> str:
     return "R" if state == "Z" and threads > 1 else state
 
 
+def fill_descriptor_gaps() -> int:
+    """Open files until the descriptors of this process have no gaps, and return their count.
+
+    The limit of open files bounds the highest descriptor, so it leaves room in every gap. A process of the fork server
+    has a gap for each of its siblings.
+    """
+    highest = max(int(path.name) for path in Path("/proc/self/fd").iterdir())
+    while (descriptor := os.open(os.devnull, os.O_RDONLY)) < highest:
+        pass
+    return descriptor + 1
+
+
 def until(ready: Callable[[], Any]) -> Any:
     """Wait until `ready()` is true and return its value."""
     deadline, pause = time.monotonic() + PATIENCE_S, 0.002

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.members import Processes
-from support.remote_objects import RemoteError, in_new_process
+from support.remote_objects import RemoteError, fill_descriptor_gaps, in_new_process
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
@@ -193,7 +193,7 @@ class Cramped:
 
     def __init__(self, path: str, more: int, at_most: int | None) -> None:
         self.directory = ShmDirectory.open(path)
-        used = len([*Path("/proc/self/fd").iterdir()])
+        used = fill_descriptor_gaps()
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1] if at_most is None else used + at_most
         resource.setrlimit(resource.RLIMIT_NOFILE, (used + more, most))
 

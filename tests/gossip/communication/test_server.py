@@ -9,12 +9,11 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Client
-from pathlib import Path
 
 import pytest
 import torch
 from support.fixtures import job_in_shared_memory  # noqa: F401 (the fixture `job`)
-from support.remote_objects import PATIENCE_S, in_new_process, reaped, until
+from support.remote_objects import PATIENCE_S, fill_descriptor_gaps, in_new_process, reaped, until
 from support.servers import D, ServerInProcess, ServerThread, client_of, push
 
 from gosgd.gossip.communication.membership.liveness_locks import unlock
@@ -119,12 +118,12 @@ def test_restarted_server_rejects_mismatched_model_and_keeps_serving(job, dimens
 class LimitedServer(ServerInProcess):
     """A server whose process may not open many files."""
 
-    highest = 0
+    used = 0
 
     def limit(self, more: int) -> None:
         """Allow this number of open files more than at the first call."""
-        self.highest = self.highest or max(int(path.name) for path in Path("/proc/self/fd").iterdir())
-        resource.setrlimit(resource.RLIMIT_NOFILE, (self.highest + more, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        self.used = self.used or fill_descriptor_gaps()
+        resource.setrlimit(resource.RLIMIT_NOFILE, (self.used + more, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
 
 def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job):
