@@ -55,7 +55,6 @@ class TrainingLog:
     def write(self, global_step: int, local_metrics: dict[str, Any]) -> None:
         """Log the averages since the last line, and `local_metrics` from an evaluation of this worker's model."""
         step = self._exchange.steps
-        now = time.monotonic()
         averaged_steps = self._trainer.averaged_steps
         metrics: dict[str, Any] = self._trainer.figures()
         num_samples = metrics.pop("samples")
@@ -66,17 +65,21 @@ class TrainingLog:
         if num_samples != 0 and self._last_logged_step == self._first_step:
             metrics["averaged_steps"] = averaged_steps  # the previous line, if any, is from another process
         self._last_logged_step = step
-        metrics["seconds"] = now - self._last_log_time
+        line = self._with_worker_metrics(global_step, metrics | local_metrics)
+        # Read the clock last, with the line's `time`: collecting the metrics may wait for the GPU or for peers.
+        now = time.monotonic()
+        line["seconds"] = now - self._last_log_time
         if num_samples is not None:
-            metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
-        self._write_line(global_step, metrics | local_metrics)
+            line["samples_per_second"] = num_samples / max(line["seconds"], 1e-9)
+        self._metrics_writer.write(step, line)
         self._last_log_time = now
 
     def write_during_step(self, global_step: int, local_metrics: dict[str, Any]) -> None:
         """Log an evaluation of the last completed step. The training averages already include the current one."""
-        self._write_line(global_step, {"seconds": 0.0} | local_metrics)
+        line = self._with_worker_metrics(global_step, {"seconds": 0.0} | local_metrics)
+        self._metrics_writer.write(self._exchange.steps, line)
 
-    def _write_line(self, global_step: int, metrics: dict[str, Any]) -> None:
+    def _with_worker_metrics(self, global_step: int, metrics: dict[str, Any]) -> dict[str, Any]:
         step = self._exchange.steps
         metrics["job_step"] = global_step
         metrics["learning_rate"] = self._trainer.current_lr
@@ -99,7 +102,7 @@ class TrainingLog:
             _log.warning("the loss is %s at step %d: training has diverged; %s", metrics["loss"], step, advice)
         if self._checkpoints.failures:
             metrics["checkpoints_failed"] = self._checkpoints.failures
-        self._metrics_writer.write(step, metrics | self._time_log.metrics() | self._simulation.worker_time_metrics())
+        return metrics | self._time_log.metrics() | self._simulation.worker_time_metrics()
 
     def close(self, timeout_s: float) -> None:
         self._metrics_writer.close(timeout_s)

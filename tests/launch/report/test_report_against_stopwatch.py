@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support import single_worker
 from support.run_files import lines
 from support.simulated_jobs import train
 from test_report_groups import figures, rows_of
@@ -17,6 +18,7 @@ from test_report_groups import figures, rows_of
 from gosgd.launch.report import tables
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.comparison import read_runs
+from gosgd.trainers.local_step.train_step import LocalTrainer
 
 pytestmark = pytest.mark.slow
 STEPS, LOG_EVERY, BATCH_SIZE = 20, 5, 8
@@ -88,6 +90,22 @@ def test_throughput_of_the_job_and_of_each_worker(overrides):
         (figure,) = figures("split", Path("run"))
         tops = [area.get_paths()[0].vertices[:, 1].max() for area in figure.axes[0].collections]
         assert tops == [recorded(0, "train", "samples")[0], 2 * BATCH_SIZE]
+
+
+def test_a_wait_for_the_metrics_does_not_postpone_the_start(monkeypatch):
+    """On a GPU, reading the metrics waits for the steps that are still queued."""
+    really, called = LocalTrainer.figures, []
+
+    def slowly(self):
+        called.append(time.time())
+        time.sleep(0.5)
+        return really(self)
+
+    monkeypatch.setattr(LocalTrainer, "figures", slowly)
+    single_worker.train("digits", "run.log_every=1")
+    (run,) = read_runs([Path("run")])
+    assert run.began < called[0]
+    assert run.workers[0][0]["seconds"] > 0.5
 
 
 def test_an_evaluation_is_dated_between_its_step_and_its_first_batch():
