@@ -231,13 +231,18 @@ class Disagrees(gosgd.UpdateRule):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("how", "notices"), [("gradient", 1), ("shape", 1), ("fewer", 2)])
-def test_mismatched_averaging_calls_across_workers_raise(team, how, notices):
+@pytest.mark.parametrize(
+    ("how", "got"),
+    [("gradient", r"mix\(float64\[21\]\) in"), ("shape", r"mix\(float64\[2\]\) in"), ("fewer", "the end of")],
+    ids=["gradient", "shape", "fewer"],
+)
+def test_mismatched_averaging_calls_across_workers_raise(team, how, got):
+    """Only worker 1 is sure to notice: its error cancels the messages that a late peer has not yet received."""
     job = team("matrix", 3, {"schedule": "complete", "rule": Disagrees(how)}, worker=Quadratic)
     for worker in job.workers:
         worker.begin("descend", 2)
-    with pytest.raises(RemoteError, match=r"got mix\(float64\[\d+\]\) in .* of step 1 on worker .* the same calls"):
-        job.workers[notices].answer()
+    with pytest.raises(RemoteError, match=rf"got {got} `\w+` of step 1 on worker 1, but .* the same calls"):
+        job.workers[1].answer()
 
 
 @pytest.mark.slow
