@@ -21,15 +21,20 @@ def enable_hook_guards() -> None:
         torch._dynamo.reset_code_caches()  # code that is already compiled lacks these guards
 
 
+def _is_exporting() -> bool:
+    return torch.compiler.is_exporting()
+
+
 def make_module_hook(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None]:
     """Return a hook that passes its arguments, without the module, to `action`.
 
     It is a no-op during `torch.export`, and in a shallow copy of `owner`, which shares its hooks.
     """
+    # Dynamo must run this call instead of tracing it: in torch 2.10, a traced `is_exporting()` is always true.
+    is_exporting = torch.compiler.assume_constant_result(_is_exporting)  # type: ignore[no-untyped-call]
 
     def hook(module: nn.Module, *arguments: Any) -> None:
-        # Read the flag, because Dynamo replaces calls of `is_exporting()` with its own answer.
-        if not torch.compiler._is_exporting_flag and module is owner:
+        if not is_exporting() and module is owner:
             action(*arguments)
 
     return hook
