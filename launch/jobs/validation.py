@@ -44,7 +44,8 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
         else:
             print_component_notices(run, components)
             print_config_warnings(loaded, components.exchange)
-            _print_regularized_layers(run, components.regularizers)
+            for line in format_regularized_layers(run, components.regularizers):
+                print(line)
             return
     _, exchange = check_settings(loaded)
     print_config_warnings(loaded, exchange)
@@ -71,10 +72,11 @@ def _without_download(loaded: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig
     return dataclasses.replace(loaded, config=run.model_copy(update={"data": data_config}))
 
 
-def _print_regularized_layers(run: RunConfig, regularizers: Sequence[Regularizer]) -> None:
+def format_regularized_layers(run: RunConfig, regularizers: Sequence[Regularizer]) -> list[str]:
+    lines = []
     for config, regularizer in zip(run.regularizers, regularizers, strict=True):
         layers = regularizer.describe_layers()
         name_width = max(map(len, layers), default=0)
-        print(f"{config.name} regularizes {len(layers)} layer{'' if len(layers) == 1 else 's'}:")
-        for name, text in layers.items():
-            print(f"  {name:<{name_width}}  {text}")
+        lines.append(f"{config.name} regularizes {len(layers)} layer{'' if len(layers) == 1 else 's'}:")
+        lines += [f"  {name:<{name_width}}  {text}" for name, text in layers.items()]
+    return lines

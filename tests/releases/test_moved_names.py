@@ -8,11 +8,16 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import gosgd
 from gosgd._compat import MOVED, current_module
+from gosgd.configs import load
+from gosgd.configs.loader import RECIPES
+from gosgd.launch.consensus.cases import Case
+from gosgd.trainers.config import RunConfig
 
 ROOT = Path(__file__).parents[2]
 RELEASED = [
@@ -21,11 +26,6 @@ RELEASED = [
     for entry in json.loads(record.read_text()).items()
 ]
 """Each released module, with its classes and functions without a leading underscore."""
-REMOVED = [
-    "launch.programs.regularized_layers:describe_regularized_layers",
-    "launch.tools.consensus.results:repeats_of",
-]
-"""Internal helpers that formatted output which the commands no longer print."""
 
 
 @pytest.mark.slow
@@ -36,7 +36,7 @@ def test_every_released_module_still_has_its_classes_and_functions():
         module = importlib.import_module(f"gosgd.{path}")
         missing += [f"{path}:{name}" for name in names.split() if not hasattr(module, name)]
         assert hasattr(module, "__path__") or module is sys.modules[current_module(f"gosgd.{path}")]
-    assert missing == REMOVED
+    assert missing == []
 
 
 def test_every_old_name_in_the_table_resolves():
@@ -59,6 +59,29 @@ def test_old_imports_of_every_form_give_the_current_objects():
     exec("from gosgd.gossip.communication_matrices import *; from gosgd.configs import *", imported)
     assert imported["Together"] is imported["SyncMixing"]
     assert imported["Loaded"] is imported["LoadedConfig"]
+
+
+def test_the_regularized_layers_are_described_as_in_0_7_0(tmp_path):
+    from gosgd.launch.programs.regularized_layers import describe_regularized_layers
+
+    def describe(*overrides):
+        return describe_regularized_layers(load(RECIPES / "digits.yaml", overrides, RunConfig))
+
+    assert describe() == []
+    heading, layer = describe("model={name: mlp, hidden: [4]}", "regularizers=[{name: shade}]")
+    assert heading == "shade regularizes 1 layer:" and layer.startswith("  ")
+    (line,) = describe("regularizers=[{name: shade}]", f"data={{name: table, path: {tmp_path}/no.csv, target: y}}")
+    assert line.startswith("the regularized layers cannot be listed") and "no.csv" in line
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"), [(["", ""], "5"), (["Rule", ""], "5 (1 for executed code)"), (["Rule"], "1")]
+)
+def test_the_repeats_of_a_consensus_experiment_are_described_as_in_0_7_0(codes, expected):
+    from gosgd.launch.tools.consensus.results import repeats_of
+
+    curves = [SimpleNamespace(case=Case("matrix", None, None, None, None, code)) for code in codes]
+    assert repeats_of(curves, SimpleNamespace(repeats=5)) == expected
 
 
 def test_a_pickle_with_an_old_path_and_name_loads():
