@@ -86,6 +86,8 @@ RUNS = {
         "train.shard=2",
     ],
     "loop": ["loop.yaml", *COMMON],
+    "loop_stopped": ["stateful_loop.yaml", *COMMON, "loop.stop_at=3"],
+    "loop_undisturbed": ["stateful_loop.yaml", *COMMON],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
     "personal_events": ["digits", *DIGITS, "exchange={method: gosgd, rho: 1, trace: events}", *PERSONAL, EQUAL_STEPS],

@@ -23,7 +23,7 @@ ANNOUNCED = [
 ]
 """Changes that the changelog names. They apply to new jobs only."""
 RECORDS = [
-    pytest.param(path, marks=() if path.stem == "interface_6aef368" else pytest.mark.slow)
+    pytest.param(path, marks=() if path.stem == "interface_1bba1c5" else pytest.mark.slow)
     for path in sorted(HERE.glob("interface_*.json"))
 ]
 

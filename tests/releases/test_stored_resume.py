@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 from support.interpreters import FORKING_SUBPROCESS
 from support.run_files import lines
-from support.stored_runs import LOOP_RUNS, RUNS, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
+from support.stored_runs import LOOP_RUNS, RUNS, STORED, WITH_SERVER, copy_of, json_of, newest_checkpoint, stored_center
 
 import gosgd
 from gosgd.gossip.analysis import replay
@@ -206,6 +206,15 @@ def test_a_loop_opens_from_its_checkpoints_and_resumes_from_step_8_to_its_final_
     assert "exchange.rule.remainder" in load_file(newest_checkpoint(run, 0))
     assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
     torch.testing.assert_close(load_file(run / "final/model.safetensors"), released)
+
+
+@pytest.mark.slow
+def test_a_stopped_loop_resumes_its_batches_scheduler_and_state_and_ends_like_an_undisturbed_one():
+    run = copy_of("1bba1c5/loop_stopped")
+    assert newest_checkpoint(run, 0).stem == "step-000000004"
+    assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
+    undisturbed = load_file(STORED / "1bba1c5/loop_undisturbed/final/model.safetensors")
+    torch.testing.assert_close(load_file(run / "final/model.safetensors"), undisturbed)
 
 
 @pytest.mark.slow

@@ -42,7 +42,7 @@ STORED = _unpack()
 _ALL = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
 SCRIPT_RUNS = [name for name in _ALL if name.endswith("/script")]
 LOOP_RUNS = [name for name in _ALL if name.endswith("/loop")]
-RUNS = [name for name in _ALL if "/script" not in name and name not in LOOP_RUNS]
+RUNS = [name for name in _ALL if "/script" not in name and "/loop" not in name]
 """The runs of the built-in trainer, with names such as `8fae1bd/gosgd`."""
 RELEASES = [name.partition("/")[0] for name in RUNS if name.endswith("/gosgd")]
 """The folders that have a run of GoSGD."""
@@ -51,7 +51,7 @@ WITH_SERVER = [name for name in RUNS if (STORED / name / "checkpoints" / "server
 
 def copy_of(name: str) -> Path:
     """Copy a run, and the data and the code that it may use, to the working directory."""
-    for file in ("text.txt", "table.csv", "stored_schedule.py", "stored_rule.py", "stored_loop.py"):
+    for file in ("text.txt", "table.csv", "stored_schedule.py", "stored_rule.py", "stored_loop.py", "stateful_loop.py"):
         shutil.copy(STORED / file, Path.cwd())
     return Path(shutil.copytree(STORED / name, Path("run")))
 
