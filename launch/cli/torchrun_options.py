@@ -34,6 +34,7 @@ _TORCHRUN_AGENT_OPTIONS = (
     "monitor_interval",
     "event_log_handler",
     "signals_to_handle",
+    "exit_barrier_timeout",
 )
 _LOGGING_OPTIONS = (
     "log_dir",
