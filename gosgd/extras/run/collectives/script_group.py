@@ -51,6 +51,7 @@ class ScriptGroup(dist.ProcessGroup):
         self._begin = begin
         self._name = ""
         self._description = ""
+        self.is_registered = False
 
     # ---- operations that can go on without a rank
 
@@ -183,21 +184,26 @@ class ScriptGroup(dist.ProcessGroup):
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND
 
-    def _set_group_name(self, name: str) -> None:
+    def setGroupName(self, name: str) -> None:  # noqa: N802
         self._name = name
 
-    def _set_group_desc(self, description: str) -> None:
+    def setGroupDesc(self, description: str) -> None:  # noqa: N802
         self._description = description
 
-    @property
-    def group_name(self) -> Any:
+    def getGroupName(self) -> str:  # noqa: N802
         return self._name
 
-    @property
-    def group_desc(self) -> str:
+    def getGroupDesc(self) -> str:  # noqa: N802
         return self._description
+
+    def _get_backend(self, device: torch.device) -> Any:
+        """Let `batch_isend_irecv` find no `supports_coalescing`, so that it starts the messages one by one."""
+        return self
 
     @property
     def _device_types(self) -> list[torch.device]:
-        """Let torch send objects and the plans of checkpoints through host memory."""
-        return [CPU]
+        """Let torch send objects and the plans of checkpoints through host memory.
+
+        The list is empty while torch registers the group, or it would attach a flight recorder to a missing backend.
+        """
+        return [CPU] if self.is_registered else []

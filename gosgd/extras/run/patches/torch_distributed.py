@@ -83,6 +83,7 @@ def register_backend() -> None:
         )
         if isinstance(group, ScriptGroup):  # scripts choose the device of their tensors by the name of the backend
             distributed_c10d._world.pg_map[group] = shown, store
+            group.is_registered = True
             if process is not None:
                 process.collectives.newest_group.options = given.get("backend_options")
         return group, store
