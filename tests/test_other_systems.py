@@ -6,7 +6,8 @@ import sys
 import pytest
 
 MACOS = """
-import os, signal, socket, sys
+import os, signal, socket, sys, sysconfig
+sysconfig.get_config_vars()  # their module is named after sys.platform
 sys.platform = "darwin"
 del socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT, os.posix_fallocate
 """
