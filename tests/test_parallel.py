@@ -1,4 +1,4 @@
-"""`pytest --processes` hides no failure."""
+"""`pytest --processes` hides no failure, and tests can fork whatever ran before them."""
 
 import os
 import subprocess
@@ -6,6 +6,9 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
+from support.interpreters import Fork
+from torch._subclasses import FakeTensorMode
 
 
 @pytest.mark.slow
@@ -27,3 +30,11 @@ def test_the_outcome_of_each_fork_decides_the_exit_code(tmp_path, statement, cod
     done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert done.returncode == code, done.stdout + done.stderr
     assert expected in done.stdout
+
+
+def test_a_fork_can_train_after_this_process_has_traced_and_trained():
+    with FakeTensorMode():
+        pass
+    torch.ones(1, requires_grad=True).backward()
+    program = "import torch; torch.ones(1, requires_grad=True).backward()"
+    assert Fork([sys.executable, "-c", program], env=dict(os.environ)).wait() == 0

@@ -10,6 +10,7 @@ import importlib
 import sys
 from typing import Any
 
+import torch
 from support import commands, hosts, interpreters, remote_workers  # noqa: F401
 
 digits: Any = importlib.import_module("gosgd.trainers.data.images.digits")
@@ -19,6 +20,9 @@ digits._load_digits_array()
 rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
 rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
 argparse._ = functools.cache(argparse._)  # every command searches the disk for translations, three times per parser
+# Without a GPU, a CUDA build of torch registers eight fake devices at the first FakeTensorMode or torch.compile.
+# Autograd then starts a thread for each, and rejects backward passes in all later forks. A CPU build registers none.
+torch._C._ensureCUDADeviceGuardSet = lambda: None
 gc.freeze()
 gc.enable()
 gc.set_threshold(50_000)  # short jobs would otherwise spend much of their time in collections
