@@ -15,6 +15,7 @@ from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.monitor_options import MonitorOptions
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.worker import checkpoints, evaluation, monitor
+from gosgd.trainers.worker.final_results import FinalResults
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker_setup import worker_options
 
@@ -47,6 +48,14 @@ class ConsensusEvaluation(evaluation.ConsensusEvaluation):
     ) -> None:
         evaluator = TaskEvaluator(run, directory, exchange, local, data, held_out_sets, writers)
         super().__init__(worker_options(run, directory), directory, exchange, local, evaluator, stop_policy, sent_bytes)
+        results = FinalResults(self._options, directory, exchange, local, evaluator, self)
+        self.evaluate_final_sharded, self.finish = results.evaluate_final_sharded, results.finish
+        self.publish_last_weights = results.publish_last_weights
+        self.request_final_snapshots = results.request_final_snapshots
+        self.serve_final_snapshot = results.serve_final_snapshot
+
+    def end_training(self) -> None:
+        self.measurement.is_training_over = True
 
 
 class BestModelMonitor(monitor.BestModelMonitor):

@@ -9,9 +9,9 @@ import contextlib
 import logging
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 import torch.distributed as dist
@@ -45,6 +45,9 @@ from gosgd.gossip.weights.loaded_weights import LoadWatch
 from gosgd.gossip.weights.optimizer_hooks import register_eager_post_hook, register_eager_pre_hook
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
 from gosgd.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 
 log = logging.getLogger("gosgd")
 
@@ -121,6 +124,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     one worker, or on one worker of every host if hosts can join the job (`--listen`)."""
     missing_workers: Sequence[int] = ()
     """On the worker that holds the final model, the ranks whose last weights did not arrive completely."""
+    after_late_answer: Callable[[], None] | None = None
+    """Called whenever this worker has finished training and has served the peers that have not."""
     watches_loads = True
     """If only the optimizer changes the weights, all workers can clear this before `start`, which saves a little."""
     _load_watch: LoadWatch | None = None
@@ -191,6 +196,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 f"cannot load the state with the keys {sorted(state)} into {type(self).__name__}, which keeps no state;"
                 " is the checkpoint from another method?"
             )
+
+    def save_pending_updates(self) -> dict[str, Any]:
+        """Return checkpoint entries for the updates in transit, if `kind.saves_pending_updates`."""
+        return {}
+
+    def restore_pending_updates(self, state: dict[str, Any], states: Iterable[dict[str, Any]], is_own: bool) -> None:
+        """Restore them from the loaded checkpoint and from the newest of each worker."""
 
     def stats(self) -> dict[str, float | None]:
         """Return communication metrics. Counters are cumulative since `start`."""
@@ -622,6 +634,19 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Copy the weights to shared memory, so that another worker can average all models for evaluation."""
         self._consensus.schedule.disable_unless_explicit()
         self._consensus.publish()
+
+    def publish_error_estimate(self) -> None:
+        """Like `publish` on several hosts, if only the error of `consensus` is needed and not its weights."""
+        self.publish()
+
+    def publish_global_weights(self) -> list[int]:
+        """Like `publish`, if `options.evaluates_global_weights()`. Return the step of each block's last update."""
+        self.publish()
+        return []
+
+    def request_final_samples(self, interrupted: Callable[[], bool]) -> FinalSamples | None:
+        """Ask remote workers for samples of their last weights, unless `consensus` can do without."""
+        return None
 
     def publish_without_recovery(self) -> None:
         """Publish the weights if they are finite. Unlike `publish`, this is safe in the middle of a step."""

@@ -13,6 +13,7 @@ from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, S
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
+from gosgd.gossip.communication.transports.remote.final_samples import FinalSamples
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.methods.base import Exchange, log
@@ -38,13 +39,11 @@ class PeerExchange(Exchange):
 
     Attributes:
         queue: this worker's peers and its message channels to them.
-        after_late_answer: called whenever this worker has finished training and has served the peers that have not.
     """
 
     kind = GossipTraits(shards=True)
     options: Any
     queue: Peers[Any]
-    after_late_answer: Callable[[], None] | None = None
     _final_model_sharing: FinalModelSharing | None = None
     _averaged_along_chain: Sequence[WorkerId] = ()
     _last_loads: Sequence[tuple[slice, Tensor]] = ()
@@ -159,6 +158,11 @@ class PeerExchange(Exchange):
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
         self.status.activate_with_local_weights()
+
+    def request_final_samples(self, interrupted: Callable[[], bool]) -> FinalSamples | None:
+        if self.options.evaluates_other_hosts and isinstance(self.transport, MultiHost) and not self.job.elastic:
+            return FinalSamples(self.transport, self.flat, interrupted)
+        return None
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. Exit at once if the weights never arrived, or if `stay` is False and `start` never ran."""

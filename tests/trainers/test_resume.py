@@ -30,7 +30,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
-from gosgd.trainers.worker.evaluation import ConsensusEvaluation
+from gosgd.trainers.worker.measurement import Measurement
 
 CONFIG = """
 name: small
@@ -359,14 +359,14 @@ def test_added_worker_resumes_iterable_dataset_at_position_of_peers(source):
 
 
 def test_a_signal_during_the_last_evaluation_leaves_a_run_that_can_be_continued(source, monkeypatch):
-    sums = ConsensusEvaluation._sums
+    sums = Measurement.sums
 
     def interrupted(self, *arguments):
         os.kill(os.getpid(), signal.SIGTERM)
         return sums(self, *arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(ConsensusEvaluation, "_sums", interrupted)
+        patch.setattr(Measurement, "sums", interrupted)
         alone(source, "run")
     path = source.parent / "run" / "final" / "summary.json"
     summary = json.loads(path.read_text())

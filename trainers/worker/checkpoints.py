@@ -11,7 +11,6 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.async_diloco.exchange import AsyncDiLoCo
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, load_unfrozen_parameters, unexchanged_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
@@ -96,7 +95,8 @@ class WorkerCheckpoints:
         """
         exchange = self._exchange
         method_state = exchange.state_dict()  # first, because it may bring the global step up to date
-        pending_updates = self._pending_updates()  # before the weights are read, because it may change them
+        # This comes before the weights are read, because it may change them.
+        pending_updates = exchange.save_pending_updates() if self._shard.count == 1 else {}
         if "rule" in method_state and self._shard.count > 1:
             method_state["rule"] = describe_shard_states(method_state["rule"], self._shard)
         global_step = exchange.job_step
@@ -275,23 +275,14 @@ class WorkerCheckpoints:
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
 
-    def _pending_updates(self) -> dict[str, Any]:
-        exchange = self._exchange
-        if not isinstance(exchange, AsyncDiLoCo) or self._shard.count > 1:
-            return {}
-        outer = {"rule": exchange.options.decisions(), "blocks": exchange.pending.outer_state()}
-        return {"packets": exchange.pending.packets(), "outer": outer}
-
     def _restore_pending_updates(self, checkpoint: Checkpoint) -> None:
         exchange, (metadata, state) = self._exchange, checkpoint
-        if not isinstance(exchange, AsyncDiLoCo) or not self.has_same_method(checkpoint):
+        if not exchange.kind.saves_pending_updates or not self.has_same_method(checkpoint):
             return
         states = {}
         if state.get("packets") and self._shard.count == 1:
             states = peek_newest_states(self._directory.checkpoints, metadata.job)
-            exchange.pending.add_missing_packets(state["packets"], (one["packets"] for one in states.values()))
-            if metadata.worker == exchange.me.rank and state["outer"]["rule"] == exchange.options.decisions():
-                exchange.pending.saved_outer_state = state["outer"]["blocks"]
+            exchange.restore_pending_updates(state, states.values(), is_own=metadata.worker == exchange.me.rank)
         if len(states) < metadata.workers and exchange.job.spans_hosts and exchange.job.local_rank == 0:
             _log.warning(
                 "the job resumes without the updates that were in transit when it stopped; keeping them needs the"

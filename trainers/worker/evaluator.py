@@ -37,8 +37,13 @@ class Sharding(Protocol):
 
 
 class Evaluator(ABC):
-    """Scores and saves whichever weights the model holds. Between batches, the worker serves peers and signals."""
+    """Scores and saves whichever weights the model holds. Between batches, the worker serves peers and signals.
 
+    Attributes:
+        step: the step that is being evaluated. The services set it before they call `batches` and `measure`.
+    """
+
+    step = 0
     is_pretrained = False
     evaluates_local_models = False
     has_partition = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.consensus import CheckpointConsensus
 from gosgd.trainers.checkpoints.selection import load_for_consensus
@@ -13,7 +12,7 @@ from gosgd.trainers.run_files.run_summary import RunSummary
 
 def repair_final_model(exchange: Exchange, directory: RunDirectory, summary: RunSummary) -> None:
     """Add the missing workers to the weights, and record the outcome. Every shard of the last worker calls this."""
-    if not isinstance(exchange, PeerExchange) or not (missing := exchange.missing_workers):
+    if not (missing := exchange.missing_workers):
         return
     flat, shard = exchange.flat, exchange.job.shard or Shard()
     statuses = {member.rank: exchange.transport.status_of(member) for member in sorted(exchange.transport.members())}

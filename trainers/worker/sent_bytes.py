@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.peer_exchange import PeerExchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 
 
@@ -32,8 +31,7 @@ class SentBytesCounter:
                     status = exchange.view.status(worker_id)
                     if status.process_steps:
                         self._earlier_bytes = status.sent_bytes
-        if isinstance(exchange, PeerExchange):
-            exchange.after_late_answer = self.share
+        exchange.after_late_answer = self.share
         self.share()
 
     def _shard_total(self) -> int | None:

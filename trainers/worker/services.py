@@ -19,6 +19,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
 from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 from gosgd.trainers.worker.evaluator import Evaluator
+from gosgd.trainers.worker.final_results import FinalResults
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.shutdown import Shutdown
@@ -83,9 +84,8 @@ class WorkerServices:
         self._evaluation = ConsensusEvaluation(
             options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
         )
-        self._shutdown = Shutdown(
-            exchange, self._stop, self._checkpoints, self._evaluation, self._sent_bytes, self._time_log
-        )
+        results = FinalResults(options, directory, exchange, local, evaluator, self._evaluation)
+        self._shutdown = Shutdown(exchange, self._stop, self._checkpoints, results, self._sent_bytes, self._time_log)
         self._simultaneous_evaluation: SimultaneousEvaluation | None = None
         self._monitor = self._evaluation.monitor
         self._training_log = TrainingLog(
@@ -153,7 +153,7 @@ class WorkerServices:
         self._recorder.stop()
         if not is_complete:
             self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
-        self._evaluation.end_training()
+        self._evaluation.measurement.is_training_over = True
         self.local.profile.end()
         if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
             self._training_log.write(self._global_step, {})

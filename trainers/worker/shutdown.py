@@ -13,7 +13,7 @@ from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
-from gosgd.trainers.worker.evaluation import ConsensusEvaluation
+from gosgd.trainers.worker.final_results import FinalResults
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.stop_request import StopRequest
 from gosgd.trainers.worker.time_log import TimeLog
@@ -31,14 +31,14 @@ class Shutdown:
         exchange: Exchange,
         stop: StopRequest,
         checkpoints: WorkerCheckpoints,
-        evaluation: ConsensusEvaluation,
+        results: FinalResults,
         sent_bytes: SentBytesCounter,
         time_log: TimeLog,
     ) -> None:
         self._exchange = exchange
         self._stop = stop
         self._checkpoints = checkpoints
-        self._evaluation = evaluation
+        self._results = results
         self._sent_bytes = sent_bytes
         self._time_log = time_log
         self._shard = exchange.job.shard or Shard()
@@ -71,7 +71,7 @@ class Shutdown:
         if not is_last_worker:
             if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
                 self._report_cancellation()
-            self._evaluation.serve_final_snapshot()
+            self._results.serve_final_snapshot()
         elif exchange.missing_workers and self._shard.any(self._stop.interrupted):
             self._report_cancellation()
         else:
@@ -80,17 +80,17 @@ class Shutdown:
         exchange.release(is_last_worker)
 
     def _reduce(self, all_finished: bool, interrupted: bool) -> bool:
-        exchange, evaluation = self._exchange, self._evaluation
+        exchange, results = self._exchange, self._results
         if self._checkpoints.personal is not None:
             self._checkpoints.personal.save_final()
         self._sent_bytes.share()
         self._time_log.publish()
-        evaluation.publish_last_weights()
+        results.publish_last_weights()
         self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
         if not interrupted:
-            evaluation.request_final_snapshots(lambda: self._stop.interrupted)
+            results.request_final_snapshots(lambda: self._stop.interrupted)
         timeout_s = self._stop.grace_s if interrupted else _TIMEOUT_S
-        return exchange.evaluate_and_leave(evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted)
+        return exchange.evaluate_and_leave(results.evaluate_final_sharded, all_finished, timeout_s, not interrupted)
 
     def _report_cancellation(self) -> None:
         if self._shard.index == 0:
@@ -103,7 +103,7 @@ class Shutdown:
         if self._checkpoints.personal is not None:
             self._checkpoints.personal.load_from_worker_0()
         try:
-            self._evaluation.finish(job_start_time, interrupted)
+            self._results.finish(job_start_time, interrupted)
         except OSError as error:  # a full disk, or held-out data that cannot be read
             saved_step = self._checkpoints.files.saved
             _log.error("the folder final/ is incomplete; the checkpoint of step %d is saved: %s", saved_step, error)

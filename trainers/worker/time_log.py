@@ -11,7 +11,6 @@ from typing import Any
 
 from gosgd.gossip.communication.recorder import SERVER, TIMELINE_STEPS
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.methods.overlapping import Overlapping
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object, read_lines
 from gosgd.trainers.run_files.run_summary import RunSummary
@@ -95,8 +94,7 @@ class TimeLog:
             return
         exchange = self._exchange
         self._recorder.update()
-        delay = exchange.options.exchange_delay() if isinstance(exchange, Overlapping) else 0
-        content: dict[str, Any] = self._recorder.timeline(delay)
+        content: dict[str, Any] = self._recorder.timeline(exchange.options.exchange_delay())
         if not self._clock.simulated:
             content["clock_offsets"] = {"unix": time.time() - time.monotonic()}
         if exchange.job.hosts is not None:

@@ -185,6 +185,9 @@ class Transport(MemberTable):
 
     # ---- weight snapshots for evaluation
 
+    def stop_fetching_snapshots(self) -> None:
+        """Hook that ends the downloads of remote workers' snapshots. A no-op by default."""
+
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Return the ring buffer in which a worker shares its weights for evaluation, shape [blocks + 1, block_size].
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -38,6 +38,7 @@ from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
+from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.utils.errors import UserError
 
 _FINGERPRINT_SALT = 0xD110C1
@@ -49,6 +50,7 @@ class AsyncDiLoCo(PeerExchange):
     """Asynchronous DiLoCo: workers broadcast compressed updates, and wait only if they must refetch the weights."""
 
     Options = AsyncDiLoCoConfig
+    kind = GossipTraits(shards=True, saves_pending_updates=True)
     options: AsyncDiLoCoConfig
     queue: Channels
     resumes_own_weights = False
@@ -262,6 +264,15 @@ class AsyncDiLoCo(PeerExchange):
         self.options = self.options.resumed(state)
 
     # ---- shutdown
+
+    def save_pending_updates(self) -> dict[str, Any]:
+        outer = {"rule": self.options.decisions(), "blocks": self.pending.outer_state()}
+        return {"packets": self.pending.packets(), "outer": outer}
+
+    def restore_pending_updates(self, state: dict[str, Any], states: Iterable[dict[str, Any]], is_own: bool) -> None:
+        self.pending.add_missing_packets(state["packets"], (one["packets"] for one in states))
+        if is_own and state["outer"]["rule"] == self.options.decisions():
+            self.pending.saved_outer_state = state["outer"]["blocks"]
 
     def _gets_weights_while_it_stays(self) -> bool:
         """Return whether this worker is refetching the global weights, which it keeps doing while its peers finish."""

@@ -114,6 +114,8 @@ class MethodTraits:
         shards: whether the method supports models sharded with FSDP2.
         averages_published: whether evaluation uses the mean of the workers' weight snapshots, rather than the
             parameter server's or any single worker's model.
+        has_center: whether the consensus is a central variable. A method with a parameter server always has one.
+        saves_pending_updates: whether checkpoints hold the updates that are in transit.
     """
 
     steps_together: ClassVar[bool] = False
@@ -140,12 +142,21 @@ class MethodTraits:
     _shard: Shard
 
     def __init__(
-        self, method: str = "", *, has_mass: bool = False, shards: bool = False, averages_published: bool = True
+        self,
+        method: str = "",
+        *,
+        has_mass: bool = False,
+        shards: bool = False,
+        averages_published: bool = True,
+        has_center: bool = False,
+        saves_pending_updates: bool = False,
     ) -> None:
         self.method = method
         self.has_mass = has_mass
         self.shards = shards
         self.averages_published = averages_published
+        self.has_center = has_center or self.servers > 0
+        self.saves_pending_updates = saves_pending_updates
 
     def named(self, method: str) -> Self:
         """Return a copy of these traits with the given method name."""
