@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+_unmarked_constants: list[Callable[..., Any]] = []
+
+
+def assume_constant_result(function: Function) -> Function:
+    """Like `torch.compiler.assume_constant_result`, but deferred to the first hook: importing Dynamo takes a second."""
+    _unmarked_constants.append(function)
+    return function
 
 
 def enable_hook_guards() -> None:
@@ -18,9 +27,10 @@ def enable_hook_guards() -> None:
     if config.skip_nnmodule_hook_guards:
         config.skip_nnmodule_hook_guards = False
         config._config["skip_nnmodule_hook_guards"].default = False  # the assignment above is local to this thread
-        torch._dynamo.reset_code_caches()  # code that is already compiled lacks these guards
+        torch.compiler.reset()  # code that is already compiled lacks these guards
 
 
+@assume_constant_result  # in torch 2.10, a traced `is_exporting()` is also true under `torch.compile`
 def _is_exporting() -> bool:
     return torch.compiler.is_exporting()
 
@@ -30,11 +40,9 @@ def make_module_hook(owner: nn.Module, action: Callable[..., None]) -> Callable[
 
     It is a no-op during `torch.export`, and in a shallow copy of `owner`, which shares its hooks.
     """
-    # Dynamo must run this call instead of tracing it: in torch 2.10, a traced `is_exporting()` is always true.
-    is_exporting = torch.compiler.assume_constant_result(_is_exporting)  # type: ignore[no-untyped-call]
 
     def hook(module: nn.Module, *arguments: Any) -> None:
-        if not is_exporting() and module is owner:
+        if not _is_exporting() and module is owner:
             action(*arguments)
 
     return hook
@@ -71,6 +79,8 @@ class ModuleHook:
 
     def _activate(self) -> None:
         enable_hook_guards()
+        while _unmarked_constants:
+            torch.compiler.assume_constant_result(_unmarked_constants.pop())  # type: ignore[no-untyped-call]
         for table in self._tables:
             vars(table).setdefault("__reduce_ex__", _ReduceWithoutHooks(table)).skipped.add(self._handle.id)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -14,12 +14,11 @@ from gosgd.regularizers.data_flow import tracing
 from gosgd.regularizers.forward_pass import ForwardPass
 from gosgd.regularizers.layer_hooks import HookPointsByLayer, LayerCall, LayerHooks, WatchedLayer
 from gosgd.regularizers.layer_selection import Layers, is_features_last
-from gosgd.regularizers.module_hooks import ModuleHook
+from gosgd.regularizers.module_hooks import ModuleHook, assume_constant_result
 from gosgd.regularizers.padding import PaddingMaskTracker
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-Function = TypeVar("Function", bound=Callable[..., Any])
 _UNUSED_LAYER_PATIENCE = 50
 """Warn of a layer that is missing from this many first batches. Stochastic depth and experts skip layers briefly."""
 
@@ -292,21 +291,12 @@ def _reject_reentrant_checkpointing(layer: WatchedLayer) -> None:
         )
 
 
-def _assume_constant_result(function: Function) -> Function:
-    """Let `torch.compile` call a function with real tensors, and leave it out of the graph.
-
-    Equivalent to `torch.compiler.assume_constant_result`, but avoids importing Dynamo, which takes a second.
-    """
-    vars(function)["_dynamo_marked_constant"] = True
-    return function
-
-
-@_assume_constant_result
+@assume_constant_result
 def _needs_first_pass_callback(recorder: Recorder) -> bool:
     return recorder.before_first_pass is not None
 
 
-@_assume_constant_result
+@assume_constant_result
 def _run_first_pass_callback(recorder: Recorder, /, *args: Any, **kwargs: Any) -> bool:
     if recorder.before_first_pass is not None:
         torch.compiler.disable(recorder.before_first_pass)(args, kwargs)  # type: ignore[no-untyped-call, unused-ignore]
@@ -321,10 +311,11 @@ def _is_in_backward_pass() -> bool:
     return not torch.compiler.is_compiling() and torch._C._current_graph_task_id() >= 0
 
 
-@_assume_constant_result
+@assume_constant_result
 def _is_in_autograd_function() -> bool:
     """Detect an `autograd.Function` forward pass, which unlike `no_grad` also disables forward-mode AD."""
-    return not (torch._C._is_fwd_grad_enabled() or torch.is_grad_enabled() or torch.is_inference_mode_enabled())
+    is_fwd_grad_enabled = getattr(torch._C, "_is_fwd_grad_enabled", lambda: True)  # only an error message needs it
+    return not (is_fwd_grad_enabled() or torch.is_grad_enabled() or torch.is_inference_mode_enabled())
 
 
 def _has_saved_tensors_hooks() -> bool:

@@ -167,7 +167,8 @@ class VarianceConstancy(Regularizer):
 
     @torch.no_grad()
     def _clamp_beta(self) -> None:
-        torch._foreach_clamp_min_(list(self.parameters()), MIN_BETA)
+        for beta in self.parameters():
+            beta.clamp_(min=MIN_BETA)
 
     def beta(self, layer: str, output: Tensor) -> Tensor:
         """Return the learned offset `beta` in var1 / (var2 + beta) for this layer and output shape.

@@ -93,8 +93,11 @@ def check_compiler_cache() -> None:
 
     torch runs code from this directory, and its name is predictable, so an attacker could create it first.
     """
-    from torch._inductor.runtime.cache_dir_utils import default_cache_dir
-
+    try:
+        from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+    except ImportError as error:
+        _log.warning("cannot check who owns the torch.compile cache directory (%s)", error)
+        return
     folder = Path(default_cache_dir())  # precompiled headers go here even if TORCHINDUCTOR_CACHE_DIR is set
     with contextlib.suppress(FileExistsError):
         folder.mkdir(mode=0o700)

@@ -170,8 +170,8 @@ def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
     The scales are returned, because `torch.compile` cannot mutate views of one tensor that have different dtypes.
     """
     # Static sizes let the compiler unroll the inner loops and index the noise without a division.
-    torch._check(weights.shape[1] == QUANT_GROUP_SIZE)  # type: ignore[no-untyped-call]
-    torch._check(noise.shape[0] == _NOISE_GROUPS)  # type: ignore[no-untyped-call]
+    assert weights.shape[1] == QUANT_GROUP_SIZE
+    assert noise.shape[0] == _NOISE_GROUPS
     upcast = weights.to(noise.dtype)
     # `tiny` avoids dividing an all-zero group by zero. Adding it after `amax` would compile to a separate loop.
     scales = (upcast.abs() * (1 / _QUANT_MAX) + torch.finfo(noise.dtype).tiny).amax(1, keepdim=True)
@@ -182,7 +182,7 @@ def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
 
 def _fused_merge(weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
     """Dequantize a message and merge it into `weights`, in a single pass when compiled."""
-    torch._check(weights.shape[1] == QUANT_GROUP_SIZE)  # type: ignore[no-untyped-call]
+    assert weights.shape[1] == QUANT_GROUP_SIZE
     upcast_weights = weights.to(scales.dtype)
     weights.copy_(upcast_weights + weight * (values * scales - upcast_weights))
 

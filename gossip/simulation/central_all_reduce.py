@@ -6,7 +6,7 @@ import math
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import GradBucket
+from torch.distributed import GradBucket
 
 _MAX_GATHERED_BYTES = 2**28
 _GLOO_SEGMENT_BYTES = 2**20

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from torch._compile import _disable_dynamo
+import torch
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -17,7 +17,7 @@ def run_eagerly(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)
 
-    return _disable_dynamo(wrapper)  # type: ignore[no-any-return, unused-ignore]
+    return torch.compiler.disable(wrapper)  # type: ignore[no-any-return, no-untyped-call, unused-ignore]
 
 
 def register_eager_pre_hook(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:

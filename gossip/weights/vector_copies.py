@@ -38,7 +38,7 @@ def _copy_and_sum_squares(weights: Tensor, slot: Tensor) -> Tensor:
 
 def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
     """Copy 2-D weights and return each row's sum of squares. When compiled, this takes a single pass."""
-    torch._check(weights.shape[1] == _ROW_LENGTH)  # type: ignore[no-untyped-call]
+    assert weights.shape[1] == _ROW_LENGTH  # makes the size static for the compiler
     square_sum = weights.square().sum(1, keepdim=True)
     # A fake dependency on the sum makes Inductor fuse both loops. It alters only rows with NaN, which are never sent.
     slot.copy_(torch.where(square_sum.isnan(), square_sum, weights))

@@ -125,10 +125,9 @@ def _meta_parameter(parameter: Tensor) -> Tensor:
 
 def _disable_graph_capture_check(optimizer: torch.optim.Optimizer) -> None:
     """Disable the optimizer's CUDA graph capture check, which would create a CUDA context in the launcher."""
-    method_name = "_accelerator_graph_capture_health_check"
-    if not hasattr(optimizer, method_name):
-        method_name = "_cuda_graph_capture_health_check"  # the method's name in torch 2.10
-    patch("torch", optimizer, **{method_name: lambda: None})
+    for name in ("_accelerator_graph_capture_health_check", "_cuda_graph_capture_health_check"):
+        if hasattr(optimizer, name):
+            patch("torch", optimizer, **{name: lambda: None})
 
 
 def check_memory(

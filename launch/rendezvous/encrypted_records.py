@@ -8,7 +8,7 @@ import json
 import os
 from typing import Any
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError

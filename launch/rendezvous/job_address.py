@@ -6,7 +6,7 @@ import os
 import secrets
 import time
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from gosgd.gossip.communication.store.signed_records import SECRET_ENV, Records, job_key, secret_file
 from gosgd.launch.jobs.join_handshake import JobDescription, check_versions

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_history import JobHistory

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import torch
-from torch._C._distributed_c10d import Store, TCPStore
+from torch.distributed import Store, TCPStore
 
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.launch.rendezvous.address import Address

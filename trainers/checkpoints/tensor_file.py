@@ -19,7 +19,7 @@ from pathlib import Path
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from gosgd.gossip.weights.sharded_replicas import Shard, ShardedTensorSlices, describe_shards, is_sharded
 from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks

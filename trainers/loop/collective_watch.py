@@ -11,21 +11,24 @@ import itertools
 import json
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
+from torch.distributed import PrefixStore
 
 from gosgd.utils.errors import UserError
+from gosgd.utils.safeguard import Safeguard
 
 _POLL_S = 1.0
 
 
-def _counter(group: Any) -> Callable[[], int]:
+def _counter(group: Any, safeguard: Safeguard) -> Callable[[], int]:
     """Return a function that counts the collectives that this process has issued on a group from now on."""
-    backends = {group._get_backend(device) for device in group._device_types}
-    initial = sum(backend._get_sequence_number_for_group() for backend in backends)
-    return lambda: sum(backend._get_sequence_number_for_group() for backend in backends) - initial
+    with safeguard:
+        backends = {group._get_backend(device) for device in group._device_types}
+        initial = sum(backend._get_sequence_number_for_group() for backend in backends)
+        return lambda: sum(backend._get_sequence_number_for_group() for backend in backends) - initial
+    return lambda: 0
 
 
 def _is_ahead(first: list[int], second: list[int]) -> bool:
@@ -53,12 +56,13 @@ class CollectiveWatch:
 
     def __init__(self, gradient_group: dist.ProcessGroup | None, abort: Callable[[UserError], None]) -> None:
         groups = {"a collective of torch.distributed": dist.group.WORLD, "a backward pass with DDP": gradient_group}
-        self._counters = {name: _counter(group) for name, group in groups.items() if group is not None}
+        safeguard = Safeguard.with_warning("the check for mismatched collectives")
+        self._counters = {name: _counter(group, safeguard) for name, group in groups.items() if group is not None}
         self._ranks = {name: dist.get_process_group_ranks(group) for name, group in groups.items() if group is not None}
         self.count_own_collectives = next(iter(self._counters.values()))
         self._count_before_evaluation: int | None = None
         self._rank, self._size, self._abort = dist.get_rank(), dist.get_world_size(), abort
-        self._store = PrefixStore("loop", dist.distributed_c10d._get_default_store())
+        self._store = PrefixStore("loop", cast(dist.ProcessGroup, dist.group.WORLD).get_group_store())
         self._iteration = 0, dict.fromkeys(self._counters, 0)
         self.stopped = threading.Event()
         threading.Thread(target=self._watch, name="gosgd-collectives", daemon=True).start()

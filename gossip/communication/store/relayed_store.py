@@ -15,8 +15,7 @@ from datetime import timedelta
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from torch._C._distributed_c10d import Store
-from torch.distributed import DistStoreError
+from torch.distributed import DistStoreError, Store
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts

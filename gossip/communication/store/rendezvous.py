@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from datetime import timedelta
 
-from torch._C._distributed_c10d import FileStore, Store
+from torch.distributed import FileStore, Store
 
 from gosgd.utils.usable_processors import oversubscription_factor
 

@@ -8,8 +8,7 @@ import threading
 from collections.abc import Callable
 from datetime import timedelta
 
-from torch._C._distributed_c10d import Store
-from torch.distributed import DistError
+from torch.distributed import DistError, Store
 
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
