@@ -1,9 +1,12 @@
 """Data sets on the GPU, their augmentation, and the time spent waiting for them."""
 
+import shutil
 import time
 
 import pytest
 import torch
+from support import lazy_archive
+from support.loop_jobs import summary, train
 from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 
 import gosgd
@@ -32,6 +35,28 @@ def test_batches_on_the_gpu_are_not_pinned(options):
 def test_dataloader_workers_are_rejected_for_gpu_dataset():
     with pytest.raises(ValueError, match=r"set data\.loader_workers=0"):
         build(CustomData(name=f"{__name__}:samples", loader_workers=2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "job",
+    [
+        "loop: {name: 'lazy_archive:loop', archive: samples.zip}",
+        pytest.param(
+            "data: {name: 'lazy_archive:LazyArchive', file: samples.zip, loader_workers: 4}\n"
+            "model: {name: mlp, hidden: []}\noptimizer: {name: sgd, lr: 0.0001}",
+            marks=pytest.mark.nightly,
+        ),
+    ],
+    ids=["loop", "built-in"],
+)
+def test_four_dataloader_workers_read_a_lazily_opened_file(tmp_path, monkeypatch, job):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(lazy_archive.__file__, tmp_path)
+    lazy_archive.write("samples.zip")
+    (tmp_path / "job.yaml").write_text(f"name: job\nexchange: {{method: fully_sync}}\n{job}")
+    train("run", "train.steps=20", "run.workers=1", "run.device=cuda", job="job.yaml")
+    assert summary("run")["steps"] == 20, "the data set has checked every sample"
 
 
 @pytest.mark.slow

@@ -45,6 +45,7 @@ from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import IntArray
 from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
 from gosgd.trainers.data.sampling.samples import (
+    GPU_SAMPLES_PROBLEM,
     DatasetSource,
     RawData,
     SampleSource,
@@ -96,10 +97,7 @@ class MapStyleData(Data):
         self._eval_batch_size = config.eval_batch_size
         self.loader_workers = raw.loader_workers if config.loader_workers is None else config.loader_workers
         if self.loader_workers and not self._is_on_cpu:
-            raise UserError(
-                f"got {pluralize(self.loader_workers, 'DataLoader worker')} for samples on a GPU, expected none,"
-                " because forked processes cannot use CUDA; set data.loader_workers=0, or keep the samples on the CPU"
-            )
+            raise UserError(f"got {pluralize(self.loader_workers, 'DataLoader worker')} {GPU_SAMPLES_PROBLEM}")
         self._stratify_labels = train.labels.numpy() if config.balanced and train.labels is not None else None
         self.preprocessing = _fit_preprocessing(raw, train, shape if fixed_shape else (), config, augment, fitted)
         if fitted is None and isinstance(config.normalize, GivenStatistics):
@@ -180,7 +178,9 @@ class MapStyleData(Data):
                 yield map_input_tensor(self._scale, raw_batch)
 
         def load_slice(key: BatchSliceKey) -> Batch:
-            return map_input_tensor(self._scale, to_device(batches[key], self.device))
+            return map_input_tensor(
+                self._scale, to_device(self._train.read(partial(batches.__getitem__, key)), self.device)
+            )
 
         return BatchSliceLoader(self.batch_size, load_slice, prefetch_slices if self.loader_workers else None)
 

@@ -118,8 +118,14 @@ class LoopBatches(Iterator[Any]):
         return tree_map_only(Tensor, lambda tensor: tensor.to(self._device, non_blocking=True), batch)
 
     def _select_samples(self, spec: SamplerSpec) -> Any:
-        dataset, partition = self._loader.dataset, self._options.partition
-        whole_set = _RawSource(dataset, dataset_labels(dataset), self._loader.collate_fn)
+        loader, partition = self._loader, self._options.partition
+        whole_set = _RawSource(
+            loader.dataset,
+            dataset_labels(loader.dataset),
+            loader.collate_fn,
+            loader.worker_init_fn,
+            has_loader_workers=loader.num_workers > 0,
+        )
         source = balanced_subset(whole_set, self._options.train_samples)
         if partition is None:
             return source

@@ -6,6 +6,7 @@ from collections import UserList
 import pytest
 import torch
 from pydantic import TypeAdapter
+from support import lazy_archive
 from support.batches import loader_processes, same, sizes, take, whole
 from torch.utils.data import DataLoader, Dataset
 
@@ -375,3 +376,27 @@ def test_dataloader_workers_use_fork_regardless_of_default_start_method(monkeypa
     assert next(load_batches(source, [3], 1, pin_memory=False))[0].tolist() == [6.0]
     loader = copy_loader(DataLoader(source, 4, num_workers=1))
     assert next(iter(loader))[0].flatten().tolist() == [0.0, 2.0, 4.0, 6.0]
+
+
+@pytest.mark.slow
+def test_a_lazily_opened_file_is_opened_only_by_dataloader_workers(tmp_path):
+    options = {
+        "name": "support.lazy_archive:LazyArchive",
+        "file": lazy_archive.write(tmp_path / "x.zip"),
+        "loader_workers": 4,
+    }
+    data = build(CONFIG.validate_python(options))
+    data.example()
+    data.loader_queues()
+    slices = data.batch_parts(seed=0)
+    slices.begin(0)
+    first_rows = slices.part(0, 4)
+    batches = take(data.batches(rank=0, world_size=1, seed=0), 20)
+    assert torch.equal(first_rows[0], batches[0][0][:4])
+    assert (data.classes, len(whole(data.test_batches())[1])) == (2, 26)
+
+
+def test_a_test_set_that_shares_a_lazily_opened_file_with_a_loader_does_not_open_it(tmp_path):
+    options = {"name": "support.lazy_archive:with_sampler", "file": lazy_archive.write(tmp_path / "x.zip")}
+    data = build(CONFIG.validate_python(options | {"classes": 2}))
+    assert len(whole(take(data.batches(rank=0, world_size=1, seed=0), 4))[1]) == 64

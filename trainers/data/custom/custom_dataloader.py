@@ -81,9 +81,10 @@ class LoaderData(Data):
             if isinstance(split, DataLoader):
                 return split
             shuffle_option = None if isinstance(split, IterableDataset) else shuffle
-            return DataLoader(
-                split, batch_size, shuffle_option, num_workers=config.loader_workers or 0, drop_last=shuffle
-            )
+            workers = config.loader_workers or 0
+            if isinstance(train, DataLoader) and not isinstance(split, IterableDataset):
+                workers = train.num_workers  # both may be subsets of one lazily opened file; see `DatasetSource.read`
+            return DataLoader(split, batch_size, shuffle_option, num_workers=workers, drop_last=shuffle)
 
         self._train = make_loader(train, config.batch_size, shuffle=True)
         self._test = make_loader(test, config.eval_batch_size or config.batch_size, shuffle=False)

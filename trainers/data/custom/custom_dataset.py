@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -148,7 +149,10 @@ def _has_random_access(split: Any) -> bool:
 def _build_map_style_data(
     train: Any, test: Any, config: CustomData, needs_validation: bool, encoding: Encoding | None, regression: bool
 ) -> MapStyleData:
-    path, train_source = config.path, _make_dataset_source(train, config.path)
+    loader_workers = config.loader_workers
+    if loader_workers is None:
+        loader_workers = train.num_workers if isinstance(train, DataLoader) else 0
+    path, train_source = config.path, _make_dataset_source(train, config.path, loader_workers)
     if test is None:
         order = torch.from_numpy(np.random.RandomState(0).permutation(len(train_source)))
         test_size = max(1, round(config.test_fraction * len(order)))
@@ -161,7 +165,7 @@ def _build_map_style_data(
             train_source.subset(ids.sort().values) for ids in (order[:test_size], order[test_size:])
         )
     else:
-        test_source = _make_dataset_source(test, path)
+        test_source = _make_dataset_source(test, path, loader_workers)
     # Split before the labels are read below. The split is stratified once labels are known, so it would otherwise
     # depend on whether other options cause them to be read.
     if needs_validation:
@@ -172,9 +176,6 @@ def _build_map_style_data(
         raw_data = RawData(_without_class_labels(train_source), _without_class_labels(test_source), 0)
     else:
         raw_data = _classification_data(train_source, test_source, config, encoding)
-    loader_workers = config.loader_workers
-    if loader_workers is None:
-        loader_workers = train.num_workers if isinstance(train, DataLoader) else 0
     batch_size = config.batch_size or 1
     has_token_inputs = has_token_ids(train_source[:1])
     options = DataConfig(
@@ -207,7 +208,7 @@ def _classification_data(
                 " data.classes, and if you use data.train_samples, give the Dataset an attribute `targets` (one class"
                 " per sample)"
             )
-        train.labels = torch.cat([get_targets(train[index : index + 1]) for index in range(len(train))]).cpu()
+        train.labels = train.read(partial(_read_labels, train))
 
     # If each worker loads its own training shard, which may lack some classes, take the class list from the test set.
     reference_split = test if isinstance(partition, OwnConfig) and class_names(test.dataset) else train
@@ -240,6 +241,11 @@ def _classification_data(
     return raw_data
 
 
+def _read_labels(source: DatasetSource) -> Tensor:
+    # In a DataLoader worker, each batch is in shared memory and holds a file descriptor, so keep only copies.
+    return torch.cat([get_targets(source[index : index + 1]).clone() for index in range(len(source))]).cpu()
+
+
 def _remap_labels(source: DatasetSource, names: list[str], split_name: str) -> DatasetSource:
     mapping = label_mapping(source.dataset, names, split_name)
     if mapping is None:
@@ -250,11 +256,11 @@ def _remap_labels(source: DatasetSource, names: list[str], split_name: str) -> D
     return replace(source, labels=map_labels(source.labels, mapping, split_name), mapping=mapping)
 
 
-def _make_dataset_source(split: Any, path: str) -> DatasetSource:
+def _make_dataset_source(split: Any, path: str, loader_workers: int) -> DatasetSource:
     dataset = split.dataset if isinstance(split, DataLoader) else split
     if not hasattr(dataset, "__len__") or not len(dataset):
         raise UserError(f"{path}: got a {type(dataset).__name__} without samples or without __len__")
-    source = DatasetSource(dataset, dataset_labels(dataset))
+    source = DatasetSource(dataset, dataset_labels(dataset), has_loader_workers=loader_workers > 0)
     if isinstance(split, DataLoader):
         source.collate, source.worker_init_fn = split.collate_fn, split.worker_init_fn
     source[:1]  # raises an error if the samples have an invalid structure

@@ -6,11 +6,15 @@ import os
 import signal
 import time
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
-from torch.utils.data import get_worker_info
+import torch
+from torch.utils.data import DataLoader, get_worker_info
 
+from gosgd.trainers.data.batch import loader_start_method
+from gosgd.trainers.data.loader_memory import collate_and_share
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _SIGNAL_DEBOUNCE_S = 4.0
@@ -47,3 +51,21 @@ def init_worker(worker_init_fn: Callable[[int], None] | None, dataset: Any, work
     if worker_init_fn is not None:
         object.__setattr__(get_worker_info(), "dataset", dataset)
         worker_init_fn(worker)
+
+
+def call_in_loader_process(function: Callable[[], Any], worker_init_fn: Callable[[int], None]) -> Any:
+    """Return `function()`, computed by a DataLoader worker that then exits."""
+    (result,) = DataLoader(
+        cast(Any, [function]),
+        batch_size=None,
+        num_workers=1,
+        multiprocessing_context=loader_start_method(1),
+        collate_fn=partial(collate_and_share, _call),
+        worker_init_fn=worker_init_fn,
+        generator=torch.Generator(),  # leaves the global generator untouched
+    )
+    return result
+
+
+def _call(function: Callable[[], Any]) -> Any:
+    return function()

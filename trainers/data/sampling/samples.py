@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy.typing as npt
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
-from torch.utils.data import default_collate
+from torch.utils.data import default_collate, get_worker_info
 
 from gosgd.trainers.data.batch import Batch, default_task, get_targets, map_input_tensor, with_targets
 from gosgd.trainers.data.preprocessing import ImageFormat, TableLayout
+from gosgd.trainers.data.sampling.loader_process import call_in_loader_process, init_worker
 from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError
 
 Indices = Tensor | slice
+GPU_SAMPLES_PROBLEM = (
+    "for samples on a GPU, expected none, because forked processes cannot use CUDA; set data.loader_workers=0, or keep"
+    " the samples on the CPU"
+)
 
 
 def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
@@ -111,6 +118,7 @@ class DatasetSource:
     indices: Tensor | None = None  # the subset of the dataset to use; all samples by default
     padding: int = 0
     mapping: Tensor | None = None  # lookup table from the dataset's labels to the model's class indices
+    has_loader_workers: bool = False  # whether DataLoader workers will read a user's dataset; see `read`
     device = torch.device("cpu")
 
     def __post_init__(self) -> None:
@@ -131,7 +139,25 @@ class DatasetSource:
         """Do nothing, because a Dataset's samples are loaded on the CPU and moved batch by batch."""
         return self
 
+    def read(self, function: Callable[[], Any]) -> Any:
+        """Return `function()`, which reads samples, without affecting the DataLoader workers that start later.
+
+        Many datasets open their file on first use, so that each DataLoader worker has its own. A file opened in this
+        process would be inherited by all of them, and they would move each other's read position.
+        """
+        if not self.has_loader_workers or get_worker_info() is not None:
+            return function()
+        try:
+            return call_in_loader_process(function, partial(init_worker, self.worker_init_fn, self.dataset))
+        except (RuntimeError, UserError) as error:
+            if not re.search("CUDA error: initialization|re-initialize CUDA", str(error)):
+                raise
+            raise UserError(f"got DataLoader workers {GPU_SAMPLES_PROBLEM}") from error
+
     def collated(self, indices: Indices) -> Any:
+        return self.read(partial(self._collated, indices))
+
+    def _collated(self, indices: Indices) -> Any:
         sample_ids = self._indices[indices].tolist()
         getitems = getattr(self.dataset, "__getitems__", None)
         samples = getitems(sample_ids) if getitems is not None else [self.dataset[index] for index in sample_ids]
