@@ -119,8 +119,14 @@ class Clock:
     def all_reduce(self, nbytes: int) -> None:
         """Hook that simulates the duration of an all-reduce. A no-op in real time."""
 
-    def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """Hook that simulates a gradient all-reduce during the backward pass. `parameters` are in backward order."""
+    def all_reduce_gradients(self, parameters: Iterable[Tensor], share: float = 1.0) -> None:
+        """Hook that simulates a gradient all-reduce during the backward pass.
+
+        `parameters` are in backward order, and compression leaves this `share` of their bytes.
+        """
+
+    def all_reduce_after_backward(self, sizes: Iterable[int]) -> None:
+        """Hook that simulates consecutive all-reduces of these bytes among all processes, without overlap."""
 
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: ProcessGroup | None = None

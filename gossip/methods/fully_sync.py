@@ -9,11 +9,14 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 from torch import Tensor, nn
 
 from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, worker_rows
+from gosgd.gossip.compression.ddp_hooks import GradientCompression
+from gosgd.gossip.compression.ddp_options import HookOptions, PowerSGDOptions, parse_hook_options
+from gosgd.gossip.compression.loading import NO_COMPRESSION
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import CollectiveConfig
@@ -32,11 +35,42 @@ class FullySyncConfig(CollectiveConfig):
     Attributes:
         find_unused_parameters: as in DDP, allow parameters that get no gradient in a step. This adds overhead, and does
             not work with regularizers that have parameters.
+        compress: a DDP communication hook: `bfloat16`, `float16`, or `powersgd` with the options `rank`, `start_step`
+            and `dtype`.
     """
 
     method: Literal["fully_sync"] = "fully_sync"
     find_unused_parameters: bool = False
+    compress: Any = None
     averages_gradients: ClassVar[bool] = True
+    not_shared: ClassVar[tuple[str, ...]] = (*CollectiveConfig.not_shared, "compress")
+
+    @classmethod
+    def long_form(cls, key: str, value: Any) -> Any:
+        return {"name": value} if key == "compress" and isinstance(value, str) else value
+
+    def hook_options(self) -> HookOptions | None:
+        if self._is_custom_option("compress") or self.compress in NO_COMPRESSION:
+            return None
+        return parse_hook_options(self.compress)
+
+    def check(self, workers: int) -> None:
+        if (hook := self.hook_options()) is not None and self.trace != "off":
+            raise UserError(
+                f"exchange.compress: got {hook.name} with trace={self.trace}, expected only one of them: compressed"
+                " gradients cannot be replayed"
+            )
+
+    def check_unsharded(self) -> None:
+        if (hook := self.hook_options()) is not None:
+            raise UserError(
+                f"exchange.compress: got {hook.name} with a sharded model, expected whole replicas, because FSDP2 does"
+                " not run DDP's communication hooks; remove compress, or use train.replicate instead of train.shard"
+            )
+
+    def copies(self, dimension: int) -> float:
+        hook = self.hook_options()  # PowerSGD has the old and the new error feedback, and a copy of the gradients
+        return 3.0 if isinstance(hook, PowerSGDOptions) else 0.5 if hook else 0.0
 
     def exchanges(self, workers: int) -> Schedule:
         return [SyncMixing("every step", Average(worker_rows(workers), CENTER), always=True)]
@@ -55,13 +89,23 @@ class FullySync(Collective):
     reduced_gradients: Sequence[Sequence[Tensor]] | None = None
     """For each backward pass of this step, the parameters that DDP has all-reduced. None: all of them, once."""
 
+    @cached_property
+    def compression(self) -> GradientCompression | None:
+        """The hooks of `compress`, for every DDP wrapper of this process."""
+        if (hook := self.options.hook_options()) is None:
+            return None
+        if self.job.workers == 1:  # an all-reduce within one worker is part of that worker's computation
+            return GradientCompression(hook)
+        return GradientCompression(hook, partial(self.job.clock.recorder.during, "exchange"))
+
     def wrap(self, model: nn.Module) -> nn.Module:
         """Wrap the model in DDP. For a single worker or a sharded model, return it unchanged."""
         self.expect_averaged_gradients()
         if self.job.workers == 1 or self.job.shard is not None:
             return model
-        ddp_model = data_parallel(model, self._other_modules, self.group, self.options.find_unused_parameters)
-        if self.job.is_large_simulation and self.flat.vector.is_cpu:
+        find_unused = self.options.find_unused_parameters
+        ddp_model = data_parallel(model, self._other_modules, self.group, find_unused, self.compression)
+        if self.job.is_large_simulation and self.flat.vector.is_cpu and self.compression is None:
             ddp_model.register_comm_hook(self.group, central_average_hook)
         return ddp_model
 
@@ -78,6 +122,7 @@ class FullySync(Collective):
             OPTIMIZER_COPY,
         }  # do not warn that such tensors are not averaged, because all workers change them identically
         if self.job.shard is not None:
+            self.options.check_unsharded()
             self._is_ddp_wrapped = True
             timed = partial(self.job.clock.recorder.during, "exchange")
             for module in (self._model, *self._other_modules):
@@ -89,30 +134,50 @@ class FullySync(Collective):
         Raises:
             UserError: the model was never wrapped, so no gradient was averaged.
         """
-        if self.job.workers > 1 and not self._is_ddp_wrapped:
-            raise UserError(
-                "fully_sync averages no gradients unless the model is wrapped; call `model = exchange.wrap(model)`"
-                " before the training loop"
-            )
+        self._check_wrapped()
         self.count_step()
         buffers = self.flat.vector[self.flat.parameter_size :]
-        passes = self.reduced_gradients
-        extra_bytes = 0
-        if passes is not None:
-            extra_bytes = sum(parameter.nbytes for one in passes for parameter in one) - self._parameter_bytes
+        extra_bytes = self._report_gradients() - self._parameter_bytes
         self._extra_bytes += extra_bytes
         self.job.clock.recorder.all_reduce(self.job.rank, self.job.workers, self._model_bytes + extra_bytes)
-        if self.job.clock.simulated:
-            if passes is None:
-                modules = nn.ModuleList([self._model, *self._other_modules])
-                passes = [[parameter for parameter in modules.parameters() if parameter in self.flat]]
-            for parameters in filter(None, passes):
-                self.job.clock.all_reduce_gradients(reversed(parameters))
-            self.job.clock.all_reduce(buffers.nbytes)
+        self.job.clock.all_reduce(buffers.nbytes)
         if self.job.workers > 1 and len(buffers):
             self._all_reduce(buffers).div_(self.job.workers)
             self.flat.write_back(slice(self.flat.parameter_size, self.flat.dimension))
         self._record_collective_move("average")
+
+    def _check_wrapped(self) -> None:
+        if self.job.workers > 1 and not (self.compression.hooks if self.compression else self._is_ddp_wrapped):
+            raise UserError(
+                "fully_sync averages no gradients unless the model is wrapped; call `model = exchange.wrap(model)`"
+                " before the training loop"
+            )
+
+    def _report_gradients(self) -> int:
+        """Report this step's gradient all-reduces to the clock, and return their bytes."""
+        clock, compression, passes = self.job.clock, self.compression, self.reduced_gradients
+        nbytes = self._parameter_bytes if passes is None else sum(one.nbytes for each in passes for one in each)
+        all_reduces = [nbytes] if compression is None else compression.take_all_reduces()
+        if compression is not None and isinstance(compression.options, PowerSGDOptions):
+            clock.all_reduce_after_backward(all_reduces)
+        elif clock.simulated:
+            if passes is None:
+                modules = nn.ModuleList([self._model, *self._other_modules])
+                passes = [[parameter for parameter in modules.parameters() if parameter in self.flat]]
+            for parameters in filter(None, passes):
+                clock.all_reduce_gradients(reversed(parameters), sum(all_reduces) / nbytes)
+        return sum(all_reduces)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of `compress`. PowerSGD's error feedback differs between workers, so each saves its own."""
+        return {} if self.compression is None else {"compression": self.compression.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state from `state_dict`. With `compress`, call `wrap` first."""
+        super().load_state_dict({key: value for key, value in state.items() if key != "compression"})
+        if self.compression is not None and "compression" in state:
+            self._check_wrapped()
+            self.compression.load_state_dict(state["compression"])
 
     @contextlib.contextmanager
     def broadcast_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:

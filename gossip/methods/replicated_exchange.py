@@ -127,11 +127,13 @@ class ReplicatedExchange(Replication):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exchange's checkpoint state on this worker's DDP rank 0, and an empty dict on its other ranks."""
-        return {} if self.exchange is None else self.exchange.state_dict()
+        state = {} if self.exchange is None else self.exchange.state_dict()
+        return state | ({"processes": others} if (others := self.gather_compression_states()) else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the exchange's state on this worker's DDP rank 0. The other ranks' `state` is ignored."""
-        self.on_first(lambda exchange: exchange.load_state_dict(state))
+        self.on_first(lambda exchange: exchange.load_state_dict({k: v for k, v in state.items() if k != "processes"}))
+        self.scatter_compression_states(state.get("processes", []) if self.exchange else [])
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:

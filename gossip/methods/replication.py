@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.gossip.communication.queue.first_weights import JobOverError
+from gosgd.gossip.compression.ddp_hooks import GradientCompression
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySync, FullySyncConfig
@@ -26,7 +27,7 @@ from gosgd.gossip.methods.p2p import PeerToPeer
 from gosgd.gossip.rules.execution.parameter_vectors import ParameterVectors
 from gosgd.gossip.rules.execution.update_hook import UpdateHook
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
-from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
+from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain, receive_state, send_state
 from gosgd.gossip.runtime.health.recovery import DivergedError, reset_state
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -109,6 +110,9 @@ class Replication:
             lambda: self._build_exchange(method, job, seed, options), self._broadcast
         )
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
+        self.compression = self.exchange.compression if isinstance(self.exchange, FullySync) else None
+        if not self.exchange and isinstance(self.options, FullySyncConfig) and (hook := self.options.hook_options()):
+            self.compression = GradientCompression(hook)
         self._lr_scaling = LearningRateScaling(lambda: self._lr_factor, self.flat)
         if any(self.shard.sum(self.flat.fingerprint != fingerprint)):
             self.abandon()
@@ -161,7 +165,27 @@ class Replication:
             self.exchange.expect_averaged_gradients()
         group = self._group if self.workers == 1 else None
         find_unused = find_unused_parameters or self.options.find_unused_parameters
-        return data_parallel(model, self.modules[1:], group, find_unused)
+        return data_parallel(model, self.modules[1:], group, find_unused, self.compression)
+
+    def gather_compression_states(self) -> list[dict[str, Any]]:
+        """Return the other processes' states of `compress` in the first. Each may be as large as the model."""
+        if self.compression is None:
+            return []
+        if self.exchange is None:
+            send_state(self.compression.state_dict(), self._cpu_group, 0)
+            return []
+        return [receive_state(self._cpu_group, source) for source in range(1, self.shard.count)]
+
+    def scatter_compression_states(self, states: Sequence[dict[str, Any]]) -> None:
+        """Restore `gather_compression_states`, after the first process's own state. That one replaces any missing."""
+        if self.compression is None:
+            return
+        if self.exchange is None:
+            self.compression.load_state_dict(receive_state(self._cpu_group, 0))
+            return
+        for index in range(self.shard.count - 1):
+            state = states[index] if index < len(states) else self.compression.state_dict()
+            send_state(state, self._cpu_group, index + 1)
 
     def overlap(self, optimizer: Optimizer) -> None:
         """Register an optimizer, so that peers' weights can be merged just before its step. See `Exchange.overlap`."""
@@ -283,7 +307,7 @@ class Replication:
 
 def _with_cpu_backend(group: dist.ProcessGroup) -> dist.ProcessGroup:
     """Return a CPU-capable group with the same ranks, because reading an NCCL result would synchronize the GPU."""
-    if torch.device("cpu") in group._device_types:
+    if "cpu:" in dist.get_backend_config(group):
         return group
     ranks = dist.get_process_group_ranks(group)
     return cast(dist.ProcessGroup, dist.new_group(ranks, INTRA_WORKER_TIMEOUT, "gloo", use_local_synchronization=True))

@@ -84,12 +84,17 @@ class SynchronousClock(SimulatedClock):
             self._worker_times[:] = self._last_transfer_end = self._last_all_reduce_end = end
             self._add_ddp_broadcast_time(nbytes)
 
-    def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
+    def all_reduce_gradients(self, parameters: Iterable[Tensor], share: float = 1.0) -> None:
         end = 0.0
         for nbytes, count, backward_left in self._gradient_buckets(parameters):
             ready_times = self._worker_times - self._overlap_fraction * self._step_durations * backward_left
-            end = self._simulate_all_reduce(max(end, ready_times.max()), nbytes, all_processes=True, count=count)
+            start = max(end, ready_times.max())
+            end = self._simulate_all_reduce(start, round(share * nbytes), all_processes=True, count=count)
         self._worker_times[:] = end
+
+    def all_reduce_after_backward(self, sizes: Iterable[int]) -> None:
+        for nbytes in map(self.simulated_bytes, sizes):
+            self._worker_times[:] = self._simulate_all_reduce(self._worker_times.max(), nbytes, all_processes=True)
 
     def _simulate_all_reduce(self, start: float, nbytes: int, all_processes: bool, count: int = 1) -> float:
         end = start + count * self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)

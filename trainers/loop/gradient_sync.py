@@ -12,6 +12,7 @@ from torch.autograd import Variable
 from torch.optim import Optimizer
 
 from gosgd.gossip.communication.recorder import Recorder
+from gosgd.gossip.compression.ddp_hooks import GradientCompression
 from gosgd.gossip.runtime.devices.data_parallel import TransparentDDP
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.gossip.weights.sharded_replicas import create_subgroups
@@ -72,9 +73,15 @@ class GradientSync:
     """Averages gradients within each list of `ranks`. `unused_key` is the setting behind `find_unused`."""
 
     def __init__(
-        self, ranks: list[list[int]], weights: Tensor, find_unused: bool, unused_key: str, recorder: Recorder
+        self,
+        ranks: list[list[int]],
+        weights: Tensor,
+        find_unused: bool,
+        unused_key: str,
+        recorder: Recorder,
+        compression: GradientCompression | None = None,
     ) -> None:
-        self._recorder = recorder
+        self._recorder, self.compression = recorder, compression
         self.group = create_subgroups(ranks)
         self._check_group = create_subgroups(ranks, backend="gloo")  # never matched with a peer's backward pass
         self.wrappers: list[TransparentDDP] = []
@@ -94,7 +101,7 @@ class GradientSync:
                 "worker.attach: got modules that share parameters, expected separate ones, because each is wrapped in"
                 " DDP; attach the shared layers as their own module, or combine the modules into one"
             )
-        self.wrappers.append(TransparentDDP(model, others, self.group, self._find_unused))
+        self.wrappers.append(TransparentDDP(model, others, self.group, self._find_unused, self.compression))
         self._reducers.append(_Reducer(self.wrappers[-1], type(model).__name__, self._passes, self._recorder))
         return self.wrappers[-1]
 

@@ -34,7 +34,10 @@ class ReplicatedState(TrainingState):
 
     def gather_process_states(self) -> list[dict[str, Any]]:
         self._replication.share((_GATHER_STATES, None))
-        return super().gather_process_states()
+        states = super().gather_process_states()
+        for index, compression in enumerate(self._replication.gather_compression_states()):
+            states[index]["compression"] = compression
+        return states
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         """Restore a checkpoint, and keep the other DDP processes' saved states so that `begin` can send them."""
@@ -43,6 +46,8 @@ class ReplicatedState(TrainingState):
 
     def begin(self) -> None:
         """Before the first step, send the optimizer and data state from the first DDP process to the others."""
+        # Each follower gets only its own error feedback, which is as large as the model.
+        compression = [one.pop("compression") for one in self._restored_follower_states if "compression" in one]
         state = self.state_dict() | {"processes": self._restored_follower_states}
         # Send optimizer tensors separately, to avoid pickling them.
         leaves, structure = tree_flatten(state["optimizer"])
@@ -52,12 +57,14 @@ class ReplicatedState(TrainingState):
         torch.save((state, unexchanged_state(self.bare_model, self._replication.flat), list(tensors)), buffer)
         self._replication.share((_LOAD_STATE, buffer.getvalue()))
         self._replication.share_tensors(list(tensors.values()))
+        self._replication.scatter_compression_states(compression)
 
     def _receive_state(self, state_bytes: bytes) -> None:
         state, model_state, indices = torch.load(io.BytesIO(state_bytes), map_location="cpu", weights_only=True)
         leaves, structure = tree_flatten(state["optimizer"])
         for index, tensor in zip(indices, self._replication.share_tensors(), strict=True):
             leaves[index] = tensor
+        self._replication.scatter_compression_states([])
         self._restore_regularizers(state["regularizers"])
         with preserve_state(self._replication.modules[1:]):
             self.load_state_dict(state | {"optimizer": tree_unflatten(leaves, structure)})
@@ -90,5 +97,6 @@ class ReplicatedState(TrainingState):
                 super().figures()
             elif command == _GATHER_STATES:
                 super().gather_process_states()
+                self._replication.gather_compression_states()
             else:
                 return

@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from gosgd.gossip.compression.ddp_hooks import GradientCompression
+
 # Buffers are averaged across workers, so DDP must not overwrite them with rank 0's. torch 2.13 renamed the option.
 _DDP_OPTIONS = inspect.signature(DistributedDataParallel).parameters
 _NO_BUFFER_BROADCAST: dict[str, Any] = {
@@ -31,31 +33,50 @@ class _ModelWithExtraModules(nn.Module):
 
 
 def _ddp_arguments(
-    model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup | None, find_unused_parameters: bool
+    model: nn.Module,
+    others: Sequence[nn.Module],
+    group: dist.ProcessGroup | None,
+    find_unused_parameters: bool,
+    compression: GradientCompression | None,
 ) -> dict[str, Any]:
     return {
         "module": _ModelWithExtraModules(model, others) if others else model,
         "process_group": group,
         "find_unused_parameters": find_unused_parameters,
         "gradient_as_bucket_view": True,
+        "bucket_cap_mb": compression and compression.bucket_cap_mb,
         **_NO_BUFFER_BROADCAST,
     }
 
 
 def data_parallel(
-    model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup | None, find_unused_parameters: bool
+    model: nn.Module,
+    others: Sequence[nn.Module],
+    group: dist.ProcessGroup | None,
+    find_unused_parameters: bool,
+    compression: GradientCompression | None = None,
 ) -> DistributedDataParallel:
     """Wrap the model and any additional modules in DDP. `group=None` selects the default process group."""
-    return DistributedDataParallel(**_ddp_arguments(model, others, group, find_unused_parameters))
+    ddp = DistributedDataParallel(**_ddp_arguments(model, others, group, find_unused_parameters, compression))
+    if compression is not None:
+        compression.register(ddp)
+    return ddp
 
 
 class TransparentDDP(DistributedDataParallel):
     """DDP with its model's attributes, for a training loop that also runs without DDP under other methods."""
 
     def __init__(
-        self, model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup, find_unused_parameters: bool
+        self,
+        model: nn.Module,
+        others: Sequence[nn.Module],
+        group: dist.ProcessGroup,
+        find_unused_parameters: bool,
+        compression: GradientCompression | None = None,
     ) -> None:
-        super().__init__(**_ddp_arguments(model, others, group, find_unused_parameters))
+        super().__init__(**_ddp_arguments(model, others, group, find_unused_parameters, compression))
+        if compression is not None:
+            compression.register(self)
         vars(self).update(_bare=model, state_dict=model.state_dict, load_state_dict=model.load_state_dict)
 
     def __getattr__(self, name: str) -> Any:

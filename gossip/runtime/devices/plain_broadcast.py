@@ -31,3 +31,20 @@ def broadcast_plain(value: Any, group: dist.ProcessGroup, source: int = 0) -> An
         encoded = bytearray(int(length))
     dist.broadcast(torch.frombuffer(encoded, dtype=torch.uint8), group=group, group_src=source)
     return value if is_source else _PlainUnpickler(io.BytesIO(encoded)).load()
+
+
+def send_state(state: dict[str, Any], group: dist.ProcessGroup, destination: int) -> None:
+    """Send built-in values and tensors to a single group rank, through the CPU."""
+    buffer = io.BytesIO()
+    torch.save(state, buffer)
+    encoded = torch.frombuffer(buffer.getbuffer(), dtype=torch.uint8)
+    for tensor in (torch.tensor(len(encoded), device="cpu"), encoded):
+        dist.send(tensor, group=group, group_dst=destination)
+
+
+def receive_state(group: dist.ProcessGroup, source: int) -> Any:
+    length = torch.tensor(0, device="cpu")
+    dist.recv(length, group=group, group_src=source)
+    encoded = bytearray(int(length))
+    dist.recv(torch.frombuffer(encoded, dtype=torch.uint8), group=group, group_src=source)
+    return torch.load(io.BytesIO(encoded), map_location="cpu", weights_only=True)

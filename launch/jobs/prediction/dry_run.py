@@ -37,6 +37,8 @@ class StepCost(NamedTuple):
     bytes_are_upper_bound: bool = False
     longest_exchange_s: float = 0.0  # of a synchronous method
     period: float | None = None  # with an automatic rate, the steps in which a worker sends all its weights once
+    warmup_s: float = 0.0
+    note: str = ""  # what the prediction assumes
 
 
 def check_rule(rule: UpdateRule | None, modelled: type[UpdateRule] | None = None) -> None:
@@ -52,6 +54,7 @@ class DryRun(SynchronousClock):
         self, run: RunConfig, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters | None
     ) -> None:
         self.run, self.options, self.workers = run, options, run.run.workers
+        self.knows_shapes = flat is not None
         self.flat = flat or FlatParameters(nn.ParameterList([torch.empty(_DUMMY_MODEL_NUMEL, device="meta")]))
         job = Job(0, self.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
         super().__init__(

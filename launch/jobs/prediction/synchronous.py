@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -16,10 +17,12 @@ from gosgd.gossip.communication_matrices import (
     SyncMixing,
     combine_rules,
 )
+from gosgd.gossip.compression.ddp_options import PowerSGDOptions
 from gosgd.gossip.compression.int4 import GROUP_SIZE, quantize
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.balanced_sync.split import divide
+from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.rules import DiLoCo, UpdateRule
@@ -39,19 +42,51 @@ _MAX_MESSAGES = 20_000
 _MAX_ROUND_MESSAGES = 100_000
 
 
-def gradient_all_reduce(dry_run: DryRun, options: MethodConfig) -> StepCost:
-    flat = dry_run.flat
+def fully_sync(dry_run: DryRun, options: FullySyncConfig) -> StepCost:
+    hook, parameters = options.hook_options(), dry_run.flat.parameters
+    if hook is None:
+        return gradient_all_reduce(dry_run, options)
+    if not isinstance(hook, PowerSGDOptions):
+        return gradient_all_reduce(dry_run, options, sum(hook.all_reduces(parameters, 0)))
+    if not dry_run.knows_shapes:
+        raise UserError("PowerSGD's bytes depend on the shapes of the parameters; train it with a simulate section")
+    sizes = [hook.all_reduces(parameters, step) for step in (0, hook.start_step)]
+    first, later = (gradient_all_reduce(dry_run, options, sum(one), one) for one in sizes)
+    steps = dry_run.run.train.steps or math.inf
+    warmup_steps = min(hook.start_step, steps)
+    warmup_s = warmup_steps * (first.step_s - later.step_s)
+    note = (
+        f"PowerSGD sends {sum(sizes[1]) / sum(one.nbytes for one in parameters):.1%} of this model's gradients after"
+        f" {hook.start_step} uncompressed steps, which the means {'exclude' if steps == math.inf else 'include'}"
+    )
+    if dry_run.model_bytes:
+        note += "; the timed model sends the same share, not the same rank"
+    node_bytes = later.node_bytes + (first.node_bytes - later.node_bytes) * warmup_steps / steps
+    return first._replace(node_bytes=node_bytes, step_s=later.step_s + warmup_s / steps, warmup_s=warmup_s, note=note)
+
+
+def gradient_all_reduce(
+    dry_run: DryRun, options: MethodConfig, sent_bytes: int | None = None, serial: Sequence[int] = ()
+) -> StepCost:
+    """Compression leaves `sent_bytes` of the gradients. They overlap with the backward pass, unless `serial` is set."""
+    flat, start_time = dry_run.flat, dry_run.now()
+    gradient_bytes = sum(parameter.nbytes for parameter in flat.parameters)
+    sent_bytes = sent_bytes or gradient_bytes
     shares = _batch_shares(dry_run, options) if isinstance(options, BalancedSyncConfig) else np.ones(dry_run.workers)
     step_times = dry_run.sampled_step_s if dry_run.has_stragglers else dry_run.sampled_step_s[:1]
     for step, seconds in enumerate(step_times):
         dry_run.begin_step(step)
         dry_run.divide_step(dry_run.step_began(), dict(enumerate(seconds * shares / shares.mean())))
-        dry_run.all_reduce_gradients(reversed(flat.parameters))
+        if serial:
+            dry_run.all_reduce_after_backward(serial)
+        else:
+            dry_run.all_reduce_gradients(reversed(flat.parameters), sent_bytes / gradient_bytes)
         dry_run.all_reduce(flat.vector[flat.parameter_size :].nbytes)
         if isinstance(options, BalancedSyncConfig):
             dry_run.all_gather()
-    node_bytes = dry_run.all_reduce_bytes(flat.vector.nbytes, dry_run.workers * dry_run.cluster.processes)
-    step_s = dry_run.now() / len(step_times)
+    nbytes = flat.vector.nbytes - gradient_bytes + sent_bytes
+    node_bytes = dry_run.all_reduce_bytes(nbytes, dry_run.workers * dry_run.cluster.processes)
+    step_s = (dry_run.now() - start_time) / len(step_times)
     return StepCost(node_bytes, step_s, longest_exchange_s=step_s - float(dry_run.mean_step_s.min()))
 
 
