@@ -81,6 +81,14 @@ def import_torch() -> None:
         gc.enable()
 
 
+def skip_final_collection() -> None:
+    """Skip the slow garbage collection of torch's objects at exit, unless nanobind would report them as leaks."""
+    if any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):  # triton uses it
+        gc.unfreeze()
+    else:
+        gc.freeze()
+
+
 def restore_standard_streams() -> None:
     """Point closed stdin, stdout and stderr at /dev/null, and stop ignoring SIGCHLD if the parent ignored it."""
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # fill any closed standard descriptor (0-2)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import errno
-import gc
 import os
 import select
 import signal
@@ -34,11 +33,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform == "win32":  # it lacks the signals that the next import needs
         print_message(LINUX_REQUIRED)
         return INVALID_INPUT
-    from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
+    from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams, skip_final_collection
 
     if arguments is None:
         ensure_utf8_mode()
-        atexit.register(gc.freeze)  # skips the slow garbage collection of torch's objects at exit
+        atexit.register(skip_final_collection)
     restore_standard_streams()
     try:
         exit_status = _run(arguments)

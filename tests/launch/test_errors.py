@@ -1,6 +1,8 @@
 """User errors give exit code 2 and a short message; defects keep their traceback."""
 
 import contextlib
+import subprocess
+import sys
 from functools import partial
 
 import pytest
@@ -23,6 +25,18 @@ from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.rendezvous.torchrun_handshake import _accept_or_reject_job, _plan_as_rank_0
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
+
+
+def test_no_leak_report_of_nanobind_follows_the_last_message():
+    """The CUDA builds of torch bring triton, which uses nanobind. The first step of an optimizer imports it."""
+    program = """
+import contextlib, runpy
+with contextlib.suppress(ModuleNotFoundError):
+    import triton
+runpy.run_module("gosgd", run_name="__main__")
+"""
+    done = subprocess.run([sys.executable, "-c", program, "recipes", "copy", "digit"], capture_output=True, text=True)
+    assert "did you mean 'digits'" in done.stderr.splitlines()[-1]
 
 
 def test_internal_value_error_prints_traceback_and_exits_1(capsys, monkeypatch):

@@ -4,6 +4,7 @@ Forks do not have to read the digits again. A collection in a fork would visit a
 """
 
 import argparse
+import atexit
 import functools
 import gc
 import importlib
@@ -12,6 +13,8 @@ from typing import Any
 
 import torch
 from support import commands, hosts, interpreters, remote_workers  # noqa: F401
+
+from gosgd.launch.process_setup import skip_final_collection
 
 digits: Any = importlib.import_module("gosgd.trainers.data.images.digits")
 digits._load_digits_array = functools.cache(digits._load_digits_array)
@@ -25,4 +28,5 @@ argparse._ = functools.cache(argparse._)  # every command searches the disk for 
 torch._C._ensureCUDADeviceGuardSet = lambda: None
 gc.freeze()
 gc.enable()
+atexit.register(skip_final_collection)
 gc.set_threshold(50_000)  # short jobs would otherwise spend much of their time in collections
