@@ -73,7 +73,7 @@ def read_image(
         upright_image = ImageOps.exif_transpose(image)
     if _is_high_bit_depth(upright_image):
         upright_image = Image.fromarray(_to_uint8(np.asarray(upright_image), white, path))
-    elif upright_image.mode in ("RGBA", "LA", "PA") or "transparency" in upright_image.info:
+    elif upright_image.has_transparency_data:
         upright_image = _composite_on_background(upright_image.convert("RGBA"), background)
     try:
         converted = upright_image.convert(mode)
