@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.interpreters import Fork
+from support.remote_objects import in_new_process, reaped
 from torch._subclasses import FakeTensorMode
 
 
@@ -38,3 +39,9 @@ def test_a_fork_can_train_after_this_process_has_traced_and_trained():
     torch.ones(1, requires_grad=True).backward()
     program = "import torch; torch.ones(1, requires_grad=True).backward()"
     assert Fork([sys.executable, "-c", program], env=dict(os.environ)).wait() == 0
+
+
+def test_pytest_captures_the_messages_of_a_remote_object(capfd):
+    with reaped([in_new_process(os.write, 2, b"a worker's warning")]) as (process,):
+        process.answer()
+    assert capfd.readouterr().err == "a worker's warning"

@@ -14,13 +14,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from multiprocessing import reduction
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 from support.interpreters import fork_shards
-from support.remote_objects import CONTEXT
+from support.remote_objects import CONTEXT, Descriptor, redirect_output
 
 ROOT = Path(__file__).parent.parent.parent
 _END_S = 40.0  # torchrun waits 30 s for its workers
@@ -91,7 +89,7 @@ class Command:
         self.args = [str(program), *arguments]
         self._files = [tempfile.TemporaryFile("w+") for _ in range(2)]  # noqa: SIM115
         out, err = (file.fileno() for file in self._files)
-        descriptors = [_Descriptor(out), _Descriptor(err if stderr is None else stderr)]
+        descriptors = [Descriptor(out), Descriptor(err if stderr is None else stderr)]
         target = (program, str(folder), list(arguments), dict(environment), descriptors)
         self._process = CONTEXT.Process(target=_run, args=target)
         self._process.start()
@@ -159,20 +157,6 @@ class Command:
             file.close()
 
 
-class _Descriptor:
-    """File descriptor that is passed to a process of the fork server."""
-
-    def __init__(self, number: int) -> None:
-        self.number = number
-
-    def __reduce__(self) -> Any:
-        return _taken, (reduction.DupFd(self.number),)
-
-
-def _taken(copy: Any) -> int:
-    return int(copy.detach())
-
-
 def _run(
     program: Callable[[Sequence[str]], int],
     folder: str,
@@ -180,9 +164,7 @@ def _run(
     environment: dict[str, str],
     descriptors: list[int],
 ) -> None:
-    for number, descriptor in zip((1, 2), descriptors, strict=True):
-        os.dup2(descriptor, number)
-        os.close(descriptor)
+    redirect_output(descriptors)
     sys.stdout, sys.stderr = open(1, "w", closefd=False), open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environment)

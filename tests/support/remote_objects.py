@@ -14,6 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from multiprocessing import reduction
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -165,11 +166,35 @@ def until(ready: Callable[[], Any]) -> Any:
     return found
 
 
+class Descriptor:
+    """File descriptor that is passed to a process of the fork server."""
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __reduce__(self) -> Any:
+        return _taken, (reduction.DupFd(self.number),)
+
+
+def _taken(copy: Any) -> int:
+    return int(copy.detach())
+
+
+def redirect_output(descriptors: Sequence[int]) -> None:
+    """Make two descriptors the standard output and standard error of this process."""
+    for number, descriptor in zip((1, 2), descriptors, strict=True):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+
+
 def in_new_process(make: Callable[..., Any], *arguments: Any, **environment: str) -> Handle:
-    """Create an object in a new process; keywords are added to its environment."""
+    """Create an object in a new process; keywords are added to its environment.
+
+    It writes to this process's output, which pytest captures. That of the fork server is the terminal.
+    """
     near, far = CONTEXT.Pipe()
-    everything = {**os.environ, **environment}
-    process = CONTEXT.Process(target=_serve, name="remote object", args=(far, make, arguments, everything), daemon=True)
+    target = (far, make, arguments, {**os.environ, **environment}, [Descriptor(1), Descriptor(2)])
+    process = CONTEXT.Process(target=_serve_in_process, name="remote object", args=target, daemon=True)
     process.start()
     far.close()
     return _started(Handle(near, process))
@@ -178,7 +203,7 @@ def in_new_process(make: Callable[..., Any], *arguments: Any, **environment: str
 def in_a_thread(make: Callable[..., Any], *arguments: Any) -> Handle:
     """Create an object in a new thread."""
     near, far = CONTEXT.Pipe()
-    thread = threading.Thread(target=_serve, args=(far, make, arguments, None), daemon=True)
+    thread = threading.Thread(target=_serve, args=(far, make, arguments), daemon=True)
     thread.start()
     return _started(Handle(near, thread))
 
@@ -188,10 +213,16 @@ def _started(handle: Handle) -> Handle:
     return handle
 
 
-def _serve(connection: Connection, make: Callable[..., Any], arguments: Any, environment: Any) -> None:
-    if environment is not None:
-        os.environ.clear()
-        os.environ.update(environment)
+def _serve_in_process(
+    connection: Connection, make: Callable[..., Any], arguments: Any, environment: dict[str, str], output: list[int]
+) -> None:
+    redirect_output(output)
+    os.environ.clear()
+    os.environ.update(environment)
+    _serve(connection, make, arguments)
+
+
+def _serve(connection: Connection, make: Callable[..., Any], arguments: Any) -> None:
     served: Any = None
     name: str | None = ""
     while name is not None:
