@@ -77,7 +77,8 @@ class TransparentDDP(DistributedDataParallel):
         super().__init__(**_ddp_arguments(model, others, group, find_unused_parameters, compression))
         if compression is not None:
             compression.register(self)
-        vars(self).update(_bare=model, state_dict=model.state_dict, load_state_dict=model.load_state_dict)
+        methods = {name: getattr(model, name) for name in ("state_dict", "load_state_dict", "compile")}
+        vars(self).update(methods, _bare=model)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._bare, name) if self._belongs_to_model(name) else super().__getattr__(name)
@@ -89,7 +90,9 @@ class TransparentDDP(DistributedDataParallel):
             super().__setattr__(name, value)
 
     def _belongs_to_model(self, name: str) -> bool:
-        return name != "module" and name not in vars(self) and hasattr(vars(self).get("_bare"), name)
+        # What is read from the wrapper must be written to it, or `model.forward = wrap(model.forward)` would recurse.
+        is_own = name == "module" or name in vars(self) or hasattr(type(self), name)
+        return not is_own and hasattr(vars(self).get("_bare"), name)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return copy.deepcopy(self._bare, memo)

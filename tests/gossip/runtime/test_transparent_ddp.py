@@ -1,0 +1,32 @@
+"""The DDP wrapper of a loop can be compiled and patched like the model that other methods return."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from gosgd.gossip.runtime.devices.data_parallel import TransparentDDP
+
+
+@pytest.fixture
+def wrapper():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield TransparentDDP(nn.Linear(2, 1), [], dist.new_group(), False)
+    dist.destroy_process_group()
+
+
+@pytest.mark.slow
+def test_compile_compiles_the_model(wrapper):
+    graphs, inputs = [], torch.ones(2)
+    wrapper.module.forward = lambda inputs: nn.functional.linear(inputs, wrapper.module.weight)
+    expected = wrapper(inputs)
+    wrapper.compile(backend=lambda graph, _: graphs.append(graph) or graph)
+    assert torch.equal(wrapper(inputs), expected)
+    assert graphs
+
+
+def test_forward_can_be_decorated(wrapper):
+    inputs, forward = torch.ones(2), wrapper.forward
+    expected = 2 * wrapper(inputs)
+    wrapper.forward = lambda inputs: 2 * forward(inputs)
+    assert torch.equal(wrapper(inputs), expected)
