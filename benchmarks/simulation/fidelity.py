@@ -5,6 +5,7 @@ Each real worker has a network namespace whose link is limited in both direction
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import tempfile
@@ -32,6 +33,9 @@ METHODS: dict[str, Settings] = {
     "async_diloco": {"method": "async_diloco"},
     "persyn": {"method": "persyn", "tau": 4},
     "fully_sync": {"method": "fully_sync"},
+    "bfloat16": {"method": "fully_sync", "compress": "bfloat16"},
+    "float16": {"method": "fully_sync", "compress": "float16"},
+    "powersgd": {"method": "fully_sync", "compress": "powersgd"},
     "easgd": {"method": "easgd", "tau": 4},
     "easgd_async": {"method": "easgd", "mode": "async", "tau": 8},
     "downpour": {"method": "downpour", "n_push": 8, "n_fetch": 8},
@@ -49,15 +53,22 @@ def _slower_cluster(slowdown: int) -> Settings:
 
 
 class PacedSGD(torch.optim.SGD):
-    """Sleeps for the simulated step time before each forward pass, so that DDP's all-reduce follows the sleep."""
+    """Sleeps for the simulated step time before each forward pass, so that DDP's all-reduce follows the sleep.
 
-    def __init__(self, params: Iterable[Any], lr: float, workers: int, slowdown: int = 1) -> None:
+    Before that, worker 0 appends the bytes that its network interface has sent to the file `counts`, if it is given.
+    """
+
+    def __init__(self, params: Iterable[Any], lr: float, workers: int, slowdown: int = 1, counts: str = "") -> None:
         super().__init__(params, lr=lr)
+        self._counts = counts
         self._times = StepTimes(SimulateConfig(**_slower_cluster(slowdown)), workers, seed=0)
         self._steps = 0
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         super().zero_grad(set_to_none)
+        if self._counts and os.environ["RANK"] == "0":
+            with Path(self._counts).open("a") as file:
+                file.write(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
         time.sleep(self._times.of(int(os.environ["RANK"]), self._steps))
         self._steps += 1
 
@@ -75,7 +86,7 @@ def job(exchange: Settings, workers: int, steps: int) -> Settings:
     }
 
 
-def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1) -> RunData:
+def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1, latency_ms: int = 0) -> RunData:
     """Train in wall-clock time, with the workers divided among network namespaces."""
     workers = settings["run"]["workers"]
     with network_namespaces.network(hosts) as network, tempfile.TemporaryDirectory(dir=root()) as memory:
@@ -90,13 +101,17 @@ def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1) ->
         for host in range(hosts):
             Path(memory, str(host)).mkdir(0o700)
             network.limit(host, MBITS_PER_S / slowdown, queue_ms=100 * slowdown, also_received=True)
+            if latency_ms:
+                network.emulate(host, latency_ms / 1e3, 0, 0)
         return train(settings, folder, [partial(enter, rank) for rank in range(workers)])
 
 
-def measure(method: str, workers: int, steps: int, workers_per_node: int = 1, slowdown: int = 1) -> dict[str, float]:
+def measure(
+    method: str, workers: int, steps: int, workers_per_node: int = 1, slowdown: int = 1, latency_ms: int = 0
+) -> dict[str, float]:
     """Return the time and the final loss of both runs, and the simulated time without the bandwidth limit."""
     settings = job(METHODS[method], workers, steps)
-    cluster = _slower_cluster(slowdown) | {"workers_per_node": workers_per_node}
+    cluster = _slower_cluster(slowdown) | {"workers_per_node": workers_per_node, "latency": latency_ms / 1e3}
     paced = {
         "name": "benchmarks.simulation.fidelity:PacedSGD",
         "lr": _LEARNING_RATE,
@@ -104,9 +119,17 @@ def measure(method: str, workers: int, steps: int, workers_per_node: int = 1, sl
         "slowdown": slowdown,
     }
     with tempfile.TemporaryDirectory() as folder:
-        real = on_hosts(settings | {"optimizer": paced}, Path(folder, "real"), workers // workers_per_node, slowdown)
+        counts = Path(folder, "counts")
+        real_settings = settings | {"optimizer": paced | {"counts": str(counts)}}
+        real = on_hosts(real_settings, Path(folder, "real"), workers // workers_per_node, slowdown, latency_ms)
         simulated = train(settings | {"simulate": cluster}, Path(folder, "simulated"))
         unlimited = train(settings | {"simulate": cluster | {"bandwidth": None}}, Path(folder, "unlimited"))
+        link_ratio = {}
+        if METHODS[method]["method"] == "fully_sync" and workers_per_node == 1 and steps > 1:
+            first, *_, last = map(int, counts.read_text().split())  # these enclose all steps but the last
+            lines = map(json.loads, Path(folder, "simulated/workers/0/metrics.jsonl").read_text().splitlines())
+            sent_bytes = next(line["total_sent_bytes"] for line in lines if line["step"] == steps - 1)
+            link_ratio["ratio to the interface's bytes"] = sent_bytes / (last - first)
     assert real.elapsed is not None
     return {
         "real s": real.elapsed,
@@ -116,6 +139,7 @@ def measure(method: str, workers: int, steps: int, workers_per_node: int = 1, sl
         "ratio of bytes": simulated.summary["sent_bytes_per_worker"] / real.summary["sent_bytes_per_worker"],
         "real loss": real.summary["loss"],
         "simulated loss": simulated.summary["loss"],
+        **link_ratio,
     }
 
 
@@ -125,8 +149,9 @@ def compare(methods: str, measure_one: Callable[[str], dict[str, float]]) -> dic
     for method in methods.split(","):
         results[method] = figures = measure_one(method)
         report.progress(f"{method}: {figures}")
-    rows = [[method, *(f"{value:.3f}" for value in own.values())] for method, own in results.items()]
-    print(report.table(["method", *figures], rows))
+    columns = max(results.values(), key=len)
+    rows = [[name, *(f"{own[key]:.3f}" if key in own else "-" for key in columns)] for name, own in results.items()]
+    print(report.table(["method", *columns], rows))
     return results
 
 
@@ -137,6 +162,7 @@ def main(arguments: list[str] | None = None) -> None:
     command.add_argument("--workers-per-node", type=command_line.COUNT, default=1, help="workers that share a link")
     command.add_argument("--steps", type=command_line.COUNT, default=128, help="local steps of each worker")
     command.add_argument("--slowdown", type=command_line.COUNT, default=1, help="of steps and links, for busy machines")
+    command.add_argument("--latency-ms", type=command_line.whole(0), default=0, help="one way, between any two hosts")
     given, machine = command_line.begin(command, arguments, methods="persyn", workers=2, steps=4)
     if reason := network_namespaces.why_none():
         command.error(reason)
@@ -144,7 +170,9 @@ def main(arguments: list[str] | None = None) -> None:
         command.error(f"got --workers {given.workers}, expected a multiple of --workers-per-node")
     results = compare(
         given.methods,
-        lambda method: measure(method, given.workers, given.steps, given.workers_per_node, given.slowdown),
+        lambda method: measure(
+            method, given.workers, given.steps, given.workers_per_node, given.slowdown, given.latency_ms
+        ),
     )
     report.finish(given, machine, results)
 
