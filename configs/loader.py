@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -39,6 +39,7 @@ class LoadedConfig(Generic[Schema]):
         places: maps each top-level section and overridden key to the `file:line` or command-line override that set it,
             for error messages.
         warnings: messages about `${...}` text that could be meant either literally or as a reference to another key.
+        document: `data` before its references were resolved.
     """
 
     config: Schema
@@ -47,6 +48,7 @@ class LoadedConfig(Generic[Schema]):
     data: dict[str, Any]
     places: dict[str, str]  # key -> the `file:line` or command-line override that set it
     warnings: Sequence[str] = field(default=(), kw_only=True)
+    document: Document = field(default_factory=Document, kw_only=True, compare=False, repr=False)
 
 
 def recipes() -> list[str]:
@@ -149,9 +151,17 @@ def validate(
     paths = {key: (key, registries[key].key) if key in registries else (key,) for key in schema.model_fields}
     locations = {dotted(key): location for key, location in document.places.items() if location.startswith("override ")}
     locations |= {key: document.place(paths[key])[1] for key in paths}
-    return LoadedConfig(
-        config, path, text, data, locations, warnings=_format_with_locations(document, references.warnings)
-    )
+    warnings = _format_with_locations(document, references.warnings)
+    return LoadedConfig(config, path, text, data, locations, warnings=warnings, document=document.copy())
+
+
+def with_values(loaded: LoadedConfig[Schema], values: Mapping[str, Any]) -> LoadedConfig[Schema]:
+    """Return the configuration with other values for some dotted keys. References to these keys follow them."""
+    document, schema = loaded.document.copy(), type(loaded.config)
+    for key, value in values.items():
+        apply_override(document, f"{key}={dump_value(escape_references(value))}", schema)
+    changed = validate(loaded.path, loaded.text, document, schema)
+    return replace(loaded, config=changed.config, data=changed.data, document=document)
 
 
 def _format_with_locations(document: Document, issues: Sequence[Problem]) -> list[str]:
@@ -162,8 +172,14 @@ def _format_with_locations(document: Document, issues: Sequence[Problem]) -> lis
 
 def dump(config: Config) -> str:
     """Serialize a configuration, including defaults, to YAML that round-trips through `load`."""
-    text = yaml.dump(config.model_dump(mode="json"), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
+    text = dump_settings(config.model_dump(mode="json"))
     return _RESOLVED_HEADER + text if "${" in text else text
+
+
+def dump_settings(settings: Mapping[str, Any], compact: bool = False) -> str:
+    """Serialize nested settings to YAML. With `compact`, each innermost section takes one line."""
+    style = None if compact else False
+    return yaml.dump(settings, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120, default_flow_style=style)
 
 
 def dump_value(value: Any) -> str:

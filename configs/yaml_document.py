@@ -7,6 +7,7 @@ errors.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import re
 from collections.abc import Callable, Iterator
@@ -62,6 +63,12 @@ class Document:
         if path not in self.places:
             self._sort_indices[path] = next(self._counter)
         self.places[path] = place
+
+    def copy(self) -> Document:
+        document = Document(copy.deepcopy(self.data))
+        for path, location in self.places.items():
+            document.set_location(path, location)
+        return document
 
     def place(self, path: KeyPath) -> tuple[int, str]:
         """Return a key's position in the document and its `file:line`. A missing key uses its nearest parent's."""

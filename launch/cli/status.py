@@ -9,12 +9,14 @@ examples:
 
 from __future__ import annotations
 
+import json
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.launch.argument_parser import add_option_with_default, parse_duration
 from gosgd.launch.errors import DONE
+from gosgd.launch.output import table
 from gosgd.launch.rendezvous.address import Address, is_address
 from gosgd.utils.errors import UserError
 
@@ -26,7 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "job",
         metavar="RUN_DIR|HOST:PORT",
-        help="a run directory, or the HOST:PORT that the job was given with --listen",
+        help="the directory of a run or a sweep, or the HOST:PORT that the job was given with --listen",
     )
     output = parser.add_mutually_exclusive_group()
     output.add_argument("--json", action="store_true", help="print one JSON object")
@@ -40,7 +42,9 @@ def run(args: Namespace) -> int:
 
     if not args.over:
         raise UserError("--over: got 0, expected a time above 0 over which to measure throughput, such as 2s")
-    if args.watch:
+    if Path(args.job, "sweep.json").is_file():
+        _print_sweep(args)
+    elif args.watch:
         from gosgd.launch.tools.status.watch import watch
 
         watch(lambda: _read_status(args.job, args.over))
@@ -48,6 +52,18 @@ def run(args: Namespace) -> int:
         status = _read_status(args.job, args.over)
         print(status.model_dump_json(indent=2) if args.json else format_status(status))
     return DONE
+
+
+def _print_sweep(args: Namespace) -> None:
+    from gosgd.launch.sweep.folder import SweepFolder
+
+    if args.watch:
+        raise UserError(f"--watch: got the sweep {args.job}, expected one of its runs; without --watch, all are listed")
+    folder = SweepFolder(Path(args.job))
+    runs = [listed.run for listed in [*folder.trials_folder().listed_runs(), *folder.listed_runs()]]
+    states = {str(run.directory.path): "running" if run.directory.running() else run.state().value for run in runs}
+    text = "\n".join([table(list(states.items()), left=2), *folder.verdict])
+    print(json.dumps({"job": args.job, "runs": states}, indent=2) if args.json else text)
 
 
 def _read_status(job: str, window_s: float) -> JobStatus:

@@ -15,7 +15,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
-from gosgd.configs.loader import RECIPES, recipes
+from gosgd.configs.loader import RECIPES, recipes, validate
 from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
@@ -78,12 +78,19 @@ def read_run_config(
         if any("${" in override for override in initial_overrides):
             initial_overrides = overrides
     return _resolve_request(
-        _LoadRequest(recipe, overrides, workers, _load_config(config, initial_overrides, workers)), resume
+        _LoadRequest(recipe, overrides, workers, _load_config(config, initial_overrides, workers, resume)), resume
     )
 
 
-def _load_config(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
-    return load(source, overrides, RunConfig, known={} if workers is None else {"run.workers": workers})
+def _load_config(
+    source: str | Path, overrides: Sequence[str], workers: int | None, resume: str
+) -> LoadedConfig[RunConfig]:
+    known: dict[str, Any] = {} if workers is None else {"run.workers": workers}
+    loaded = load(source, overrides, RunConfig, known=known)
+    if loaded.config.run.dir is not None:
+        return loaded
+    known["run.dir"] = str(resolve_run_dir(loaded, resume))  # the default, for references to it
+    return validate(loaded.path, loaded.text, loaded.document, RunConfig, known)
 
 
 def reload_for_resume(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[RunConfig]:
@@ -173,12 +180,11 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
     if recipe is not None:
         original_yaml = directory.read_original_config()
         if stored is None or _is_different_recipe(original_yaml, recipe):
-            requested = _load_config(recipe, overrides, workers)
+            requested = _load_config(recipe, overrides, workers, resume)
         else:  # start from the run's saved config, so that the built-in config's values do not overwrite it
             dir_override = format_override("run.dir", str(directory.path))
-            loaded_config = _load_config(
-                directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, dir_override], workers
-            )
+            overrides = [*method_switch_overrides(stored, overrides), *overrides, dir_override]
+            loaded_config = _load_config(directory.resolved, overrides, workers, resume)
             requested = dataclasses.replace(loaded_config, text=original_yaml or requested.text)
     return requested if stored is None else with_stored_settings(requested, stored)
 

@@ -62,6 +62,7 @@ class PlannedRun:
     tuning: Tuning = field(default_factory=Tuning)
     best_on_test: MetricsLine = field(default_factory=dict)  # test metrics of the best validation checkpoint
     notes: Sequence[str] = ()  # report footnotes that apply to the whole sweep
+    verdict: Sequence[str] = ()  # the answer of `gosgd compare`
 
 
 @dataclass(frozen=True)

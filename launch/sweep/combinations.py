@@ -246,7 +246,7 @@ class _SweepFile:
 
     def combination(self, variant: str | None, values: _GridPoint, is_trial: bool = False) -> Combination:
         """Build one run's configuration by applying the variant's overrides and then the swept values."""
-        document = _copy_document(self._base_config)
+        document = self._base_config.copy()
         if variant is not None:
             overrides = {key: value for key, value in self._variant_settings(variant).items() if key != _TUNE_KEY}
             self._apply_overrides(document, overrides, ("variants", variant))
@@ -262,7 +262,7 @@ class _SweepFile:
             tests_best_model = uses_test_split and run.train.monitor is not None
             implied_overrides = self._overrides_for_target(run, is_trial)
             if run.loop is not None and self._has_tuning:
-                _check_tuning_of_loop(run.loop.path, run)
+                check_tuning_of_loop(run.loop.path, run)
                 implied_overrides["loop.held_out"] = "validation" if is_trial else "test"
             elif is_trial or tests_best_model:  # never select hyperparameters or checkpoints on test data
                 implied_overrides[_SPLIT_KEY] = "validation"
@@ -339,7 +339,7 @@ class _SweepFile:
         return ConfigError(f"{self._source_location(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
 
 
-def _check_tuning_of_loop(path: str, run: RunConfig) -> None:
+def check_tuning_of_loop(path: str, run: RunConfig) -> None:
     add_working_directory_to_path()
     if "held_out" not in signature(import_callable("loop", path)).parameters:
         raise UserError(
@@ -355,13 +355,6 @@ def _check_tuning_of_loop(path: str, run: RunConfig) -> None:
 
 def _unquote(text: str) -> str:
     return text[1:-1] if re.fullmatch(r"""(['"]).*\1""", text, re.DOTALL) else text
-
-
-def _copy_document(document: Document) -> Document:
-    document_copy = Document(copy.deepcopy(document.data))
-    for path, location in document.places.items():
-        document_copy.set_location(path, location)
-    return document_copy
 
 
 def _apply_override(document: Document, key: str, value: str, place: str | None) -> None:

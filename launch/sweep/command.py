@@ -15,7 +15,7 @@ from gosgd.launch.sweep.checks import CheckedRun, check_runs
 from gosgd.launch.sweep.combinations import Combination, combinations
 from gosgd.launch.sweep.comparison import read_runs, update_comparison
 from gosgd.launch.sweep.evaluations import evaluate_best_on_test
-from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.sweep.folder import LAUNCHABLE_DIR, SweepEntry, SweepFolder
 from gosgd.launch.sweep.runs import State
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
 from gosgd.launch.sweep.tuning import apply_best_candidates, tuning_trials
@@ -53,7 +53,7 @@ def plan(args: Namespace) -> tuple[SweepFolder, list[Combination]]:
     folder = SweepFolder(args.out or Path("runs", f"{Path(args.config).stem}-sweep"))
     folder.target = planned_runs[0].target
     folder.ignore_changed_files = args.ignore_changed_files
-    folder.tuning_failures = []
+    folder.tuning_failures, folder.verdict = [], []
     return folder, planned_runs
 
 
@@ -61,6 +61,20 @@ def run_sweep(
     folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
 ) -> int:
     """Run the hyperparameter search, if any, then train all runs with the best values found. Return the exit code."""
+    selected = tune(folder, planned, check, train, dry_run)
+    if isinstance(selected, int):
+        return selected
+    if not selected:
+        if folder.listed_runs():
+            print_message(f"the tables in {folder.path} are still those of an earlier command")
+        return FAILED
+    return train_selected(folder, selected, check, train, dry_run, compare)
+
+
+def tune(
+    folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
+) -> Sequence[Combination] | int:
+    """Train the trials, if any. Return the runs with their best values, or the exit code if the sweep ends here."""
     if trials := tuning_trials(planned):
         tuning_folder = folder.trials_folder()
         entries = tuning_folder.assign(trials, folder.ignore_changed_files)
@@ -87,16 +101,18 @@ def run_sweep(
         print_message(_status_line(tuning_folder, entries))
         for failure in folder.tuning_failures:
             print_message(failure)
-        if not planned:
-            if folder.listed_runs():
-                print_message(f"the tables in {folder.path} are still those of an earlier command")
-            return FAILED
-    return _train_and_compare(folder, planned, check, train, dry_run)
+    return planned
 
 
-def _train_and_compare(
-    folder: SweepFolder, planned_runs: Sequence[Combination], check_fn: CheckFn, train_fn: TrainFn, dry_run: bool
+def train_selected(
+    folder: SweepFolder,
+    planned_runs: Sequence[Combination],
+    check_fn: CheckFn,
+    train_fn: TrainFn,
+    dry_run: bool,
+    finish: Callable[[SweepFolder, Sequence[SweepEntry]], int],
 ) -> int:
+    """Train the runs that have no result, and return the exit code of `finish`, which presents them."""
     entries = folder.assign(planned_runs, folder.ignore_changed_files)
     runs = check_fn(entries)
     if dry_run:
@@ -113,7 +129,7 @@ def _train_and_compare(
         if not signum:
             for run in runs_to_test:
                 evaluate_best_on_test(run)
-        exit_code = compare(folder, entries)
+        exit_code = finish(folder, entries)
     return 128 + signum if signum else exit_code
 
 
@@ -126,7 +142,8 @@ def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
 def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Write the sweep's report and print its results table. Return exit code 0 only if every run has finished."""
     print(update_comparison(folder.path))
-    files = [folder.path / name for name in ("runs.csv", "curves.csv", "table.tex", "report-figures", "report.html")]
+    names = "runs.csv", "curves.csv", "table.tex", LAUNCHABLE_DIR, "report-figures", "report.html"
+    files = [folder.path / name for name in names]
     print("", _status_line(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
     if old_runs := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:

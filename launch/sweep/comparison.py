@@ -10,7 +10,7 @@ from gosgd.launch.report.file_versions import with_file_versions
 from gosgd.launch.report.page import write_comparison
 from gosgd.launch.report.run_reader import PlannedRun, RunData, read_all, read_sweep_runs
 from gosgd.launch.report.target import Target
-from gosgd.launch.sweep.folder import ListedRun, SweepFolder, is_sweep
+from gosgd.launch.sweep.folder import LAUNCHABLE_DIR, ListedRun, SweepFolder, is_sweep
 from gosgd.launch.sweep.runs import JOBS_DIR, State, file_lock
 from gosgd.trainers.data.summary_line import name_list
 
@@ -31,11 +31,12 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
         notes = [*(f"warning: {failure}" for failure in folder.tuning_failures), *_disturbed_trial_notes(folder)]
-        runs = read_sweep_runs([_to_planned_run(entry, notes) for entry in folder.listed_runs()])
+        runs = read_sweep_runs([_to_planned_run(entry, notes, folder.verdict) for entry in folder.listed_runs()])
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
-    else:  # skip a sweep's jobs/ directory (configs and logs), which a shell glob such as DIR/* also matches
-        runs = read_all([path for path in paths if not (path.name == JOBS_DIR and is_sweep(path.parent))] or paths)
+    else:  # skip a sweep's folders of configurations, which a shell glob such as DIR/* also matches
+        others = [path for path in paths if not (path.name in (JOBS_DIR, LAUNCHABLE_DIR) and is_sweep(path.parent))]
+        runs = read_all(others or paths)
     if not ignore_changed_files:
         runs = with_file_versions(runs)
     study = paths[0].resolve().name if len(paths) == 1 and (len(runs) > 1 or is_sweep(paths[0])) else None
@@ -50,7 +51,7 @@ def _disturbed_trial_notes(folder: SweepFolder) -> Iterator[str]:
         yield f"the tuned values may not be reproducible, because a trial failed or was resumed: {name_list(names)}"
 
 
-def _to_planned_run(listed_run: ListedRun, notes: Sequence[str]) -> PlannedRun:
+def _to_planned_run(listed_run: ListedRun, notes: Sequence[str], verdict: Sequence[str]) -> PlannedRun:
     state = listed_run.run.state()
     state_override = None if state in (State.FINISHED, State.UNFINISHED) else state.value
     return PlannedRun(
@@ -63,4 +64,5 @@ def _to_planned_run(listed_run: ListedRun, notes: Sequence[str]) -> PlannedRun:
         listed_run.tuning,
         listed_run.run.best_on_test(),
         notes,
+        verdict,
     )

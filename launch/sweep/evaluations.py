@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gosgd.configs.loader import LoadedConfig
+from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
@@ -25,16 +25,16 @@ def with_default_eval_interval(combinations: Sequence[Combination]) -> list[Comb
     step_counts: dict[str, int] = {}
     results = []
     for combo in combinations:
-        if not combo.lacks_eval_every:
+        run = combo.loaded.config
+        if not combo.lacks_eval_every or (run.loop and not run.train.steps):  # only its workers know a loop's epoch
             results.append(combo)
             continue
-        run = combo.loaded.config
         cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
         if cache_key not in step_counts:
             with prefix_errors_with_run(combo.name):
                 step_counts[cache_key] = run.train.steps or _steps_from_epochs(combo.loaded)
-        run_options = run.run.model_copy(update={"eval_every": max(1, step_counts[cache_key] // _EVALUATIONS_PER_RUN)})
-        results.append(replace(combo, loaded=replace(combo.loaded, config=run.model_copy(update={"run": run_options}))))
+        interval = max(1, step_counts[cache_key] // _EVALUATIONS_PER_RUN)
+        results.append(replace(combo, loaded=with_values(combo.loaded, {"run.eval_every": interval})))
     return results
 
 

@@ -4,6 +4,7 @@ sweep.json                        the list of runs and the settings of the lates
 NAME/                             the metrics and checkpoints of the run NAME
 jobs/NAME.yaml  jobs/NAME.log     that run's configuration and console output
 jobs/NAME.json                    that run's last error, and the test metrics of its best checkpoint
+launchable/NAME.yaml              that run as a job for a real cluster
 *.csv  table.tex  report*         tables and plots that compare the runs
 tuning/                           the runs of the hyperparameter search, in the same layout
 """
@@ -17,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gosgd.configs.loader import LoadedConfig, dump
+from gosgd.configs.loader import LoadedConfig, dump, dump_settings, with_values
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.jobs.job_definition import with_run_dir
@@ -26,7 +27,7 @@ from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, Tuning
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.combinations import Combination, Settings
 from gosgd.launch.sweep.evaluations import with_default_eval_interval
-from gosgd.launch.sweep.runs import JOBS_DIR, SweepRun, config_key, file_lock, write_text
+from gosgd.launch.sweep.runs import ANY_RUN_DIR, JOBS_DIR, SweepRun, config_key, file_lock, write_text
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory, read_json_object
@@ -37,8 +38,9 @@ from gosgd.utils.format_versions import SWEEP
 
 _INDEX_FILE = "sweep.json"
 _TRIALS_DIR = "tuning"
+LAUNCHABLE_DIR = "launchable"
 _REPORT_FILES = ("runs.csv", "groups.csv", "curves.csv", "table.tex", "report.html", f"report{FIGURES_DIR_SUFFIX}")
-_RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED_CONFIG_FILE, _TRIALS_DIR, *_REPORT_FILES, "slurm.sh")
+_RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED_CONFIG_FILE, _TRIALS_DIR, LAUNCHABLE_DIR, *_REPORT_FILES, "slurm.sh")
 
 
 class SweepEntry(NamedTuple):
@@ -66,6 +68,7 @@ class SweepFolder:
         target: a metric goal such as accuracy=0.9. The report shows how long each run takes to reach it.
         ignore_changed_files: whether to reuse and average runs even if the user's code or data has changed.
         tuning_failures: an error message for each hyperparameter search that produced no result.
+        verdict: the answer of `gosgd compare`, with which the report opens.
 
     Raises:
         UserError: the sweep would overwrite unrelated files, or a newer gosgd version wrote the directory.
@@ -90,6 +93,7 @@ class SweepFolder:
         self.target = Target.parse(saved_index["target"], check_range=False) if saved_index.get("target") else None
         self.ignore_changed_files = bool(saved_index.get("ignore_changed_files"))
         self.tuning_failures: list[str] = saved_index.get("tuning_failures", [])
+        self.verdict: list[str] = saved_index.get("verdict", [])
 
     def trials_folder(self) -> SweepFolder:
         """Return the nested sweep directory that holds the runs of the hyperparameter search."""
@@ -110,6 +114,10 @@ class SweepFolder:
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
         """Choose a run directory for each configuration, reusing that of an identical earlier run. Writes no files."""
         existing_runs = self._runs_by_config()
+        combinations = [
+            dataclasses.replace(combo, loaded=with_values(combo.loaded, {"run.dir": ANY_RUN_DIR}))
+            for combo in combinations
+        ]
         # Sweeps from older gosgd versions have no default evaluation interval. Do not add one when continuing such a
         # sweep, or the configurations would no longer match and all runs would be trained again.
         legacy_configs = (
@@ -125,7 +133,9 @@ class SweepFolder:
         entries = []
         changed_files: list[list[str]] = []
         for combination in combinations:
-            config = with_periodic_checkpoints(combination.loaded.config)
+            interval = with_periodic_checkpoints(combination.loaded.config).run.checkpoint_every
+            loaded = with_values(combination.loaded, {"run.checkpoint_every": interval})
+            config = loaded.config
             candidates = existing_runs.setdefault(config_key(config), [])
             digests = file_digests(config, self.path) if candidates else {}
             reusable_runs = [run for run in candidates if not run.changed_files(digests)]
@@ -139,8 +149,8 @@ class SweepFolder:
                 run = SweepRun(self.path, _unique_name(combination.name, used_names))
                 used_names.add(run.name)
                 candidates.append(run)
-            config = with_run_dir(config, str(run.directory.path.absolute()))
-            entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
+            loaded = with_values(loaded, {"run.dir": str(run.directory.path.absolute())})
+            entries.append(SweepEntry(combination, run, loaded))
         if changed_files:
             print_message(
                 f"{pluralize(len(changed_files), 'run')} must train again after a change of"
@@ -173,7 +183,9 @@ class SweepFolder:
                     f"--out: got {self.path}, which another sweep is using; use a different directory, or wait for"
                     " that sweep to end"
                 )
+            launchable_dir = make_private_dir(self.path / LAUNCHABLE_DIR)
             for entry in entries:
+                write_text(launchable_dir / f"{entry.run.name}.yaml", self.launchable_job(entry, entry.run.name))
                 if not entry.run.state().is_final:
                     write_text(entry.run.job_file, dump(entry.loaded.config))
             index = {
@@ -181,10 +193,17 @@ class SweepFolder:
                 "target": self.target and str(self.target),
                 "ignore_changed_files": self.ignore_changed_files,
                 "tuning_failures": self.tuning_failures,
+                "verdict": self.verdict,
                 "runs": list(map(_index_entry, entries)),
             }
             write_text(self._index_path, to_json(index, indent=1) + "\n")
             yield
+
+    def launchable_job(self, entry: SweepEntry, suffix: str) -> str:
+        """Return a run's settings as YAML, without simulated time, and with a new directory beside the sweep's."""
+        path = self.path.resolve() if self.path.name in ("", "..") else self.path
+        settings = with_values(entry.combination.loaded, {"run.dir": f"{path}-{suffix}"}).document.data
+        return dump_settings({key: value for key, value in settings.items() if key != "simulate"}, compact=True)
 
     def listed_runs(self) -> list[ListedRun]:
         """Return the runs of the most recent `gosgd sweep` command, as saved in sweep.json."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import shutil
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tqdm import tqdm
@@ -17,19 +18,28 @@ from gosgd.launch.supervisor.growing_log import LogTailer
 from gosgd.launch.supervisor.log_echo import LogEcho
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.launch.tools.status.recorded_workers import recorded_workers
+from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import one_line
 
 _BAR_REFRESH_INTERVAL_S = 1.0
 _LOG_INTERVAL_S = 60.0
-_BAR_FORMAT = "{n}/{total} runs |{bar:12}| {elapsed}<{remaining} {desc}"
+_BAR_FORMAT = "{n}/{total} runs |{bar:12}| {elapsed} {desc}"
 _MAX_METRICS_SHOWN = 2
+
+
+def work_of(run: RunConfig) -> float:
+    """Return the steps or epochs of all processes of a run, by which the remaining time is estimated."""
+    return (run.train.steps or run.train.epochs or 0) * run.run.workers * run.train.processes
 
 
 class SweepProgress:
     """Progress bar of a sweep. Without a terminal, it instead prints a line when a run starts and once a minute."""
 
-    def __init__(self, ended: int, total: int) -> None:
+    def __init__(self, ended: int, total: int, work: Mapping[str, float] | None = None, later_work: float = 0) -> None:
+        self._work = work or {}  # by the name of the run
+        self._total_work, self._ended_work = sum(self._work.values()) + later_work, 0.0
+        self._start_time = time.monotonic()
         self._num_ended = ended
         self._total_runs = total
         self._active_runs: list[SweepRun] = []
@@ -60,7 +70,10 @@ class SweepProgress:
             return
         self._num_ended += 1
         self._bar.update()
+        self._ended_work += self._work.get(run.name, 0)
         self._print(f"[{self._num_ended}/{self._total_runs}] {run.name}: {_format_result(run)}")
+        if self._bar.disable and (remaining := self._remaining_time(self._ended_work)):
+            self._print(*remaining)
 
     def update(self) -> None:
         """Refresh the step counts of the active runs, at most once per refresh interval."""
@@ -68,11 +81,22 @@ class SweepProgress:
         if not self._active_runs or time.monotonic() - self._last_refresh < period_s:
             return
         self._last_refresh = time.monotonic()
-        text = ", ".join(f"{run.name}: {_format_progress(run)}" for run in self._active_runs)
+        parts, done_work = [], self._ended_work
+        for run in self._active_runs:
+            step, steps = _read_progress(run)
+            parts.append(f"{run.name}: step {step:,} of {steps:,}" if steps else f"{run.name}: starting")
+            done_work += self._work.get(run.name, 0) * step / max(1, steps)
+        text = ", ".join([*self._remaining_time(done_work), *parts])
         if self._bar.disable:
             self._print(text)
         else:
             self._bar.set_description_str(text)
+
+    def _remaining_time(self, done_work: float) -> list[str]:
+        if not 0 < done_work < self._total_work:
+            return []
+        seconds = (time.monotonic() - self._start_time) * (self._total_work / done_work - 1)
+        return [f"about {seconds / 3600:.1f} h left" if seconds > 7200 else f"about {math.ceil(seconds / 60)} min left"]
 
     def _print(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may have been closed
@@ -89,12 +113,13 @@ def _error_logs(run: SweepRun) -> list[Path]:
     return sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log"))
 
 
-def _format_progress(run: SweepRun) -> str:
+def _read_progress(run: SweepRun) -> tuple[int, int]:
+    """Return the run's step and its total, which is 0 while it starts."""
     total_steps = run.directory.read_environment().get("steps")
     if not total_steps:
-        return "starting"
+        return 0, 0
     step = max((worker.job_step for worker in recorded_workers(run.directory).values()), default=0)
-    return f"step {min(step, total_steps):,} of {total_steps:,}"
+    return min(step, total_steps), total_steps
 
 
 def _format_result(run: SweepRun) -> str:

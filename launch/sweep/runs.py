@@ -19,6 +19,8 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_objec
 from gosgd.utils.atomic_files import open_to_append, to_json, write_atomically
 
 JOBS_DIR = "jobs"
+ANY_RUN_DIR = "<run.dir>"
+"""Stands for a run's own directory, also in the values that refer to it, wherever runs are compared."""
 
 
 class State(Enum):
@@ -125,7 +127,8 @@ class SweepRun:
 
 def config_key(config: RunConfig) -> str:
     """Return a key for comparing configurations. It excludes `run.dir`, because the sweep may have been moved."""
-    return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
+    key = json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
+    return key.replace(json.dumps(config.run.dir)[1:-1], ANY_RUN_DIR) if config.run.dir else key
 
 
 def write_text(path: Path, text: str) -> None:

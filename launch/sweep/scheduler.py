@@ -17,7 +17,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.interruption import StopSignalRecorder
 from gosgd.launch.sweep import attempt
 from gosgd.launch.sweep.checks import CheckedRun
-from gosgd.launch.sweep.progress import SweepProgress
+from gosgd.launch.sweep.progress import SweepProgress, work_of
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.utils.usable_memory import free_memory
 from gosgd.utils.usable_processors import CPUS, usable_processors
@@ -81,15 +81,18 @@ class Scheduler:
         if machine.gpus:
             fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
-    def train(self, runs: Sequence[CheckedRun], total: int) -> int:
+    def train(self, runs: Sequence[CheckedRun], total: int, later_work: float = 0) -> int:
         """Train each run once. Return 0, or the signal number if a signal such as SIGINT interrupted the sweep.
 
         Args:
             total: total for the progress bar, which includes runs that were completed earlier.
+            later_work: the expected `work_of` the runs that will follow, which the remaining time includes.
         """
         pending_runs = deque(runs)
         max_runs = min(len(runs), self._max_parallel_runs or len(runs))
-        with StopSignalRecorder() as interruption, SweepProgress(total - len(runs), total) as progress:
+        work = {run.name: work_of(run.config()) for run, _ in runs}
+        progress = SweepProgress(total - len(runs), total, work, later_work)
+        with StopSignalRecorder() as interruption, progress:
             try:
                 while (pending_runs or self._active_runs) and not interruption.signal:
                     while pending_runs and self._can_start(pending_runs[0].resources):

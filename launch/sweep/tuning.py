@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.run_reader import FINISHED, RunData, Tuning
 from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch
+from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 
@@ -21,7 +22,7 @@ class TuningResult(NamedTuple):
     failures: list[str]
 
 
-class _Metric(NamedTuple):
+class Metric(NamedTuple):
     """The metric that ranks trials, taken from the best checkpoint if `is_monitored`, else from the final model."""
 
     name: str
@@ -80,6 +81,15 @@ def apply_best_candidates(combinations: Sequence[Combination], results: Sequence
     return TuningResult(final_runs, failures)
 
 
+def ranking_metric(run: RunData, config: RunConfig) -> Metric | None:
+    """Return the metric of the target, of `train.monitor`, the accuracy or the loss, whichever the run has first."""
+    if run.target:
+        return Metric(run.target.metric, run.target.is_maximized)
+    if monitor := config.train.monitor:
+        return Metric(monitor.metric, monitor.direction == "max", is_monitored=True)
+    return next((Metric(name, name == "accuracy") for name in ("accuracy", "loss") if name in run.figures), None)
+
+
 def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, list[RunData]]) -> tuple[int, Tuning]:
     """Return the index and the values of the best hyperparameter set.
 
@@ -88,17 +98,12 @@ def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, 
     """
     first_index = min(finished_trials)
     first_run = finished_trials[first_index][0]
-    monitor = candidates[first_index].trials[0].loaded.config.train.monitor
-    loss_metric = _Metric("loss", is_maximized=False)
+    loss_metric = Metric("loss", is_maximized=False)
+    metric = ranking_metric(first_run, candidates[first_index].trials[0].loaded.config)
     if target := first_run.target:
         target.check(line for runs in finished_trials.values() for run in runs for line in run.all_evaluations)
-        metric = _Metric(target.metric, target.is_maximized)
-    elif monitor:
-        metric = _Metric(monitor.metric, monitor.direction == "max", is_monitored=True)
-    else:
-        metric = _Metric("accuracy", is_maximized=True) if "accuracy" in first_run.figures else loss_metric
-        if not {"accuracy", "loss"} & first_run.figures.keys():
-            raise UserError(f"tune: {first_run.name} reports neither loss nor accuracy; name its metric in `target`")
+    if metric is None:
+        raise UserError(f"tune: {first_run.name} reports neither loss nor accuracy; name its metric in `target`")
 
     def sort_key(index: int) -> tuple[float, ...]:
         runs = finished_trials[index]

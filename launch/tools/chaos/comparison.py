@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import LoadedConfig
+from gosgd.configs.loader import with_values
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.jobs.load_config import load_method_traits, read_run_config
@@ -121,10 +122,8 @@ def with_run_overrides(
     loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _UNLIMITED_COUNT
 ) -> LoadedConfig[RunConfig]:
     """Return the configuration with the given step count, run directory and restart limit (default: unlimited)."""
-    run = loaded.config
-    train_config = run.train.model_copy(update={"steps": steps, "epochs": None})
-    run_options = run.run.model_copy(update={"dir": str(folder), "restarts": restarts})
-    return dataclasses.replace(loaded, config=run.model_copy(update={"train": train_config, "run": run_options}))
+    run_options = {"run.workers": loaded.config.run.workers, "run.dir": str(folder), "run.restarts": restarts}
+    return with_values(loaded, {"train.steps": steps, "train.epochs": None, **run_options})
 
 
 class _SpeedProbe(FaultInjector):

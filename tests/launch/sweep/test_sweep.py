@@ -14,11 +14,13 @@ from safetensors.numpy import load_file
 from support.commands import ROOT, Command, gosgd
 from support.launching import children_of, environment, job_directories, kill_all, processes, started, until
 
+from gosgd.configs import load
 from gosgd.launch.cli.main import main
 from gosgd.launch.sweep import attempt
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.launch.sweep.comparison import read_runs
 from gosgd.launch.sweep.folder import SweepFolder
+from gosgd.trainers.config import RunConfig
 
 ALONE = ["own.yaml", "run.workers=1", "exchange.method=none"]
 SHORT = [*ALONE, "train.steps=20"]
@@ -221,3 +223,39 @@ def test_copied_sweep_resumes_and_newer_format_version_is_rejected(job, capsys):
     (job / "out/sweep.json").write_text('{"format_version": 99}')
     assert main(["sweep", "out/study.yaml", "--out", "out", "--slurm"]) == 2
     assert "a later release of gosgd wrote it" in capsys.readouterr().err
+
+
+WRITING_LOOP = """
+import pathlib, torch
+
+def main(worker, file, interval):
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    model = worker.attach(model, optimizer)
+    for _ in worker.steps():
+        model(torch.ones(2)).backward()
+        optimizer.step()
+    pathlib.Path(file).write_text(f"{worker.seed} {interval}")
+"""
+
+
+@pytest.mark.slow
+def test_references_follow_the_values_that_gosgd_chooses(job):
+    Path("writing.py").write_text(WRITING_LOOP)
+    Path("writing.yaml").write_text(
+        "{name: base, exchange: {method: none}, train: {steps: 40},"
+        " loop: {name: 'writing:main', file: '${run.dir}/own.txt', interval: '${run.eval_every}'}}"
+    )
+    train("writing.yaml", "seed=7")
+    words = "writing.yaml", "seed=0,1"
+    sweep(*words)
+    written = {path.parent.name: path.read_text() for path in Path().rglob("own.txt")}
+    assert written == {"base": "7 0", "seed-0": "0 2", "seed-1": "1 2"}
+    assert len(Path("out/groups.csv").read_text().splitlines()) == 2, "the seeds form one group"
+    Path("out").rename("moved")
+    entries = SweepFolder(Path("moved")).assign(combinations(words[0], words[1:]))
+    assert [entry.run.state().value for entry in entries] == ["finished"] * 2
+
+    launchable = load("moved/launchable/seed-1.yaml", ["run.dir=elsewhere"], RunConfig).config
+    assert (launchable.seed, launchable.loop.options()["file"]) == (1, "elsewhere/own.txt")
+    assert main(["status", "moved"]) == 0
