@@ -69,7 +69,7 @@ class MultistepConfig(ScheduleConfig):
 
     name: Literal["multistep"] = "multistep"
     milestones: list[StepOrFraction] = Field([0.5, 0.75], min_length=1)
-    gamma: float = Field(0.1, gt=0, le=1)
+    gamma: float = Field(0.1, ge=0, le=1)
 
 
 class ExponentialConfig(ScheduleConfig):
@@ -81,7 +81,7 @@ class ExponentialConfig(ScheduleConfig):
     """
 
     name: Literal["exponential"] = "exponential"
-    gamma: float = Field(0.97, gt=0, le=1)
+    gamma: float = Field(0.97, ge=0, le=1)
     every: StepOrFraction = 0.01
 
 
@@ -93,7 +93,7 @@ class CosineConfig(ScheduleConfig):
     """
 
     name: Literal["cosine"] = "cosine"
-    floor: float = Field(0.01, gt=0, le=1)
+    floor: float = Field(0.01, ge=0, le=1)
 
 
 @SCHEDULES.register(ConstantConfig)

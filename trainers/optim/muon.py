@@ -244,7 +244,7 @@ class MuonConfig(AdamWConfig):
 
     name: Literal["muon"] = "muon"  # type: ignore[assignment]
     momentum: float = Field(0.95, ge=0, lt=1)
-    adamw_lr_factor: float = Field(1.0, gt=0)
+    adamw_lr_factor: float = Field(1.0, ge=0)
     exclude: list[str] = Field([])
 
     def split(self, groups: list[ParamGroup], model: nn.Module) -> list[ParamGroup]:

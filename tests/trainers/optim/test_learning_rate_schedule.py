@@ -100,7 +100,7 @@ def test_cosine_goes_from_one_to_its_floor_and_stays_there():
         ({"name": "multistep", "milestones": []}, "at least 1 item"),
         ({"name": "multistep", "gamma": 2.0}, "less than or equal to 1"),
         ({"name": "exponential", "every": -5}, "got -5, expected"),
-        ({"name": "cosine", "floor": 0}, "greater than 0"),
+        ({"name": "cosine", "floor": -0.1}, "greater than or equal to 0"),
         ({"name": "constant", "warmup": -1}, "greater than or equal to 0"),
         ({"name": "constant", "gamma": 0.1}, "Extra inputs"),
         ({"name": "linear"}, "linear"),
@@ -165,3 +165,9 @@ def test_custom_schedule_receives_step_and_total_steps():
         build(Custom(name=f"{__name__}:halves", bass=1))
     with pytest.raises(ValueError, match="expected a function"):
         build(Custom(name=f"{__name__}:ADAPTER"))
+
+
+@pytest.mark.parametrize("options", [{"name": "cosine", "floor": 0}, {"name": "multistep", "gamma": 0}])
+def test_the_learning_rate_may_decay_to_zero(options):
+    config = {"cosine": CosineConfig, "multistep": MultistepConfig}[options["name"]](**options)
+    assert [build(config)(step, 100) for step in (0, 100)] == pytest.approx([1, 0], abs=1e-300)
