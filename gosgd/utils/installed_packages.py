@@ -1,13 +1,20 @@
-"""Looks up installed package versions, and builds the pip command for optional dependencies."""
+"""Looks up and checks installed package versions, and builds the pip command for optional dependencies."""
 
 from __future__ import annotations
 
+import functools
 import json
+import logging
 import shlex
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
+
+from packaging.version import Version
+
+NEWEST_TESTED_TORCH = "2.16"
+"""The release in constraints-newest.txt. Its patch releases count as tested."""
 
 
 def installed_version(package: str) -> str | None:
@@ -16,6 +23,22 @@ def installed_version(package: str) -> str | None:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
         return None
+
+
+def untested_torch_notice() -> str:
+    """Return a line that says that torch is newer than the tested versions, or an empty string."""
+    from torch import __version__ as version
+
+    if Version(version).release[:2] <= Version(NEWEST_TESTED_TORCH).release:
+        return ""
+    advice = f"if something fails, pip install 'torch=={NEWEST_TESTED_TORCH}.*'"
+    return f"torch {version} is newer than the versions that gosgd is tested with; {advice}"
+
+
+@functools.cache  # once per process
+def warn_if_torch_is_untested() -> None:
+    if notice := untested_torch_notice():
+        logging.getLogger("gosgd").warning(notice)
 
 
 def install_command(extra: str) -> str:

@@ -37,6 +37,7 @@ from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.gossip.runtime.devices.device_assignment import assign_device, find_accelerators
 from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard
 from gosgd.utils.errors import UserError
+from gosgd.utils.installed_packages import warn_if_torch_is_untested
 
 Result = TypeVar("Result")
 
@@ -118,6 +119,8 @@ class Job:
             return cls(
                 rank // num_shards, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
             )
+        if rank == 0:  # a worker that has a launcher leaves this to it
+            warn_if_torch_is_untested()
         if replicas == 1:
             if "WORLD_SIZE" not in os.environ and dist.is_initialized() and dist.get_world_size() > 1:
                 raise UserError(

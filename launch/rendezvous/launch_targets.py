@@ -42,7 +42,9 @@ def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) ->
     with ForkServer() as fork_server:
         from gosgd.launch.rendezvous import open_job
         from gosgd.launch.rendezvous.same_host import plan_on_this_host
+        from gosgd.utils.installed_packages import warn_if_torch_is_untested
 
+        warn_if_torch_is_untested()
         definition = make_definition()
         if place.address is not None:
             listen_or_join = open_job.listen if place.listens else open_job.join
