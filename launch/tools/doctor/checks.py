@@ -1,4 +1,4 @@
-"""Checks of `gosgd doctor`: versions, machine, devices, shared memory and an exchange between two processes."""
+"""Checks of `gosgd doctor`: versions, machine, devices, shared memory, and short tests in two processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 from packaging.requirements import Requirement
-from packaging.version import Version
 
 from gosgd import __version__
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
@@ -25,7 +24,7 @@ from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX
 from gosgd.gossip.communication.transports.remote.nixl import has_rdma
 from gosgd.launch.tools.doctor import exchange_test
 from gosgd.utils.byte_sizes import size
-from gosgd.utils.installed_packages import installed_version
+from gosgd.utils.installed_packages import installed_version, untested_torch_notice
 from gosgd.utils.usable_memory import available_memory
 from gosgd.utils.usable_processors import usable_processors
 
@@ -45,7 +44,6 @@ _REPORTED_ENV_VARS = (
     "NCCL_DEBUG",
     "NCCL_P2P_DISABLE",
     "NCCL_IB_DISABLE",
-    "TORCH_DIST_USE_NCCL2",
     "UCX_NET_DEVICES",
     "UCX_TLS",
 )
@@ -62,7 +60,7 @@ class CheckResult(NamedTuple):
 
 
 def check_everything(timeout_s: float) -> dict[str, list[CheckResult]]:
-    """Run all checks and return the results by section. `timeout_s` applies to each communication test."""
+    """Run all checks and return the results by section. `timeout_s` applies to each test with two processes."""
     sections: dict[str, Callable[[], Iterator[CheckResult]]] = {
         "versions": versions,
         "machine": machine,
@@ -102,7 +100,7 @@ def _check_version(required: Requirement) -> CheckResult:
         return CheckResult(
             required.name, f"{version}, expected {required.specifier}", True, f"pip install '{required}'"
         )
-    return CheckResult(required.name, version)
+    return CheckResult(required.name, version, False, untested_torch_notice() if required.name == "torch" else "")
 
 
 def machine() -> Iterator[CheckResult]:
@@ -152,20 +150,11 @@ def devices() -> Iterator[CheckResult]:
     yield CheckResult("gloo", "in this build of torch" if has_gloo else "not in this build of torch", not has_gloo)
     if dist.is_nccl_available():
         version = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
-        yield check_nccl(".".join(map(str, version)), torch.__version__)
+        yield CheckResult("NCCL", ".".join(map(str, version)))
     else:
         yield CheckResult("NCCL", "not in this build of torch", num_gpus > 0, "install torch for CUDA" * (num_gpus > 0))
     yield _check_rdma()
     yield _check_tcp()
-
-
-def check_nccl(version: str, torch_version: str) -> CheckResult:
-    """Say if the backend `nccl` selects torch's rewritten process group, which is the default from 2.15 on."""
-    release, choice = Version(torch_version).release, os.environ.get("TORCH_DIST_USE_NCCL2")
-    if (release >= (2, 15) and choice != "0") or (release >= (2, 14) and choice == "1"):
-        advice = "overlap, recovery and hang reports are untested with it; TORCH_DIST_USE_NCCL2=0 selects the old one"
-        return CheckResult("NCCL", f"{version}, through torch's new process group nccl2", False, advice)
-    return CheckResult("NCCL", version)
 
 
 def _check_rdma() -> CheckResult:
@@ -250,6 +239,6 @@ def _file_system_type(shm_root: Path) -> str:
 
 
 def exchange(timeout_s: float) -> Iterator[CheckResult]:
-    """Check that two processes can exchange weights."""
+    """Check that two processes can exchange weights and train."""
     for test_name, result, failed in exchange_test.run(timeout_s):
         yield CheckResult(test_name, result, failed, exchange_test.FAILURE_ADVICE[test_name] if failed else "")

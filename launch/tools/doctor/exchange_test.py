@@ -1,17 +1,23 @@
-"""The communication tests of `gosgd doctor`, in which two processes exchange weights over each transport."""
+"""The tests of `gosgd doctor` in which two processes exchange weights over each transport, and train."""
 
 from __future__ import annotations
 
+import math
 import os
 import statistics
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
 
+import gosgd
 from gosgd import gossip
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
@@ -22,24 +28,33 @@ from gosgd.launch.errors import RunFailedError
 from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
-from gosgd.utils.installed_packages import install_command
+from gosgd.utils.installed_packages import NEWEST_TESTED_TORCH, install_command
 
+_TORCH_ADVICE = f"it uses private parts of torch; try pip install 'torch=={NEWEST_TESTED_TORCH}.*'"
 FAILURE_ADVICE = {
     "gossip": "see shared memory above; are processes killed, or file locks forbidden there?",
     "collective": "GLOO_SOCKET_IFNAME=lo (NCCL_SOCKET_IFNAME=lo) selects the local network interface",
-    "balanced_sync": "it uses private parts of torch.distributed; install the version of torch in constraints.txt",
+    "balanced_sync": _TORCH_ADVICE,
     "nixl": "only collective methods and servers will work between hosts; UCX_LOG_LEVEL=info UCX_TLS=tcp show more",
+    "regularizer": _TORCH_ADVICE,
+    "gosgd run": _TORCH_ADVICE,
 }
-"""The communication tests in execution order, each with the advice to show if it fails."""
+"""The tests in execution order, each with the advice to show if it fails."""
 WORKERS = 2
 _LAYER_WIDTH = 300
 _STEPS = 300
 _STEP_SLEEP_S = 0.0005
 _NIXL_NUMEL = 1000
+_SCRIPT = """import torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model(torch.full((1, 1), float(torch.distributed.get_rank()))).sum().backward()
+assert model.module.weight.grad == 0.5, "DDP has not averaged the gradients 0 and 1"
+"""
 
 
 def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
-    """Yield (name, result, failed) for each test. After a failure, the remaining tests are skipped."""
+    """Yield (name, result, failed) for each test. A failure skips the remaining tests of the same processes."""
     failed = False
     with ExitStack() as stack:
         directories = []
@@ -52,14 +67,30 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
             stack.callback(directories[-1].remove)
         pool = stack.enter_context(WorkerPool(WORKERS, ExchangeTester, directories))
         for test_name in FAILURE_ADVICE:
-            if failed:
+            if test_name == "gosgd run":  # it has its own processes, so an earlier failure does not affect it
+                yield test_name, *_run_script(timeout_s)
+            elif failed:
                 yield test_name, "not tested, because the previous test failed", False
-                continue
-            try:
-                result = pool.call(test_name, timeout_s=timeout_s)[0]
-            except RunFailedError as error:
-                result, failed = str(error), True
-            yield test_name, result, failed
+            else:
+                try:
+                    result = pool.call(test_name, timeout_s=timeout_s)[0]
+                except RunFailedError as error:
+                    result, failed = str(error), True
+                yield test_name, result, failed
+
+
+def _run_script(timeout_s: float) -> tuple[str, bool]:
+    """Start a DDP script under `gosgd run`. Return a description of the result, and whether it failed."""
+    command = [sys.executable, "-m", "gosgd", "run", f"--workers={WORKERS}", "script.py"]
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "script.py").write_text(_SCRIPT)
+        try:
+            process = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=timeout_s)
+        except subprocess.TimeoutExpired:
+            return f"a DDP script did not end within {timeout_s:.0f} s", True
+    if process.returncode:
+        return " ".join(process.stderr.splitlines()[-2:]) or f"exit code {process.returncode}", True
+    return "a DDP script has averaged its gradients", False
 
 
 class ExchangeTester:
@@ -131,6 +162,20 @@ class ExchangeTester:
         if (gradient := float(model.weight.grad)) != 10:
             raise RuntimeError(f"summing the test gradients 1, 2, 3 and 4 across workers gave {gradient}, expected 10")
         return f"one batch in parts of 3 and 1 ({inputs.device.type}), gradient exact"
+
+    def regularizer(self) -> str:
+        """Train a few steps on SHADE's penalty alone, and check that it reaches the weights."""
+        device = self.jobs[0].device()
+        model = nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 2)).to(device)
+        shade, optimizer = gosgd.regularizers.Shade(model), torch.optim.SGD(model.parameters(), lr=0.1)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.randn(16, 4, device=device))
+            shade(torch.arange(16, device=device) % 2).backward()
+            optimizer.step()
+        if not 0 < (norm := float(nn.utils.clip_grad_norm_(model.parameters(), 1.0))) < math.inf:
+            raise RuntimeError(f"SHADE's gradient has the norm {norm}, expected a finite number above 0")
+        return f"3 steps with SHADE ({device.type})"
 
     def nixl(self) -> str:
         """Read a tensor from the other process over NIXL, and check its contents."""

@@ -2,8 +2,11 @@
 
 import getpass
 import json
+import os
 import resource
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -29,6 +32,8 @@ def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_
     assert "all intact, mass balanced" in findings["two processes", "gossip"]["value"]
     assert "one average over" in findings["two processes", "collective"]["value"]
     assert "gradient exact" in findings["two processes", "balanced_sync"]["value"]
+    assert "steps with SHADE" in findings["two processes", "regularizer"]["value"]
+    assert "has averaged" in findings["two processes", "gosgd run"]["value"]
     assert findings["machine", "settings"]["value"].endswith("GOSGD_SECRET is set")
     assert "never to be seen" not in text
     assert "marianne" not in text
@@ -46,10 +51,11 @@ def test_nixl_probe_succeeds_when_one_process_is_slow(tmp_path):
 
 @pytest.mark.slow
 def test_timed_out_probe_processes_are_killed_and_check_fails():
-    first, *others = checks.exchange(0.05)
+    first, *others, script = checks.exchange(0.05)
     assert (first.name, first.broken) == ("gossip", True)
     assert "did not answer within" in first.value
-    assert [one.value for one in others] == ["not tested, because the previous test failed"] * 3
+    assert [one.value for one in others] == ["not tested, because the previous test failed"] * 4
+    assert script.broken and "did not end within" in script.value
 
 
 def test_missing_shared_memory_directory_fails_check_and_exits_1(tmp_path, monkeypatch, capsys):
@@ -154,13 +160,34 @@ def test_failed_checks_are_marked_and_show_suggested_fix():
     ]
 
 
+def test_a_newer_torch_is_noted_but_is_no_problem(monkeypatch):
+    monkeypatch.setattr("torch.__version__", "2.100.0")
+    (result,) = (one for one in checks.versions() if one.name == "torch")
+    assert "is newer than" in result.advice and not result.broken
+
+
+BROKEN_TORCH = """
+from gosgd.utils.patches import when_imported
+
+def fail(*_, **__):
+    raise RuntimeError("this torch is different")
+
+when_imported("{module}", lambda module: setattr(module{owner}, "{name}", fail))
+"""
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize(
-    ("version", "choice", "is_untested"),
-    [("2.13.0", "1", False), ("2.14.0", "1", True), ("2.15.0.dev1+cu130", None, True), ("2.15.0", "0", False)],
+    ("check", "module", "owner", "name"),
+    [
+        ("regularizer", "torch", "._C._autograd", "_top_saved_tensors_default_hooks"),
+        ("gosgd run", "torch.nn.parallel.distributed", ".DistributedDataParallel", "_run_ddp_forward"),
+    ],
 )
-def test_the_new_nccl_process_group_is_reported_as_untested(monkeypatch, version, choice, is_untested):
-    monkeypatch.delenv("TORCH_DIST_USE_NCCL2", raising=False)
-    if choice:
-        monkeypatch.setenv("TORCH_DIST_USE_NCCL2", choice)
-    result = checks.check_nccl("2.29.7", version)
-    assert ("untested" in result.advice, result.broken) == (is_untested, False)
+def test_a_torch_that_breaks_only_one_feature_is_found(tmp_path, check, module, owner, name):
+    (tmp_path / "sitecustomize.py").write_text(BROKEN_TORCH.format(module=module, owner=owner, name=name))
+    command = [sys.executable, "-m", "gosgd", "doctor", "--json"]
+    process = subprocess.run(command, env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True)
+    (broken,) = (one for one in json.loads(process.stdout)["findings"] if one["broken"])
+    assert (process.returncode, broken["name"]) == (1, check)
+    assert "this torch is different" in broken["value"]
