@@ -42,7 +42,7 @@ class SkippedStepWarning:
                 " create the optimizer with fused=True, or use gosgd.build and call exchange.step() in every iteration",
                 self._rank,
             )
-        will_grow = state["_growth_tracker"] + 1 == state["growth_interval"]
+        will_grow = state.get("_growth_tracker", 0) + 1 == state["growth_interval"]
         self._expected_scale = state["scale"] * (state["growth_factor"] if will_grow else 1)
 
 
