@@ -1,25 +1,27 @@
 # Two commands do everything on a fresh machine: `make train` and `make test`.
 PYTHON ?= python3
 
-# The versions of the dependencies: pinned, or the oldest or newest that pyproject.toml admits.
+# The versions of the dependencies: pinned, oldest and newest have a file of constraints; unpinned takes what pip finds.
 VERSIONS ?= pinned
 ifeq ($(VERSIONS),pinned)
 VENV := .venv
 CONSTRAINTS := constraints.txt
 OLDEST_PYTHON := 11
-else ifneq ($(filter oldest newest,$(VERSIONS)),)
+else ifneq ($(filter oldest newest unpinned,$(VERSIONS)),)
 VENV := .venv-$(VERSIONS)
-CONSTRAINTS := $(if $(filter oldest,$(VERSIONS)),constraints-oldest.txt)
-OLDEST_PYTHON := 10
+CONSTRAINTS := $(if $(filter unpinned,$(VERSIONS)),,constraints-$(VERSIONS).txt)
+OLDEST_PYTHON := $(if $(filter newest,$(VERSIONS)),11,10)
 # The findings of the linters depend on their own versions and on the type hints of the libraries.
 SELECTION := --deselect tests/test_code_style.py::test_linters_and_the_type_checker_report_nothing
 else
-$(error got VERSIONS=$(VERSIONS), expected pinned, oldest or newest)
+$(error got VERSIONS=$(VERSIONS), expected pinned, oldest, newest or unpinned)
 endif
 
 COMMA := ,
 BIN := $(VENV)/bin
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(addprefix --constraint ,$(CONSTRAINTS))
+# PIP_CONSTRAINT replaces any constraints in pip's configuration, such as a cap on torch, which would contradict ours.
+INSTALL := PIP_CONSTRAINT=/dev/null $(BIN)/python -m pip install --quiet --disable-pip-version-check \
+	$(addprefix --constraint ,$(CONSTRAINTS))
 
 .PHONY: train test test-slow test-cuda test-all cuda-stand-in ci-packages coverage lint docs clean
 
@@ -89,4 +91,4 @@ $(VENV)/.demo $(VENV)/.dev $(VENV)/.ci: setup.py pyproject.toml $(CONSTRAINTS)
 	touch $(VENV)/.$(subst $(COMMA), $(VENV)/.,$(EXTRAS))
 
 clean:
-	rm -rf .venv .venv-oldest .venv-newest build *.egg-info src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf .venv .venv-* build *.egg-info src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache

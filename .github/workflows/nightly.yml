@@ -20,9 +20,10 @@ jobs:
           - versions: oldest
             python: "3.10"
           - versions: newest
+            python: "3.11"
+          - versions: unpinned
             python: "3.13"
     uses: ./.github/workflows/tests.yml
     with:
-      versions: ${{ matrix.versions }}
       python: ${{ matrix.python }}
-      targets: '["test-all"]'
+      jobs: '[{"target": "test-all", "versions": "${{ matrix.versions }}"}]'

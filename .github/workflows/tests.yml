@@ -6,16 +6,12 @@ on:
   pull_request:
   workflow_call:
     inputs:
-      versions:
-        description: Versions of the dependencies; see the Makefile.
-        type: string
-        required: true
       python:
         description: Version of Python.
         type: string
         required: true
-      targets:
-        description: Targets of the Makefile, as a JSON list. Each gets a job.
+      jobs:
+        description: A JSON list with the target and the versions of each job; see the Makefile.
         type: string
         required: true
 
@@ -23,19 +19,24 @@ permissions:
   contents: read
 
 env:
-  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # pip then prefers the small builds of torch for the CPU
-  VERSIONS: ${{ inputs.versions || 'pinned' }}
   GOSGD_TEST_ALL: "1" # a missing program or package is a failure, not a reason to skip tests
 
 jobs:
   tests:
-    name: make ${{ matrix.target }}
+    name: make ${{ matrix.target }} VERSIONS=${{ matrix.versions }}
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        target: ${{ fromJSON(inputs.targets || '["test", "test-slow", "test-cuda"]') }}
+        include: >-
+          ${{ fromJSON(inputs.jobs || '[
+          {"target": "test", "versions": "pinned"},
+          {"target": "test-slow", "versions": "pinned"},
+          {"target": "test-cuda", "versions": "pinned"},
+          {"target": "test", "versions": "newest"}]') }}
+    env:
+      VERSIONS: ${{ matrix.versions }}
     container:
       image: python:${{ inputs.python || '3.11' }}-bookworm
       # The tests make network namespaces, mount small file systems, and expect that orphaned processes are reaped.
@@ -45,5 +46,8 @@ jobs:
         with:
           fetch-depth: 0 # two tests run a released benchmark
       - run: .ci/install-programs
+      - name: Prefer the small builds of torch for the CPU, except in the jobs that test what users get
+        if: matrix.versions == 'pinned' || matrix.versions == 'oldest'
+        run: echo PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu >> "$GITHUB_ENV"
       - run: make ci-packages
       - run: make ${{ matrix.target }}
