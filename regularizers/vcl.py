@@ -29,7 +29,7 @@ class VarianceConstancyConfig(RegularizerConfig):
         share_beta: whether all positions of a sequence share the beta of a unit, so that its length may change.
     """
 
-    earlier_values: ClassVar = {**RegularizerConfig.earlier_values, "share_beta": False}
+    earlier_values: ClassVar[dict[str, Any]] = {**RegularizerConfig.earlier_values, "share_beta": False}
 
     name: Literal["vcl"] = "vcl"
     weight: float = Field(default=0.01, ge=0)

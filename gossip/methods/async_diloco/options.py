@@ -76,7 +76,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     error_feedback: float = Field(default=1.0, ge=0, le=1)
     bits: Annotated[int, Field(ge=1, le=2)] | Literal["auto"] = "auto"
     start_timeout_s: float = Field(default=120.0, gt=0)
-    earlier_values: ClassVar = {"orthogonalize": False}
+    earlier_values: ClassVar[dict[str, Any]] = {"orthogonalize": False}
     records_traces: ClassVar[bool] = False
 
     @property

@@ -49,7 +49,7 @@ class PeerToPeerConfig(MethodConfig):
     tau: int | float = Field(default=1, ge=1)
     start_timeout_s: float = Field(default=120.0, gt=0)
     not_shared: ClassVar[tuple[str, ...]] = ("rule",)
-    variants: ClassVar = {}  # `gosgd explain` cannot predict a rule, so it does not offer one as an alternative
+    variants: ClassVar[dict[str, Any]] = {}  # `gosgd explain` cannot predict a rule, so it does not offer one
     records_traces: ClassVar[bool] = False
     evaluates_other_hosts: ClassVar[bool] = True
 
