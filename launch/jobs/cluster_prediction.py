@@ -61,7 +61,6 @@ class Prediction(NamedTuple):
     node_bytes: float  # bytes that the busiest node sends to other nodes
     step_s: float  # step time; for asynchronous workers, the inverse of their mean step rate
     skipped: float = 0.0  # fraction of GoSGD's inter-node messages that are skipped for lack of bandwidth
-    warmup_s: float = 0.0  # extra time of PowerSGD's uncompressed steps; `step_s` spreads it over `train.steps`, if set
 
 
 def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
@@ -73,7 +72,7 @@ def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, fla
         UserError: the method has no cost model or depends on the wall clock, or the cluster does not suit the workers.
     """
     cost = step_cost(DryRun(run, exchange, cluster, flat), exchange)
-    return Prediction(cost.node_bytes, cost.step_s, cost.skipped, cost.warmup_s)
+    return Prediction(cost.node_bytes, cost.step_s, cost.skipped)
 
 
 def step_cost(dry_run: DryRun, exchange: MethodConfig) -> StepCost:

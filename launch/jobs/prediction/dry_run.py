@@ -37,7 +37,7 @@ class StepCost(NamedTuple):
     bytes_are_upper_bound: bool = False
     longest_exchange_s: float = 0.0  # of a synchronous method
     period: float | None = None  # with an automatic rate, the steps in which a worker sends all its weights once
-    warmup_s: float = 0.0
+    warmup_s: float = 0.0  # extra time of PowerSGD's uncompressed steps; `step_s` spreads it over `train.steps`, if set
     note: str = ""  # what the prediction assumes
 
 

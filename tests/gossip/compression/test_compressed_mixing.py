@@ -177,7 +177,7 @@ def test_int2_keeps_most_of_any_update(shape):
         ("method: matrix, schedule: ring, rule: {name: 'gosgd:ChocoTopK', gamma: null}", "expected a number"),
         ("method: diloco, tau: 2, overlap_steps: 3", "expected at most 2"),
         ("method: diloco, schedule: ring", "schedule is an option of matrix"),
-        ("method: easgd, compress: int8", "compress is an option of diloco, gosgd, matrix, persyn"),
+        ("method: easgd, compress: int8", "compress is an option of diloco, fully_sync, gosgd, matrix, persyn"),
     ],
 )
 def test_validate_gives_the_reason(options, reason, capsys):
