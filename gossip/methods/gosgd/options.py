@@ -291,7 +291,7 @@ class GoSGDConfig(MethodConfig):
         return self.model_copy(update={"blocks": min(2, self.blocks_of(dimension))})
 
     evaluates_other_hosts: ClassVar[bool] = True
-    earlier_values: ClassVar = {"compensate": False}
+    earlier_values: ClassVar[dict[str, Any]] = {"compensate": False}
     variants: ClassVar[dict[str, Any]] = {
         "": {"peers": "exponential"},
         "uniform": {"peers": UNIFORM},
