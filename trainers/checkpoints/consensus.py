@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.weights.tensor_pieces import iter_chunks
 from gosgd.trainers.checkpoints.final_model import weights_file
-from gosgd.trainers.checkpoints.model_state import load_extra_state
+from gosgd.trainers.checkpoints.model_state import load_extra_state, rename_for
 from gosgd.trainers.checkpoints.selection import Checkpoint, last_saved_job, load_for_consensus
 from gosgd.trainers.checkpoints.vector_layout import Layout
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -93,9 +93,9 @@ class CheckpointConsensus:
         if omitted := self.checkpoints[0][1]["layout"]["frozen"] - entries.keys():
             _log.warning("checkpoints omit frozen parameters such as %s, so the model keeps its own", min(omitted))
         try:
-            model.load_state_dict(
-                {name: value for name, value in model.state_dict().items() if name in omitted} | entries
-            )
+            current = model.state_dict()
+            kept = {name: current[name] for name in rename_for(current, dict.fromkeys(omitted)) if name in current}
+            model.load_state_dict(kept | rename_for(current, entries))
         except RuntimeError as error:
             reason = clip(one_line(str(error)), 300)
             raise UserError(f"{self.directory.checkpoints}: does not hold this model's weights: {reason}") from error

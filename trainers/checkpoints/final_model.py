@@ -10,7 +10,13 @@ from safetensors.torch import load_file
 from torch import nn
 
 from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
-from gosgd.trainers.checkpoints.model_state import load_extra_state, save_extra_state, split_state_dict
+from gosgd.trainers.checkpoints.model_state import (
+    load_extra_state,
+    rename_for,
+    save_extra_state,
+    split_state_dict,
+    without_compile_wrappers,
+)
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
@@ -42,7 +48,9 @@ def save_model(
         TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER_FILE)
         if not with_base:
             return
-    tensors, extra_state = split_state_dict(model)
+    tensors, extra_state = (
+        {without_compile_wrappers(name): value for name, value in part.items()} for part in split_state_dict(model)
+    )
     TensorFile(tensors, metadata, writers).write(folder / WEIGHTS_FILE)
     if extra_state and (writers is None or writers.shard.index == 0):
         write_atomically(folder / EXTRA_STATE_FILE, lambda path: _write_extra_state(extra_state, path))
@@ -80,7 +88,7 @@ def load_model(model: nn.Module, folder: Path) -> None:
         if extra_state_path.is_file():
             with extra_state_path.open("rb") as file:
                 state |= load_extra_state(file, model)
-        model.load_state_dict(state)
+        model.load_state_dict(rename_for(model.state_dict(), state))
     except (SafetensorError, OSError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:300]
         raise UserError(f"{path}: does not hold the weights of this run's model: {reason}") from error

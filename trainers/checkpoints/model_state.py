@@ -11,6 +11,7 @@ import logging
 import pickle
 import re
 import tempfile
+from collections.abc import Mapping
 from pydoc import locate
 from typing import IO, Any
 
@@ -79,6 +80,17 @@ def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[st
         is_storable = is_storable and not hasattr(local_part(value), "__tensor_flatten__")
         (tensors if is_storable else extra_state)[name] = value
     return tensors, extra_state
+
+
+def without_compile_wrappers(name: str) -> str:
+    """Return the name that a state dict entry would have without `torch.compile`."""
+    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+
+
+def rename_for(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the entries of `state` their names in `model_state`, whichever modules of either are compiled."""
+    names = {without_compile_wrappers(name): name for name in model_state}
+    return {names.get(without_compile_wrappers(name), name): value for name, value in state.items()}
 
 
 def save_extra_state(others: dict[str, Any], file: IO[bytes]) -> None:

@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has
 from gosgd.trainers.checkpoints.consensus import CheckpointConsensus, checkpoints_replace_final_model
 from gosgd.trainers.checkpoints.final_model import EXTRA_STATE_FILE, WEIGHTS_FILE, weights_file
 from gosgd.trainers.checkpoints.model_inputs import read_model_inputs, stored_encoding
-from gosgd.trainers.checkpoints.model_state import load_extra_state
+from gosgd.trainers.checkpoints.model_state import load_extra_state, rename_for
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.hub.weight_conversion import convert_state_dict
@@ -29,7 +29,7 @@ from gosgd.utils.errors import UserError, clip, one_line
 _log = logging.getLogger("gosgd")
 _STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model")
 """Keys under which training checkpoints commonly store the model's state dict."""
-_WRAPPER_PREFIXES = ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module.", "model.")
+_WRAPPER_PREFIXES = ("", "module.", "_orig_mod.module.", "model.")
 """State dict key prefixes added by DDP, torch.compile and a typical LightningModule."""
 _MAX_LISTED_TENSORS = 20
 _SHARD_INDEX_FILE = f"{WEIGHTS_FILE}.index.json"
@@ -237,7 +237,8 @@ def _read_state_dict(file: Path, model: nn.Module) -> Mapping[str, Any]:
 
 def _strip_wrapper_prefix(state: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
     candidates = [
-        {str(name).removeprefix(prefix): value for name, value in state.items()} for prefix in _WRAPPER_PREFIXES
+        rename_for(model_state, {str(name).removeprefix(prefix): value for name, value in state.items()})
+        for prefix in _WRAPPER_PREFIXES
     ]
     return max(candidates, key=lambda candidate: len(candidate.keys() & model_state.keys()))
 
