@@ -268,13 +268,14 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     source_ranks = tuple(
         rank if saved_by_same_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks
     )
-    _log.warning(
-        "the %d workers have no intact checkpoints of a common step, so all of them resume from step %d, with the"
-        " checkpoints of workers %s",
-        workers,
-        newest.step,
-        ", ".join(map(str, sorted({*source_ranks}))),
-    )
+    if newest.workers == workers or not saved_by_same_job(newest.step, range(newest.workers)):
+        _log.warning(
+            "the %d workers have no intact checkpoints of a common step, so all of them resume from step %d, with the"
+            " checkpoints of workers %s",
+            newest.workers,
+            newest.step,
+            ", ".join(map(str, sorted({*source_ranks}))),
+        )
     return CommonStep(newest.step, source_ranks)
 
 
