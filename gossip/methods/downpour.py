@@ -125,8 +125,12 @@ class Downpour(ServerBased):
         weights, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
         update = self._update_baseline.neg_().add_(weights)
         update[parameter_numel:].copy_(weights[parameter_numel:])
+        for span in self.flat.untrained.values():  # the server sums the updates, but these are to be averaged
+            update[span].div_(self.job.workers)
         version = self.client.flush(update, buffer_weight)
         if version is None:  # cancelled by a stop signal: the updates are kept
+            for span in self.flat.untrained.values():
+                update[span].mul_(self.job.workers)
             self._update_baseline.neg_().add_(weights)
             return
         self._update_baseline.copy_(weights)

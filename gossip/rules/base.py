@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, ClassVar, NamedTuple, Protocol
 
 import torch
@@ -93,6 +93,8 @@ class UpdateRule:
     lr: float
     tau: float
     shapes: dict[str, torch.Size]
+    untrained: Collection[str] = ()
+    """The names in `shapes` that no optimizer of a `loop` trains, such as an EMA. An outer optimizer must skip them."""
 
     def init(self, weights: Tensor) -> State:
         """Return the initial state: a dictionary of tensors and plain values, which is checkpointed."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -60,11 +62,23 @@ class DiLoCo(UpdateRule):
         average = getattr(mix, "in_place", mix)  # a subclass may wrap `mix` in a function
         mean = average(update) if self.bits is None else self._quantized_mean(update, self.bits, mix)
         momentum = state.pop("momentum", None)  # a resumed job may have had another outer_momentum
+        global_weights: Tensor = state["x"]
+        for part in self._untrained_parts():
+            global_weights[part].add_(mean[part])
+            mean[part].zero_()
+            if momentum is not None:
+                momentum[part].zero_()
         if self._keeps_momentum:
             state["momentum"] = mean.clone() if momentum is None else momentum.mul_(self.outer_momentum).add_(mean)
             mean.add_(state["momentum"], alpha=self.outer_momentum)
-        global_weights: Tensor = state["x"]
         return global_weights.add_(mean, alpha=self.outer_lr)
+
+    def _untrained_parts(self) -> Iterator[slice]:
+        start = 0
+        for name, shape in self.shapes.items() if self.untrained else ():
+            if name in self.untrained:
+                yield slice(start, start + shape.numel())
+            start += shape.numel()
 
     def apply(self, weights: Tensor, snapshot: Tensor, result: Tensor, state: State) -> Tensor:
         if self.merge_alpha is None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import hashlib
 import itertools
 import logging
@@ -86,6 +87,11 @@ def keep_storage_address(parameter: Tensor) -> None:
     _fixed_address_params[parameter] = True
 
 
+def _has_cuda_graph() -> bool:
+    # `isinstance` would read `__class__`, which runs the code of lazy proxies.
+    return any(issubclass(type(value), torch.cuda.CUDAGraph) for value in gc.get_objects())
+
+
 class FlatParameters:
     """Moves a model's parameters and buffers into one flat vector [D], and makes the model's tensors views of it.
 
@@ -95,7 +101,7 @@ class FlatParameters:
 
     With mixed dtypes, the vector uses the promoted dtype. A parameter with a narrower dtype, or one passed to
     `keep_storage_address`, keeps its storage and is *mirrored*: copied into the vector after each step, and back after
-    each exchange.
+    each exchange. All tensors are mirrored if a CUDA graph exists, because it may have captured their addresses.
 
     Each tensor starts on a 64-byte boundary. The padding is zero and stays zero under averaging.
 
@@ -112,6 +118,8 @@ class FlatParameters:
         parameter_shapes: shapes by name, in vector order. A shard's shape includes FSDP2's padding.
         fingerprint: 63-bit hash of names, shapes, dtype and layout. It matches iff two vectors can be averaged.
         tensors, spans: the exchanged parameters and then the buffers, and their elements of the vector.
+        untrained: the spans of the parameters that no optimizer trains, such as an EMA, by name. The training loop
+            fills it in, and outer optimizers only average these.
         is_replaced: whether `replaced` has swapped in other weights.
         before_write, after_write: callbacks, which let an observer tell gosgd's changes from the script's.
 
@@ -155,6 +163,7 @@ class FlatParameters:
         self.dimension = sum(sizes)
         self.tensors = entries
         self.spans = [slice(*bounds) for bounds in itertools.pairwise([0, *itertools.accumulate(sizes)])]
+        self.untrained: dict[str, slice] = {}
         self.is_replaced = False
         self.before_write: Callable[[], None] = lambda: None
         self.after_write: Callable[[], None] = lambda: None
@@ -163,6 +172,9 @@ class FlatParameters:
         # FSDP2 with CPU offload needs pinned memory, and would otherwise copy the weights out of the flat vector.
         pin_memory = parameters[0].sharded and template.is_pinned()
         self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pin_memory)
+        if template.is_cuda and not any(entry.sharded for entry in entries) and _has_cuda_graph():
+            for entry in entries:
+                keep_storage_address(entry.tensor)
         flat_views = []
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():

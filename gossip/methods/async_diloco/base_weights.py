@@ -9,7 +9,7 @@ Each of the M workers, including the sender, adds p / M to b and w. This module 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
@@ -35,19 +35,22 @@ class BaseWeights:
         weights: the flattened local model, shape [D], modified in place. The global weights start as a copy of it.
         parameters: number of parameter elements in `weights`, a multiple of 8. Module buffers follow them.
         matrices: locations of the hidden-layer weight matrices in `weights`, sorted by offset.
+        untrained: as in `OuterStep`.
 
     Attributes:
         vector: the global weights, shape [D].
         blocks: the slices of `vector` that are sent separately. They do not depend on the outer optimizer's options.
     """
 
-    def __init__(self, weights: Tensor, parameters: int, matrices: Sequence[Matrix] = ()) -> None:
+    def __init__(
+        self, weights: Tensor, parameters: int, matrices: Sequence[Matrix] = (), untrained: Collection[slice] = ()
+    ) -> None:
         self._weights = weights
         self._device = weights.device
         self.vector = weights.to(base_dtype(weights.dtype), copy=True)
         matrices = [*split_large_matrices(matrices, parameters)]
         self.blocks = split_into_blocks(parameters, len(weights) - parameters, matrices)
-        self.outer_steps = [OuterStep(block.parameters, matrices, self._device) for block in self.blocks]
+        self.outer_steps = [OuterStep(block.parameters, matrices, self._device, untrained) for block in self.blocks]
         self._compression = SignCompression(self._device)
         self._block_chunks = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
         self._final_packet_counts = [0] * len(self.blocks)

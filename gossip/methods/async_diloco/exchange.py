@@ -58,7 +58,7 @@ class AsyncDiLoCo(PeerExchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         flat = self.flat
-        weights = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
+        weights = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat), flat.untrained.values())
         self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
         self.pending = PendingUpdates(self._base, self.me.rank)
         self.delivery = self._base.delivery
@@ -251,6 +251,7 @@ class AsyncDiLoCo(PeerExchange):
             "peers": len(self.queue.peers),
             "period": self.period,
             "bits": self._period_controller.bits,
+            "orthogonalizes": int(self.options.orthogonalizes),
             **super().stats(),
         }
 

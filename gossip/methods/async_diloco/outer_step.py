@@ -16,7 +16,7 @@ Error feedback would delay these updates, so they are instead divided by c, the 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -58,18 +58,17 @@ class OuterStep:
     Args:
         block: the slice of the flattened parameters that this optimizer updates.
         matrices: locations of all hidden-layer weight matrices in the flattened parameters, sorted by offset.
+        untrained: a live view of the spans of the flattened parameters that are only averaged, with u = e + d.
     """
 
-    def __init__(self, block: slice, matrices: Sequence[Matrix], device: torch.device) -> None:
+    def __init__(
+        self, block: slice, matrices: Sequence[Matrix], device: torch.device, untrained: Collection[slice] = ()
+    ) -> None:
+        self._start, self._untrained = block.start, untrained
         self._length = block.stop - block.start
         self._device = device
         block_matrices = [matrix for matrix in matrices if block.start <= matrix.start < block.stop]
         self._matrices = [matrix._replace(start=matrix.start - block.start) for matrix in block_matrices]
-        starts = [0, *(matrix.stop for matrix in self._matrices)]
-        stops = [*(matrix.start for matrix in self._matrices), self._length]
-        self._non_matrix_slices = [
-            slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop
-        ]
         # With orthogonalization, one buffer holds both the matrices' momentum and the other tensors' error feedback.
         self._host_states = [HostVector(self._length, device)]
 
@@ -87,14 +86,17 @@ class OuterStep:
             self._host_states.append(HostVector(self._length, self._device))
         states = [state.fetch() for state in self._host_states]
         residual, momentum = states[0], states[-1]
+        untrained = [slice(span.start - self._start, span.stop - self._start) for span in self._untrained]
+        matrices = [one for one in self._matrices if not any(span.start <= one.start < span.stop for span in untrained)]
         if rule.orthogonalize:
-            for matrix in self._matrices:
+            for matrix in matrices:
                 pseudo_grad = matrix.of(values)
                 make_orthogonal(pseudo_grad)
                 _apply_nesterov(pseudo_grad, matrix.of(momentum), rule.momentum, rule.lr / retained_fraction)
         else:
-            _apply_nesterov(values, momentum, rule.momentum, rule.lr)
-        feedback_slices = self._non_matrix_slices if rule.orthogonalize else [slice(None)]
+            for span in self._gaps(untrained):
+                _apply_nesterov(values[span], momentum[span], rule.momentum, rule.lr)
+        feedback_slices = [*self._gaps(matrices if rule.orthogonalize else ())]
         for span in feedback_slices:
             values[span].add_(residual[span])
         yield
@@ -102,6 +104,14 @@ class OuterStep:
             residual[span].copy_(_scale(values[span], rule.error_feedback))
         for state, device_state in zip(self._host_states, states, strict=True):
             state.store(device_state)
+
+    def _gaps(self, spans: Iterable[slice | Matrix]) -> Iterator[slice]:
+        """Yield the parts of the block outside the sorted `spans`, which may extend beyond it."""
+        start = 0
+        for span in (*spans, slice(self._length, self._length)):
+            if start < min(span.start, self._length):
+                yield slice(start, span.start)
+            start = max(start, span.stop)
 
     def state(self) -> list[Tensor]:
         return [state.fetch().cpu() for state in self._host_states]

@@ -55,6 +55,7 @@ class RuleRunner:
         self._vectors = ParameterVectors(flat, block)
         self.has_parameters = self._vectors.size > 0
         rule.rank, rule.workers, rule.shapes = job.rank, job.workers, dict(self._vectors.shapes)
+        rule.untrained = flat.untrained
         self._name = type(rule).__name__
         self._flat = flat
         self._shard = [f"shard {job.shard.index} of {job.shard.count}"] if job.shard and job.shard.count > 1 else []
