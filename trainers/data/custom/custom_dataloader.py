@@ -31,7 +31,8 @@ from gosgd.trainers.data.batch import (
     to_device,
 )
 from gosgd.trainers.data.custom.class_matching import class_names, label_mapping
-from gosgd.trainers.data.custom.iterable_dataset import ShardedIterableDataset
+from gosgd.trainers.data.custom.iterable_dataset import ShardedIterableDataset, StatefulShardedDataset
+from gosgd.trainers.data.custom.loader_position import LoaderPosition
 from gosgd.trainers.data.loader_memory import LoaderQueue, bytes_per_sample, collate_and_share
 from gosgd.trainers.data.normalization import SAMPLES_FOR_MOMENTS, fit_target_scale, uint8_scaling
 from gosgd.trainers.data.preprocessing import Encoding
@@ -154,20 +155,13 @@ class LoaderData(Data):
         return loader_batches(self._train, self.batch_size, reader, self._should_shard, self._pins_memory(), read)
 
     def test_size(self) -> int | None:
-        """Return the test set size if the sampler is sequential, else None: other samplers may depend on the rank."""
-        batch_sampler: Any = self._test.batch_sampler
-        is_in_order = type(batch_sampler) is BatchSampler and type(batch_sampler.sampler) is SequentialSampler
-        return len(batch_sampler.sampler) if is_in_order else None
+        return sequential_size(self._test)
 
     def _evaluation(
         self, loader: DataLoader[Any], most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
         num_samples, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
-        _reseed_loader(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
-        if shard.workers > 1:
-            sampler: Any = loader_copy.batch_sampler
-            batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
-            vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
+        restrict_for_evaluation(loader_copy, most, shard)
         for batch in _iter_converted_batches(loader_copy, self._num_label_classes, self.device, self.input_dtype):
             yield batch
             num_samples += len(get_targets(batch))
@@ -175,10 +169,32 @@ class LoaderData(Data):
                 return
 
 
+def sequential_size(loader: DataLoader[Any]) -> int | None:
+    """Return the number of samples if the sampler is sequential, else None: other samplers may depend on the rank."""
+    batch_sampler: Any = loader.batch_sampler
+    is_in_order = type(batch_sampler) is BatchSampler and type(batch_sampler.sampler) is SequentialSampler
+    return len(batch_sampler.sampler) if is_in_order else None
+
+
+def restrict_for_evaluation(loader_copy: DataLoader[Any], most: int | None, shard: EvaluationShard) -> None:
+    """Let the result of `copy_loader` yield only this shard of the batches that contain the first `most` samples."""
+    _reseed_loader(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
+    if shard.workers > 1:
+        sampler: Any = loader_copy.batch_sampler
+        batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
+        vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
+
+
 def loader_batches(
-    source: DataLoader[Any], batch_size: int, reader: SamplerSpec, should_shard: bool, pin_memory: bool, read: _Read
+    source: DataLoader[Any],
+    batch_size: int,
+    reader: SamplerSpec,
+    should_shard: bool,
+    pin_memory: bool,
+    read: _Read,
+    saved: LoaderPosition | None = None,
 ) -> Batches:
-    """Return the endless batches of a loader. `read` makes one pass over it."""
+    """Return the endless batches of a loader. `read` makes one pass over it, which `saved` can resume."""
     is_iterable, world_size = isinstance(source.dataset, IterableDataset), reader.world_size
     if reader.sampling == "sharded" and world_size > 1 and not is_iterable:
         raise UserError(
@@ -195,7 +211,11 @@ def loader_batches(
     # Use the length of the last, smallest shard, so that all workers have the same epoch length.
     epoch_steps = _num_batches(copy_loader(source, (shard[1] - 1, shard[1])))
     return Batches(
-        partial(_iter_training_batches, source, pin_memory, read, shard), reader, epoch_steps, batch_size, shard[1]
+        partial(_iter_training_batches, source, pin_memory, read, shard, saved),
+        reader,
+        epoch_steps,
+        batch_size,
+        shard[1],
     )
 
 
@@ -204,14 +224,15 @@ def _iter_training_batches(
     pin_memory: bool,
     read: _Read,
     shard: tuple[int, int],
+    saved: LoaderPosition | None,
     reader: SamplerSpec,
     epoch: int,
     position: int,
 ) -> Iterator[BatchWithPosition]:
     """Iterate over the loader repeatedly, and seed all its generators before each pass.
 
-    To resume mid-epoch, the first `position` batches are loaded and discarded. This reproduces the original order
-    unless the loader draws from a global RNG in the training process.
+    To resume mid-epoch without `saved`, the first `position` batches are loaded and discarded. This reproduces the
+    original order unless the loader draws from a global RNG in the training process.
     """
     index, num_shards = shard
     rotate_shards, loader = num_shards > 1 and isinstance(source.dataset, IterableDataset), None
@@ -221,8 +242,8 @@ def _iter_training_batches(
             loader = copy_loader(source, ((index + epoch) % num_shards, num_shards), pin_memory=pin_memory)
         generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
         _reseed_loader(loader, int(generator.integers(2**63)), epoch)
-        num_batches = 0
-        for batch in read(loader):
+        batches, num_batches = (read(loader), 0) if saved is None else saved.begin_pass(loader, read, position)
+        for batch in batches:
             num_batches += 1
             if num_batches > position:
                 yield (epoch, num_batches - 1), batch
@@ -258,9 +279,9 @@ def copy_loader(
     attributes["collate_fn"] = partial(collate_and_share, loader.collate_fn)
     attributes["worker_init_fn"] = partial(init_worker, loader.worker_init_fn, loader.dataset)
     if isinstance(loader.dataset, IterableDataset):
-        attributes["dataset"] = ShardedIterableDataset(
-            loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None
-        )
+        is_stateful = hasattr(loader.dataset, "state_dict") and hasattr(loader.dataset, "load_state_dict")
+        shard_class = StatefulShardedDataset if is_stateful else ShardedIterableDataset
+        attributes["dataset"] = shard_class(loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None)
     if loader.multiprocessing_context is None and (start_method := loader_start_method(loader.num_workers)):
         loader_copy.multiprocessing_context = start_method
     return loader_copy

@@ -25,16 +25,45 @@ class ShardedIterableDataset(IterableDataset[Any]):
         return len(range(self._shard_index, len(self.dataset), self._num_shards))  # type: ignore[arg-type]
 
     def __iter__(self) -> Iterator[Any]:
+        samples, shard_index, num_shards = self._open()
+        return islice(samples, shard_index, None, num_shards)
+
+    def _open(self) -> tuple[Iterator[Any], int, int]:
+        """Return all samples, and the index and number of the shards for this process."""
         shard_index, num_shards, worker_info = self._shard_index, self._num_shards, get_worker_info()
         if worker_info is None or self._has_init_fn:
-            return islice(self.dataset, shard_index, None, num_shards)
+            return iter(self.dataset), shard_index, num_shards
         samples, splits_itself = _iter_and_detect_sharding(self.dataset)
         if not splits_itself:
             shard_index, num_shards = (
                 shard_index * worker_info.num_workers + worker_info.id,
                 num_shards * worker_info.num_workers,
             )
-        return islice(samples, shard_index, None, num_shards)
+        return samples, shard_index, num_shards
+
+
+class StatefulShardedDataset(ShardedIterableDataset):
+    """The shard of a dataset with `state_dict`. Once a pass has begun, that state lies right after an own sample."""
+
+    dataset: Any
+    _has_begun = _is_resumed = False
+
+    def __iter__(self) -> Iterator[Any]:
+        self._has_begun, self._is_resumed = self._is_resumed, False
+        return self._samples()  # a generator, so that a loader can save the state before the first sample is read
+
+    def _samples(self) -> Iterator[Any]:
+        samples, shard_index, num_shards = self._open()
+        for sample in islice(samples, num_shards - 1 if self._has_begun else shard_index, None, num_shards):
+            self._has_begun = True
+            yield sample
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"dataset": self.dataset.state_dict(), "has_begun": self._has_begun}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.dataset.load_state_dict(state["dataset"])
+        self._has_begun = self._is_resumed = state["has_begun"]
 
 
 def _iter_and_detect_sharding(dataset: IterableDataset[Any]) -> tuple[Iterator[Any], bool]:
