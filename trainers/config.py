@@ -36,7 +36,8 @@ class Train(Config):
 
     Attributes:
         steps: training duration in optimizer steps per worker, on average (see `stop`); set this or `epochs`.
-        epochs: training duration in epochs per worker, on average (see `stop`); set this or `steps`.
+        epochs: training duration in epochs per worker, on average (see `stop`); set this or `steps`. In an epoch
+            of a `loop`, all workers together draw the data once.
         stop: `total`: stop after workers x steps in total, so that fast workers make up for stragglers; the learning
             rate schedule, evaluations and checkpoints follow this total. `each`: every worker takes `steps` steps, as
             it always does with synchronous methods or independent models.
@@ -49,7 +50,8 @@ class Train(Config):
             with fixed input shapes, but results are no longer bitwise reproducible.
         profile: steps to record with the PyTorch profiler, into profile/ in the run directory; null: no profiling.
         grad_accum_steps: gradient accumulation: the number of micro-batches per optimizer step.
-        sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers.
+        sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers,
+            which is the default for a `loop` with `epochs`.
         shard: number of FSDP2 processes per worker, for models that do not fit on one GPU. Results differ only through
             batch normalization, dropout and rounding.
         replicate: number of DDP processes per worker; the group exchanges one copy of the weights with other workers.
@@ -132,7 +134,6 @@ class LoopConfig(Custom):
 
 
 _DONE_BY_LOOP = {
-    "train.epochs": "the loop decides how many samples a step has; set train.steps",
     "train.precision": "use torch.autocast in the loop",
     "train.compile": "use torch.compile in the loop",
     "train.channels_last": "convert the model and the inputs in the loop",
@@ -143,7 +144,7 @@ _DONE_BY_LOOP = {
     "train.keep_encoding": "the loop encodes its own data",
     "train.freeze": "set requires_grad before worker.attach",
     "train.freeze_batch_norm": "put these layers into evaluation mode in the loop",
-    "run.eval_samples": "choose the samples in the function `evaluate`",
+    "run.eval_samples": "choose the samples in the function `evaluate`, or in eval_data",
 }
 """The built-in trainer's keys, and why a `loop` job rejects them."""
 
@@ -224,6 +225,8 @@ class RunConfig(Config):
                 "got balanced_sync, expected another method with `loop`, because it has to divide each batch and run"
                 " the backward pass itself; use fully_sync, or `gosgd run`",
             )
+        if self.train.epochs is not None and "sampling" not in self.train.model_fields_set:
+            object.__setattr__(self, "train", self.train.model_copy(update={"sampling": "sharded"}))
         return self
 
     def require_built_in_trainer(self) -> None:
@@ -266,7 +269,8 @@ class RunConfig(Config):
 
     @model_validator(mode="after")
     def _check_monitor(self) -> Self:
-        if self.train.monitor is not None and not self.run.eval_every:
+        evaluates_each_epoch = self.loop is not None and self.train.epochs is not None
+        if self.train.monitor is not None and not (self.run.eval_every or evaluates_each_epoch):
             raise InvalidKeyError(
                 ("train", "monitor"),
                 "got run.eval_every=0, expected periodic evaluations to select the best model; set run.eval_every"

@@ -19,6 +19,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS, Exchange
+from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.replication import supports_replication
@@ -173,7 +174,7 @@ class YamlPlan(JobPlan):
         epochs = self.run.train.epochs
         if epochs and summary.get("epochs"):  # the number of steps per epoch may have changed
             target_steps = round(completed_steps * epochs / summary["epochs"])
-        is_complete = completed_steps >= target_steps or has_stopped_early(self.run, self.directory, self.criterion)
+        is_complete = 0 < target_steps <= completed_steps or has_stopped_early(self.run, self.directory, self.criterion)
         return self.resume and summary.get("interrupted") is False and is_complete
 
     def describe_if_finished(self) -> str | None:
@@ -186,7 +187,7 @@ class YamlPlan(JobPlan):
 
     def describe(self) -> str:
         """Return the one-line job summary that `gosgd train --dry-run` prints."""
-        steps_text = f"{self.steps:,} steps each"
+        steps_text = f"{self.steps:,} steps each" if self.steps else f"{self.run.train.epochs:g} epochs"
         job_text = f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}"
         if self.run.loop is not None:
             return f"{job_text}, the loop {self.run.loop.path}, {steps_text}, into {self.directory.path}"
@@ -452,7 +453,6 @@ def _plan_loop(
 ) -> YamlPlan:
     """Plan a `loop` job. Its function may have side effects, so only the workers call it and learn the model's size."""
     run = loaded.config
-    assert run.train.steps is not None
     method, exchange = check_settings(loaded)
     if resume:
         _check_same_clock(run, directory)
@@ -471,7 +471,7 @@ def _plan_loop(
         limits=limits_from_options(run.run, run.train.threads),
         workers=run.run.workers,
         resume=resume,
-        steps=run.train.steps,
+        steps=run.train.steps or 0,  # only the workers know the length of an epoch
         held_out="held-out",
         accelerators=uses_gpus,
     )
@@ -634,6 +634,8 @@ def check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodCo
         )
     if num_shards > 1 and isinstance(exchange, GoSGDConfig):
         exchange.check_sharding()
+    if num_shards > 1 and isinstance(exchange, FullySyncConfig):
+        exchange.check_unsharded()
     if num_shards > 1 and run.regularizers:
         raise UserError(
             f"got train.shard {num_shards} with regularizers, which need the activations of a whole batch; remove the"

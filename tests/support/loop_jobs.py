@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 import yaml
 from safetensors.torch import load_file
-from support import loops
+from support import loops, script_loops
 from support.commands import main
 
 SIMULATED = "simulate={step_time: 1, jitter: 0.5, bandwidth: 10kbit/s}"
@@ -15,6 +15,7 @@ SIMULATED = "simulate={step_time: 1, jitter: 0.5, bandwidth: 10kbit/s}"
 
 def write_jobs(folder):
     shutil.copy(loops.__file__, folder)
+    shutil.copy(script_loops.__file__, folder)
     common = {
         "name": "job",
         "exchange": {"method": "fully_sync"},
@@ -27,6 +28,14 @@ def write_jobs(folder):
 
 def train(run, *arguments, job="loop.yaml"):
     assert main(["train", job, f"run.dir={run}", *arguments]) == 0
+
+
+def train_script(function, *arguments, run="run", code=0, **options):
+    """Run a function of script_loops.py, and return what each process has recorded in this run directory so far."""
+    loop = json.dumps({"name": f"script_loops:{function}", **options})
+    assert main(["train", "loop.yaml", f"run.dir={run}", f"loop={loop}", *arguments]) == code
+    files = sorted(Path(run).glob("records-*"))
+    return [[json.loads(line) for line in file.read_text().splitlines()] for file in files]
 
 
 def weights(run):

@@ -77,5 +77,5 @@ def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
         )
     if (expected := default_metric_mode(options.metric)) not in (None, options.direction):
         yield f"train.monitor.mode={options.mode} keeps the model with the worst {options.metric}; expected {expected}"
-    if run.run.eval_every >= steps:
+    if 0 < steps <= run.run.eval_every:
         yield f"train.monitor has no evaluations to compare in {steps:,} steps; lower run.eval_every"

@@ -7,24 +7,42 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from functools import cached_property
+from typing import Any, Protocol
 
+import torch
 from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard, local_part
 from gosgd.trainers.checkpoints.model_state import unexchanged_state
-from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
 from gosgd.trainers.evaluation.held_out_digest import batch_tensors, tensor_crc32
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
-from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
 _log = logging.getLogger("gosgd")
 _HEARTBEAT_INTERVAL_S = 5.0
 """Heartbeat interval during evaluation, so that workers that finish early do not hit the process group timeout."""
 _STILL_EVALUATING = "busy"
+
+
+class _TestSet(Protocol):
+    """The built-in trainer's `Data`, or the `eval_data` of a loop."""
+
+    device: torch.device
+
+    def test_size(self) -> int | None: ...
+
+    def example(self) -> Any: ...
+
+    def test_batches(self, most: int | None, shard: EvaluationShard) -> Iterator[Any]: ...
+
+
+class _WorkerSets(Protocol):
+    differ_by_worker: bool
+
+    def local_batches(self, most: int | None) -> Iterator[Any]: ...
 
 
 class ShardedEvaluation:
@@ -38,7 +56,7 @@ class ShardedEvaluation:
     """
 
     def __init__(
-        self, exchange: Exchange, model: nn.Module, data: Data, test_sets: HeldOutSets, processes: Shard
+        self, exchange: Exchange, model: nn.Module, data: _TestSet, test_sets: _WorkerSets, processes: Shard
     ) -> None:
         self._exchange = exchange
         self._model = model

@@ -5,14 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_leaves, tree_map
@@ -23,7 +22,6 @@ from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.gathering import compare_with_neighbors
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
@@ -33,13 +31,18 @@ from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
+from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.local_step.regularizer_setup import exchanged_modules
 from gosgd.trainers.local_step.train_step import rebuild_from_checkpoints
+from gosgd.trainers.loop.batch_checks import BatchSizing
 from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.checks import LoopChecks
 from gosgd.trainers.loop.collective_watch import CollectiveWatch
-from gosgd.trainers.loop.evaluator import LoopEvaluator
+from gosgd.trainers.loop.eval_data import EvalData
+from gosgd.trainers.loop.evaluator import LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
-from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
+from gosgd.trainers.loop.progress import Progress
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
 from gosgd.trainers.replicated_trainer import build_replication
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -50,6 +53,7 @@ from gosgd.trainers.worker_setup import build_exchange, create_profiler, find_sa
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
+_LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
 
 
 class LoopStopped(BaseException):
@@ -68,6 +72,14 @@ class LoopContext:
     abort: Callable[[UserError], None]
     batches: list[LoopBatches] = dataclasses.field(default_factory=list)
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+
+    @cached_property
+    def progress(self) -> Progress:
+        return Progress(self.run.train, self.batches)
+
+    @cached_property
+    def sizing(self) -> BatchSizing:
+        return BatchSizing(self.job.workers, self.run.train.replicate)
 
 
 def _combine(modules: Any, device: torch.device) -> nn.Module:
@@ -93,17 +105,20 @@ class AttachedLoop:
         context: LoopContext,
         modules: Any,
         optimizers: Any,
-        evaluate: Callable[[Any], Any] | None,
         schedulers: Any,
+        epoch_schedulers: Any,
         objects: Mapping[str, Any],
+        evaluate: Callable[..., Any] | None,
+        eval_data: Any,
     ) -> None:
         self._context = context
         run = context.run
-        assert run.loop is not None and run.train.steps is not None
         if dist.is_initialized():
             raise UserError("got a process group, expected gosgd to create it; remove init_process_group from the loop")
         self.has_started = self.has_ended = False
-        self._has_updated = self._is_evaluating = self._has_own_collectives = False
+        self._is_evaluating = self._has_own_collectives = False
+        check_arguments(evaluate, eval_data is not None)
+        self._eval_data = eval_data
         self._evaluate = evaluate and partial(self._run_evaluation, partial(evaluate, modules))
         has_one_model = context.job.workers == 1 or get_method_options(run).averages_gradients
         self._local_modules = {
@@ -117,18 +132,17 @@ class AttachedLoop:
             for line in warm_start.describe(None)[1:]:
                 _log.warning("%s", line.removeprefix("warning: "))
             warm_start.load()
-        settings = repr((run.train.steps, sorted(run.loop.options().items())))
         self._optimizers = LoopOptimizers(
             tree_leaves(optimizers),
             tree_leaves(schedulers),
             self._modules,
             [*regularizers, *objects.values()],
-            settings,
+            tree_leaves(epoch_schedulers),
         )
         profile = create_profiler(run, context.directory, context.job)
         state_class = LoopTrainingState if run.train.replicate == 1 else ReplicatedLoopState
         self.state = state_class(
-            model, regularizers, self._optimizers, objects, context.batches, run.train.steps, context.device, profile
+            model, regularizers, self._optimizers, objects, context.batches, context.progress, context.device, profile
         )
 
         self.exchange: Exchange | None = None
@@ -156,6 +170,7 @@ class AttachedLoop:
         owner = self._replication or self.exchange
         assert owner is not None
         self._flat = owner.flat
+        self._parameter_groups = 0
         for optimizer in self._optimizers.all:
             owner.overlap(optimizer)
         if isinstance(owner, Replication) and isinstance(self.state, ReplicatedLoopState):
@@ -179,7 +194,10 @@ class AttachedLoop:
         weights = self._flat.vector[: self._flat.parameter_size]
         # An all-reduce within one worker is part of that worker's computation.
         recorder = self.exchange.job.clock.recorder if self.exchange and size > run.train.replicate else Recorder()
-        return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters", recorder)
+        compression = None
+        if isinstance(method, FullySyncConfig):
+            compression = getattr(self._replication or self.exchange, "compression", None)
+        return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters", recorder, compression)
 
     def _wrap(self, sync: GradientSync, module: nn.Module) -> nn.Module:
         if isinstance(module, Regularizer):
@@ -192,13 +210,48 @@ class AttachedLoop:
         own = [one for one in self.state.regularizers if layers.intersection(one.layers.values())]
         wrapper: Any = sync.wrap(module, exchanged_modules(self._context.run, module, own)[1:])
         is_large = self._replication is None and self.exchange is not None and self.exchange.job.is_large_simulation
-        if is_large and wrapper is not module and self._flat.vector.is_cpu:
+        if is_large and wrapper is not module and self._flat.vector.is_cpu and sync.compression is None:
             wrapper.register_comm_hook(sync.group, central_average_hook)
         return wrapper  # type: ignore[no-any-return]
+
+    def _find_untrained(self) -> None:
+        """Tell the exchange which parameters no optimizer trains. A loop may add parameter groups as it goes."""
+        groups = sum(len(optimizer.param_groups) for optimizer in self._optimizers.all)
+        if groups == self._parameter_groups:
+            return
+        self._parameter_groups, flat = groups, self._flat
+        trained = set(map(id, self._modules[1:].parameters())).union(*map(trained_ids, self._optimizers.all))
+        flat.untrained.clear()
+        for tensor, span in zip(flat.tensors[: len(flat.parameters)], flat.spans, strict=False):
+            if id(tensor.whole) not in trained:
+                flat.untrained[tensor.name] = span
+
+    def _fix_duration(self) -> None:
+        """Only now are all calls of `worker.batches` known, and with them the epoch."""
+        run, progress = self._context.run, self._context.progress
+        assert run.loop is not None
+        self.state.steps = progress.total_steps
+        self.state.epoch_steps = None if run.train.epochs is None else progress.steps_per_epoch
+        self._optimizers.settings = repr((progress.total_steps, sorted(run.loop.options().items())))
+        if self._optimizers.epoch_schedulers:
+            self._optimizers.steps_per_epoch = progress.steps_per_epoch
 
     def _start(self) -> Iterator[int]:
         """Seed this process, and return the positions of its steps."""
         context, run = self._context, self._context.run
+        self._fix_duration()
+        self._find_untrained()
+        self._checks = LoopChecks(
+            run,
+            context.job,
+            self.exchange,
+            self._flat,
+            self._replication.shard if self._replication else Shard(),
+            self.state,
+            context.batches,
+            context.progress,
+            context.sizing,
+        )
         if run.train.sampling != "independent" and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
         generation = 0 if self.exchange is None else find_sampler_id(context.directory, self.exchange).generation
@@ -207,13 +260,25 @@ class AttachedLoop:
         if self._replication is not None:
             generation = self._replication.share(generation)
         seed_process(run.seed, context.job.rank, generation, (context.job.shard or Shard()).index)
+        if context.batches and run.simulate is None:  # loading takes no simulated time
+            self.state.data_wait = DataWaitTimer(context.device, None if self.exchange is None else _LOADING_ADVICE)
         for batches in context.batches:
             batches.start(generation)
+            if self.state.data_wait is not None:
+                batches.measure_wait = self.state.data_wait.measure
         if self.exchange is None:
             assert isinstance(self.state, ReplicatedLoopState)
             return self.state.follow()
         has_partition = any(batches.is_partitioned for batches in context.batches)
-        evaluator = LoopEvaluator(run, self.state.bare_model, self._modules, self._evaluate, has_partition)
+        eval_data = None
+        if self._eval_data is not None:
+            batch_size = context.batches[0].batch_size // run.train.replicate if context.batches else 0
+            eval_data = EvalData(self._eval_data, batch_size or None, context.device)
+        evaluator = LoopEvaluator(
+            run, self.exchange, self.state.bare_model, self._modules, self._evaluate, eval_data, has_partition
+        )
+        if self.state.epoch_steps and self._evaluate and not run.run.eval_every:
+            run = run.model_copy(update={"run": run.run.model_copy(update={"eval_every": self.state.epoch_steps})})
         options, writers = worker_options(run, context.directory), ShardWriters(Shard(), None)
         self.services = WorkerServices(
             options, context.directory, self.exchange, self.state, evaluator, writers, context.resume
@@ -228,7 +293,7 @@ class AttachedLoop:
         with register_optimizer_step_post_hook(run_eagerly(self._after_update)):
             for position in self._start():
                 self._begin_iteration(position)
-                with contextlib.nullcontext() if self.state.iterations else self._comparing_gradients():
+                with self._checks.iteration(position):
                     yield position
                     if self._watch is not None:
                         self._watch.end_iteration()
@@ -237,6 +302,9 @@ class AttachedLoop:
         self._context.cleanup.close()
         if self.services is None or not self.services.is_complete:
             raise LoopStopped
+        self._checks.end()
+        if self._context.run.train.monitor is None:  # a straggler has skipped the last positions
+            self._optimizers.advance(self.state.steps - 1)
         if self._replication is not None:
             self._replication.detach()
 
@@ -248,24 +316,34 @@ class AttachedLoop:
                 self.exchange.finish_copies()
         self.state.profile.begin()
         self._optimizers.advance(position)
+        self._find_untrained()
+        self._context.progress.step, self._context.progress.is_in_iteration = position, True
         for batches in self._context.batches:
             batches.drawn_in_step = 0
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
         if optimizer in self._optimizers.all:
-            self._has_updated = True
+            self._checks.gradients.has_updated = True
             if self.gradient_sync is not None:
                 self.gradient_sync.check_update(optimizer)
         elif not self._is_evaluating:
             self._optimizers.check_foreign(optimizer, self.state.iterations)
 
     def _end_iteration(self, position: int) -> None:
+        context, progress = self._context, self._context.progress
         self.state.iterations += 1
+        progress.last_position, progress.is_in_iteration = max(position, progress.last_position), False
+        if self.state.data_wait is not None:
+            self.state.data_wait.end_step()
         self._optimizers.check_schedulers()
         if self._watch is not None and not self._has_own_collectives and self._watch.count_own_collectives():
             self._report_own_collectives()
-        if self.state.iterations == 1 and self.exchange is not None and self._context.job.local_rank == 0:
-            self._context.directory.update_env_file(samples_per_step=self.state.samples_per_step)
+        if self.state.iterations == 1 and self.exchange is not None and context.job.local_rank == 0:
+            context.directory.update_env_file(
+                samples_per_step=self.state.samples_per_step,
+                steps_per_epoch=context.batches[0].steps_per_epoch if context.batches else None,
+                reads_world_size=context.sizing.reads_world_size,
+            )
         if self.gradient_sync is None:
             return
         if self._replication is not None:
@@ -291,44 +369,17 @@ class AttachedLoop:
             "the loop calls collectives of torch.distributed, which sent bytes and simulated time do not count"
         )
 
-    @contextlib.contextmanager
-    def _comparing_gradients(self) -> Iterator[None]:
-        """Warn if this process's first gradient, before any all-reduce, equals that of another one."""
-        norms: dict[int, Tensor] = {}
-
-        def record(index: int, gradient: Tensor | None) -> None:
-            if gradient is not None and index not in norms and not self._has_updated:
-                norms[index] = gradient.detach().float().norm()
-
-        with contextlib.ExitStack() as hooks:
-            for index, parameter in enumerate(self._flat.parameters):
-                if parameter.requires_grad:
-                    hooks.enter_context(parameter.register_hook(partial(record, index)))  # type: ignore[no-untyped-call]
-            yield
-        total = math.fsum(map(float, norms.values()))
-        is_repeated = False
-        if self._replication is not None:
-            shard = self._replication.shard
-            is_repeated = len(set(shard.sum(*(total * (shard.index == index) for index in range(2))))) == 1
-        if self.exchange is None or self.exchange.steps or not 0 < total < math.inf:
-            return
-        if is_repeated or compare_with_neighbors(self.exchange.job, "first-gradient", total):
-            _log.warning(
-                "%s compute identical gradients, so they train on the same samples; use worker.batches, draw from"
-                " the global RNGs inside the loop, or seed your own generators with worker.rank",
-                "the processes of a worker" if is_repeated else "the workers",
-            )
-
-    def _run_evaluation(self, evaluate: Callable[[], Any]) -> Any:
-        samples = self.state.samples_per_step
+    def _run_evaluation(self, evaluate: Callable[..., Any], step: int, *batch: Any) -> Any:
+        samples, progress = self.state.samples_per_step, self._context.progress
         self._is_evaluating = True
         with contextlib.ExitStack() as checks:
+            checks.enter_context(progress.evaluating(step))
             if self._watch is not None:
                 checks.enter_context(self._watch.evaluating())
             for name, module in self._local_modules.items():
                 for layer in module.modules():
                     checks.enter_context(layer.register_forward_pre_hook(partial(self._warn_of_local_module, name)))
-            metrics = evaluate()
+            metrics = evaluate(*batch)
         self._is_evaluating = False
         if self.state.samples_per_step != samples:
             raise UserError(

@@ -3,51 +3,65 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import logging
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from typing import Any
+from itertools import islice
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_all_only, tree_leaves, tree_map, tree_map_only
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from gosgd.configs.schema_base import Config, Field
-from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.data.augmentation import Augment, Crops
 from gosgd.trainers.data.base import Batches, BatchWithPosition, TrainSamples
 from gosgd.trainers.data.batch import supports_pinned_memory
-from gosgd.trainers.data.custom.custom_dataloader import has_standard_sampler, loader_batches
+from gosgd.trainers.data.custom.custom_dataloader import has_standard_sampler, loader_batches, sequential_size
 from gosgd.trainers.data.custom.custom_dataset import dataset_labels
+from gosgd.trainers.data.custom.loader_position import LoaderPosition
 from gosgd.trainers.data.map_style_dataset import TrainingBatches, load_batches
 from gosgd.trainers.data.sampling.loader_process import init_worker
 from gosgd.trainers.data.sampling.partitions import AnyPartition, OwnConfig, partition_indices, partition_seed
-from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.sample_order import DistributedOrder, SampleOrder, SamplerSpec
 from gosgd.trainers.data.sampling.samples import DatasetSource
 from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.data.shards import fill_batch
 from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
 from gosgd.utils.errors import UserError
 
+_log = logging.getLogger("gosgd")
 _MANY_BATCHES = 100
 """A step that takes more batches than this, and than an epoch, probably tries to exhaust the iterator."""
 
 
 class BatchOptions(Config):
-    """The options of a custom `data` section that concern training batches."""
+    """The options of `Worker.batches`. The first five are those of a custom `data` section."""
 
     batch_size: int | None = Field(default=None, ge=1)
     loader_workers: int | None = Field(default=None, ge=0)
     train_samples: TrainSamples = None
     partition: AnyPartition | None = None
     shard: bool = True
+    shuffle: bool | None = None
+    batches_per_step: int = Field(default=1, ge=1)
+    per_process: bool | None = None
 
 
 class _RawSource(DatasetSource):
     __getitem__ = DatasetSource.collated
+
+
+def to_device(batch: Any, device: torch.device) -> Any:
+    if device.type == "cpu":
+        return batch
+    if hasattr(batch, "to"):  # such as a `BatchEncoding` of transformers
+        return batch.to(device, non_blocking=True)
+    return tree_map_only(Tensor, lambda tensor: tensor.to(device, non_blocking=True), batch)
 
 
 class LoopBatches(Iterator[Any]):
@@ -55,70 +69,127 @@ class LoopBatches(Iterator[Any]):
 
     Args:
         index: how many such iterators the loop has created before. Each has its own sample order.
+        in_epochs: whether the job has `train.epochs`.
+
+    Attributes:
+        batch_size: of the worker.
+        steps_per_epoch: the steps in which all workers together draw the data once; None without a length.
+        position: resumes a loader that controls its own order; None for the others.
+        drawn_early: whether the loop has taken a batch before its first step.
     """
 
     def __init__(
-        self, data: Any, options: BatchOptions, spec: SamplerSpec, index: int, device: torch.device, shard: Shard
+        self,
+        data: Any,
+        options: BatchOptions,
+        spec: SamplerSpec,
+        index: int,
+        device: torch.device,
+        shard: Shard,
+        in_epochs: bool = False,
     ) -> None:
-        self._options, self._device, self._shard = options, device, shard
-        self.samples = 0
-        self.recorder = Recorder()
+        self.options, self._device, self._shard = options, device, shard
+        self.samples = self.drawn_in_step = 0
+        self.drawn_early = False
+        self.measure_wait: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.is_partitioned = options.partition is not None
         self.partitioning = "all samples"  # which a resumed job must keep
-        self._loader = loader = _as_loader(data, options)
-        self._batch_size = getattr(loader.batch_sampler, "batch_size", options.batch_size) or 0
-        if self._batch_size % shard.count:
-            raise UserError(
-                f"got batch_size {self._batch_size}, expected a multiple of train.replicate = {shard.count}"
-            )
+        self.loader = loader = as_loader("worker.batches", data, options)
+        loader_batch_size = getattr(loader.batch_sampler, "batch_size", options.batch_size) or 0
+        self.batch_size = loader_batch_size * (shard.count if options.per_process else 1)
+        if self.batch_size % shard.count:
+            raise UserError(f"got batch_size {self.batch_size}, expected a multiple of train.replicate = {shard.count}")
+        self.position: LoaderPosition | None = None
+        self._samples_per_pass: int | None = None  # of the worker, if its last batch may be smaller
         if self.is_partitioned:
             spec = spec._replace(sampling="independent")
         order_spec = spec._replace(seed=spec.seed + (index << 31))
+        batches_per_epoch: int | None
         if has_standard_sampler(loader):
+            if data is loader and options.shuffle is None and sequential_size(loader) is not None:
+                _log.warning(
+                    "worker.batches shuffles this DataLoader, although it has shuffle=False; to keep its order, call"
+                    " worker.batches(loader, shuffle=False), or else give it shuffle=True"
+                )
             self._source = self._select_samples(spec)
-            steps = SampleOrder(len(self._source), self._batch_size, order_spec).steps
-            self.stream = Batches(self._read_samples, order_spec, steps, self._batch_size)
-        elif options.train_samples or not isinstance(options.partition, OwnConfig | None):
-            raise UserError(
-                "got partition or train_samples for data that controls its own sampling, expected a map-style Dataset"
-            )
+            self._is_distributed = options.shuffle is False or (in_epochs and spec.sampling == "sharded")
+            batches_per_epoch = self._open_samples(order_spec)
         else:
-            should_shard = options.shard and not self.is_partitioned
-            pin_memory = loader.pin_memory and supports_pinned_memory(device)
-            self.stream = loader_batches(
-                loader, self._batch_size or 1, order_spec, should_shard, pin_memory, self._split
-            )
-        self.drawn_in_step = 0
+            batches_per_epoch = self._open_loader(order_spec, in_epochs)
+        self.steps_per_epoch = (
+            None if batches_per_epoch is None else max(1, batches_per_epoch // options.batches_per_step)
+        )
         self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)
+
+    def _open_samples(self, spec: SamplerSpec) -> int:
+        """Replace the loader's sampler, and return the worker's batches in an epoch of the job."""
+        order = self._order(spec)
+        self.stream = Batches(self._read_samples, spec, order.steps, self.batch_size)
+        if isinstance(order, DistributedOrder):
+            self._samples_per_pass = order.samples * self._shard.count
+        if isinstance(self.options.partition, OwnConfig) or (self._is_distributed and not self.is_partitioned):
+            return order.steps
+        return self._whole_size // (spec.world_size * self.batch_size)
+
+    def _open_loader(self, spec: SamplerSpec, in_epochs: bool) -> int | None:
+        """Keep the loader's own order, and return the worker's batches in an epoch of the job."""
+        options, loader = self.options, self.loader
+        if options.train_samples or options.shuffle is not None or not isinstance(options.partition, OwnConfig | None):
+            raise UserError(
+                "got partition, train_samples or shuffle for data that controls its own sampling, expected a map-style"
+                " Dataset"
+            )
+        process = spec.rank * self._shard.count + self._shard.index
+        if options.per_process:
+            spec = spec._replace(rank=process, world_size=spec.world_size * self._shard.count)
+        should_shard = options.shard and not self.is_partitioned
+        self.position = LoaderPosition(loader, [process, spec.world_size, self._shard.count, self.batch_size])
+        self.stream = loader_batches(
+            loader,
+            max(1, self.batch_size // (self._shard.count if options.per_process else 1)),
+            spec._replace(sampling="independent") if in_epochs else spec,
+            should_shard,
+            loader.pin_memory and supports_pinned_memory(self._device),
+            iter if options.per_process else self._split,
+            self.position,
+        )
+        length = self.stream.state_dict()["steps_per_epoch"]
+        if length is None or not should_shard or spec.world_size == 1 or not _draws_whole_set(loader):
+            return length
+        if in_epochs:
+            _log.warning(
+                "the sampler of this %s draws from the whole data set in every process, so their samples overlap in an"
+                " epoch; for disjoint ones, use DistributedSampler(data, worker.world_size, worker.global_rank)",
+                type(loader).__name__,
+            )
+        return length // spec.world_size
 
     def start(self, generation: int) -> None:
         """Call this before the first step. Each restart of a worker has its own sample order."""
+        self.drawn_early |= self.samples > 0
         self.samples = 0
         self.stream.load_state_dict(self.stream.state_dict() | {"incarnation": generation})
+        if self.position is not None:
+            self.position.reseed()
 
     def __next__(self) -> Any:
         is_prefetching = threading.current_thread() is not threading.main_thread()
-        with contextlib.nullcontext() if is_prefetching else self.recorder.during("data"):
-            return self._load_next()
-
-    def _load_next(self) -> Any:
-        batch = next(self.stream)
-        self.samples += self._batch_size
-        self.drawn_in_step += 1
+        with contextlib.nullcontext() if is_prefetching else self.measure_wait():
+            batch = to_device(next(self.stream), self._device)
+        self.samples += self.batch_size
+        if self._samples_per_pass is not None:
+            self.samples -= max(0, self.stream.state_dict()["position"] * self.batch_size - self._samples_per_pass)
+        self.drawn_in_step += not is_prefetching
         if self.drawn_in_step == self._step_limit + 1:
-            logging.getLogger("gosgd").warning(
+            _log.warning(
                 "one step has taken %d batches from worker.batches, which never ends; if you iterate over it, call"
                 " next(batches) in each step instead",
                 self.drawn_in_step,
             )
-        if self._device.type == "cpu":
-            return batch
-        if hasattr(batch, "to"):  # such as a `BatchEncoding` of transformers
-            return batch.to(self._device, non_blocking=True)
-        return tree_map_only(Tensor, lambda tensor: tensor.to(self._device, non_blocking=True), batch)
+        return batch
 
     def _select_samples(self, spec: SamplerSpec) -> Any:
-        loader, partition = self._loader, self._options.partition
+        loader, partition = self.loader, self.options.partition
         whole_set = _RawSource(
             loader.dataset,
             dataset_labels(loader.dataset),
@@ -126,7 +197,8 @@ class LoopBatches(Iterator[Any]):
             loader.worker_init_fn,
             has_loader_workers=loader.num_workers > 0,
         )
-        source = balanced_subset(whole_set, self._options.train_samples)
+        source = balanced_subset(whole_set, self.options.train_samples)
+        self._whole_size = len(source)
         if partition is None:
             return source
         if spec.rank >= spec.world_size:
@@ -138,13 +210,28 @@ class LoopBatches(Iterator[Any]):
             self.partitioning = f"{spec.world_size} shards with seed {partition_seed(partition, spec.seed)}"
         labels = None if source.labels is None else source.labels.numpy()
         shards = partition_indices(partition, len(source), labels, spec.world_size, spec.seed)
-        return source.subset(fill_batch(shards[spec.rank], self._batch_size))
+        return source.subset(fill_batch(shards[spec.rank], self.batch_size))
+
+    def _order(self, spec: SamplerSpec) -> SampleOrder:
+        """Return the order of this worker's batches or, as a `DistributedOrder`, that of this process."""
+        if not self._is_distributed:
+            return SampleOrder(len(self._source), self.batch_size, spec)
+        index, count = self._shard.index, self._shard.count
+        rank, workers = (0, 1) if self.is_partitioned else (spec.rank, spec.world_size)
+        return DistributedOrder(
+            len(self._source),
+            self.batch_size // count,
+            spec._replace(rank=rank * count + index, world_size=workers * count),
+            shuffle=self.options.shuffle is not False,
+            drop_last=cast(BatchSampler, self.loader.batch_sampler).drop_last,
+            multiple=self.options.batches_per_step,
+        )
 
     def _read_samples(self, spec: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
-        loader, source = self._loader, self._source
-        order = SampleOrder(len(source), self._batch_size, spec)
-        size = self._batch_size // self._shard.count
-        part = range(self._shard.index * size, (self._shard.index + 1) * size)
+        loader, source = self.loader, self._source
+        order = self._order(spec)
+        size = self.batch_size // self._shard.count
+        part = None if self._is_distributed else range(self._shard.index * size, (self._shard.index + 1) * size)
         with preserve_rng_state():  # a random transform must not draw more often after a resume
             pin_memory = supports_pinned_memory(self._device) and tree_all_only(Tensor, lambda x: x.is_cpu, source[:1])
         batches = load_batches(
@@ -171,12 +258,28 @@ class LoopBatches(Iterator[Any]):
                 yield tree_map(lambda tensor: tensor.chunk(count)[self._shard.index], batch)
 
 
-def _as_loader(data: Any, options: BatchOptions) -> DataLoader[Any]:
+def sampler_of(loader: DataLoader[Any]) -> Any:
+    """Return the sampler of single indices, or None if a custom batch sampler has none."""
+    return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
+
+
+def _draws_whole_set(loader: Any) -> bool:
+    """Return whether a sampler yields as many samples as its data set has, unlike one that splits them by rank."""
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
+        return False
+    if isinstance(sampler := sampler_of(loader), Sized):
+        return len(sampler) >= len(loader.dataset)
+    with preserve_rng_state():  # batches of varying size, of which the last may be dropped
+        sizes = list(map(len, islice(copy.copy(loader.batch_sampler), len(loader))))
+    return sum(sizes) + max(sizes) > len(loader.dataset)
+
+
+def as_loader(origin: str, data: Any, options: BatchOptions, drop_last: bool = True) -> DataLoader[Any]:
     if isinstance(data, DataLoader):
         for name, value in {"batch_size": data.batch_size, "loader_workers": data.num_workers}.items():
             if getattr(options, name) not in (None, value):
                 raise UserError(f"got {name}={getattr(options, name)}, expected the DataLoader's {value}; remove one")
         return data
     if not isinstance(data, IterableDataset) and not (hasattr(data, "__getitem__") and hasattr(data, "__len__")):
-        raise UserError(f"worker.batches: got {type(data).__name__}, expected a Dataset or a DataLoader")
-    return DataLoader(data, options.batch_size or 16, num_workers=options.loader_workers or 0, drop_last=True)
+        raise UserError(f"{origin}: got {type(data).__name__}, expected a Dataset or a DataLoader")
+    return DataLoader(data, options.batch_size or 16, num_workers=options.loader_workers or 0, drop_last=drop_last)

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import inspect
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.trainers.checkpoints.best_model import SelectionCriterion
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
+from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.state import as_scalar
 from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
@@ -24,19 +30,53 @@ def loop_criterion(run: RunConfig) -> SelectionCriterion:
     return SelectionCriterion(metric=metric, mode=mode, held_out="held-out", held_out_size=None, eval_samples=None)
 
 
+def check_arguments(evaluate: Callable[..., Any] | None, has_data: bool) -> None:
+    """Reject a function that would fail only at the first evaluation, which may come after the last step."""
+    arguments = ("model", "batch") if has_data else ("model",)
+    try:
+        if evaluate is not None or has_data:
+            inspect.signature(cast(Any, evaluate), follow_wrapped=False).bind(*arguments)
+    except TypeError:
+        raise UserError(
+            f"worker.attach: got {'no' if evaluate is None else 'another'} function as evaluate, expected"
+            f" evaluate({', '.join(arguments)}); it takes a batch if and only if there is eval_data"
+        ) from None
+
+
+def _check_names(metrics: Any, earlier: Mapping[str, Any]) -> None:
+    if not isinstance(metrics, Mapping):
+        raise UserError(f'evaluate: got {type(metrics).__name__}, expected a dict of numbers; return {{"loss": ...}}')
+    for name in metrics:
+        if not isinstance(name, str) or name in RunSummary.__annotations__:
+            raise UserError(f"evaluate: got {name!r}, expected a name that the summary does not use; rename it")
+    if metrics.keys() != earlier.keys():
+        raise UserError(f"evaluate: got {list(metrics)}, expected {list(earlier)}; return the same for every batch")
+
+
 class LoopEvaluator(Evaluator):
-    """One call of `evaluate` is the only batch. Without the function, evaluations yield only the consensus error."""
+    """Without `data`, one call of `evaluate` is the only batch. Without `evaluate`, there are no metrics.
+
+    Args:
+        evaluate: takes the evaluated step, and then the batch if there is `data`.
+    """
 
     def __init__(
         self,
         run: RunConfig,
+        exchange: Exchange,
         model: nn.Module,
         modules: nn.Module,
-        evaluate: Callable[[], Any] | None,
+        evaluate: Callable[..., Any] | None,
+        data: EvalData | None,
         has_partition: bool,
     ) -> None:
-        self._run, self._model, self._modules, self._evaluate = run, model, modules, evaluate or dict
+        self._run, self._model, self._modules, self._data = run, model, modules, data
+        self._evaluate = evaluate or (lambda *_: {})
         self.has_partition = has_partition
+        self._has_warned = False
+        self.sharding: ShardedEvaluation | None = None
+        if data is not None:
+            self.sharding = ShardedEvaluation(exchange, model, data, data, Shard())
         if evaluate is not None:
             self.is_pretrained = run.train.init_from is not None
             self.evaluates_local_models = has_partition if run.run.eval_local is None else run.run.eval_local
@@ -46,23 +86,34 @@ class LoopEvaluator(Evaluator):
                 " expected worker.attach(..., evaluate=function)"
             )
 
-    def batches(self, most: int | None = None, local: bool = False) -> Iterator[Any]:
-        yield self._evaluate
+    def batches(self, most: int | None = None, local: bool = False) -> Iterator[tuple[Any, int]]:
+        return iter([(None, 1)]) if self._data is None else self._data.test_batches()
 
-    def measure(self, batches: Iterator[Any]) -> MetricSums:
+    def measure(self, batches: Iterator[tuple[Any, int]]) -> MetricSums:
+        totals: dict[str, Any] = {}  # on the device, so that no batch waits for the previous one
+        samples = 0
         with eval_mode(self._modules):
-            (metrics,) = [evaluate() for evaluate in batches]
-        if not isinstance(metrics, Mapping):
-            raise UserError(
-                f'evaluate: got {type(metrics).__name__}, expected a dict of numbers; return {{"loss": ...}}'
-            )
-        for name in metrics:
-            if not isinstance(name, str) or name in RunSummary.__annotations__:
-                raise UserError(f"evaluate: got {name!r}, expected a name that the summary does not use; rename it")
-        return MetricSums({name: float(as_scalar("evaluate", name, value)) for name, value in metrics.items()}, 1)
+            for batch, size in batches:
+                means = self._evaluate(self.step) if self._data is None else self._evaluate(self.step, batch)
+                _check_names(means, totals if samples else means)
+                for name, mean in means.items():
+                    totals[name] = totals.get(name, 0.0) + size * as_scalar("evaluate", name, mean)
+                samples += size
+        return MetricSums({name: float(total) for name, total in totals.items()}, samples)
 
     def metrics(self, sums: Sequence[MetricSums]) -> dict[str, float]:
-        return sums[0].totals
+        if self.sharding is not None and self.sharding.data_differs and not self._has_warned:
+            self._has_warned = True
+            logging.getLogger("gosgd").warning(
+                "the workers have different eval_data, and only that of one is used for the consensus model; pass all"
+                " held-out samples on each, because gosgd splits them"
+            )
+        if not (parts := [part for part in sums if part.terms]):
+            raise UserError("eval_data: got no batches, expected some in each pass; check its length and drop_last")
+        for part in parts:
+            _check_names(part.totals, parts[0].totals)
+        samples = sum(part.terms for part in parts)
+        return {name: sum(part.totals[name] for part in parts) / samples for name in parts[0].totals}
 
     def criterion(self) -> SelectionCriterion:
         return loop_criterion(self._run)

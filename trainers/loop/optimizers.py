@@ -37,8 +37,10 @@ def _addresses(tree: Any) -> set[int]:
     return {leaf.data_ptr() for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)}
 
 
-def _step_count(scheduler: Any) -> Any:
-    return scheduler.last_epoch if hasattr(scheduler, "last_epoch") else _step_count(scheduler._schedulers[0])
+def _with_inner_schedulers(scheduler: LRScheduler) -> list[LRScheduler]:
+    """A scheduler that delegates, as after a warm-up, may stop counting its own steps."""
+    inner = [value for value in tree_leaves(vars(scheduler)) if isinstance(value, LRScheduler)]
+    return [scheduler, *(nested for one in inner for nested in _with_inner_schedulers(one))]
 
 
 class LoopOptimizers:
@@ -47,7 +49,9 @@ class LoopOptimizers:
     Args:
         modules: everything that is exchanged.
         local_objects: regularizers and the values of `state`, whose state each worker keeps for itself.
-        settings: whatever the schedules may depend on.
+
+    Attributes:
+        settings: whatever the schedules may depend on. Set it and `steps_per_epoch` before the first step.
     """
 
     def __init__(
@@ -56,14 +60,17 @@ class LoopOptimizers:
         schedulers: Sequence[Any],
         modules: nn.Module,
         local_objects: Sequence[Any],
-        settings: str,
+        epoch_schedulers: Sequence[Any] = (),
     ) -> None:
         self.all = list(dict.fromkeys(inner for optimizer in optimizers for inner in _with_inner(optimizer)))
-        self._schedulers, self._local_objects, self._settings = schedulers, local_objects, settings
+        self.step_schedulers, self.epoch_schedulers = schedulers, epoch_schedulers
+        self._schedulers, self._local_objects = [*schedulers, *epoch_schedulers], local_objects
+        self.settings, self.steps_per_epoch = "", 1
         self._parameter_ids = set(map(id, modules.parameters()))
         self._check_attached()
         self._initial_options = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
-        self._initial_counts = list(map(_step_count, schedulers))
+        self._counted = [inner for one in self._schedulers for inner in _with_inner_schedulers(one)]
+        self._counts = self._step_counts()
         self._position = 0
         self._saved = [one for one in local_objects if isinstance(one, Optimizer)]
         self._first_seen: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
@@ -71,6 +78,8 @@ class LoopOptimizers:
     def _check_attached(self) -> None:
         if not self.all:
             raise UserError("worker.attach: got no optimizer, expected at least one")
+        if len(set(map(id, self._schedulers))) < len(self._schedulers):
+            raise UserError("worker.attach: got a scheduler twice, expected it in schedulers= or in epoch_schedulers=")
         for scheduler in self._schedulers:
             if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
                 raise UserError(
@@ -89,7 +98,7 @@ class LoopOptimizers:
             if hasattr(optimizer.step, "_wrapped_by_lr_sched") and optimizer not in scheduled:
                 _log.warning(
                     "%s has a scheduler that is not attached, so it counts only this worker's steps and starts again"
-                    " after a resume; pass it as worker.attach(..., schedulers=[scheduler]), and do not step it",
+                    " after a resume; pass it to worker.attach as schedulers= or epoch_schedulers=, and do not step it",
                     name,
                 )
 
@@ -110,15 +119,20 @@ class LoopOptimizers:
                 self._saved.append(optimizer)
         return optimizer in self._saved
 
+    def _step_counts(self) -> list[Any]:
+        return [getattr(scheduler, "last_epoch", None) for scheduler in self._counted]
+
     def advance(self, position: int) -> None:
+        self.check_schedulers()
         while self._position < position:
             self._position += 1
-            for scheduler in self._schedulers:
+            for scheduler in self.step_schedulers if self._position % self.steps_per_epoch else self._schedulers:
                 scheduler.step()
+        self._counts = self._step_counts()
 
     def check_schedulers(self) -> None:
-        for scheduler, initial_count in zip(self._schedulers, self._initial_counts, strict=True):
-            if _step_count(scheduler) != initial_count + self._position:
+        for scheduler, count, expected in zip(self._counted, self._step_counts(), self._counts, strict=True):
+            if count != expected:
                 raise UserError(
                     f"the loop steps the attached scheduler {type(scheduler).__name__}, expected only worker.steps() to"
                     " advance it; remove scheduler.step()"
@@ -130,14 +144,14 @@ class LoopOptimizers:
             "states": states,
             "given": self._initial_options,
             "position": self._position,
-            "settings": self._settings,
+            "settings": self.settings,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
         """Return whether all parameter groups matched. Schedulers are replayed, so a longer run gets a longer one."""
         self.advance(state["position"])
         replayed = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
-        is_changed = state["settings"] != self._settings or state["given"] != self._initial_options
+        is_changed = state["settings"] != self.settings or state["given"] != self._initial_options
         results = []
         for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
             results.append(restore(optimizer, saved, given, current if is_changed else given))

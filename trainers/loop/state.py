@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from numbers import Real
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_any, tree_map
+from torch.utils.data import DataLoader, IterableDataset
 
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.replication import Replication
@@ -19,16 +18,19 @@ from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
+from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
+from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.user_state import Generator, decode, encode, load_encoded
 from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
 from gosgd.trainers.torch_settings.profiling import StepProfiler
+from gosgd.trainers.torch_settings.rng_state import snapshot_rng
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_NUMPY = "numpy value"
 
 
 def as_scalar(origin: str, name: str, value: Any) -> Tensor | float:
@@ -41,50 +43,16 @@ def as_scalar(origin: str, name: str, value: Any) -> Tensor | float:
     raise UserError(f"{origin}: got {got} for {name!r}, expected one number, such as a mean")
 
 
-def _is_numpy(value: Any) -> bool:
-    return isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biufc"
-
-
-def _encode_numpy(state: Any) -> Any:
-    """Store NumPy values as tensors. They occur in replay buffers, and as learning rates from `np.cos`."""
-    if not tree_any(_is_numpy, state):  # rebuilding a module's state dict would drop its version metadata
-        return state
-    return tree_map(lambda value: {_NUMPY: torch.from_numpy(np.array(value))} if _is_numpy(value) else value, state)
-
-
-def _decode_numpy(state: Any) -> Any:
-    def is_encoded(value: Any) -> bool:
-        return isinstance(value, dict) and _NUMPY in value
-
-    if not tree_any(is_encoded, state, is_leaf=is_encoded):
-        return state
-    return tree_map(lambda value: value[_NUMPY].numpy()[()] if is_encoded(value) else value, state, is_leaf=is_encoded)
-
-
-class _Generator(NamedTuple):
-    state_dict: Callable[[], Any]
-    load_state_dict: Callable[[Any], Any]
-
-
-def as_stateful(name: str, value: Any) -> Any:
-    """Check a value of `state`, and give a random generator the methods of the others."""
-    if isinstance(value, torch.Generator):
-        return _Generator(state_dict=value.get_state, load_state_dict=value.set_state)
-    if isinstance(value, np.random.Generator):
-        bits = value.bit_generator
-        return _Generator(state_dict=lambda: bits.state, load_state_dict=partial(setattr, bits, "state"))
-    if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-        raise UserError(
-            f"worker.attach: got {type(value).__name__} for state[{name!r}], expected a random generator, or an object"
-            " with the methods state_dict and load_state_dict"
-        )
-    return value
-
-
 class LoopTrainingState(TrainingState):
-    """Holds what the loop has attached. `objects` is its `state`, and `batches` may grow until the first step."""
+    """Holds what the loop has attached. `objects` is its `state`, and `batches` may grow until the first step.
+
+    Attributes:
+        data_wait: None in simulated time, and without `batches`.
+        is_restored: whether a checkpoint was loaded.
+    """
 
     divergence_advice = "lower the learning rate or clip the gradients"
+    has_user_state = True
 
     def __init__(
         self,
@@ -93,13 +61,15 @@ class LoopTrainingState(TrainingState):
         optimizers: LoopOptimizers,
         objects: Mapping[str, Any],
         batches: Sequence[LoopBatches],
-        steps: int,
+        progress: Progress,
         device: torch.device,
         profile: StepProfiler,
     ) -> None:
         self.bare_model, self.regularizers, self.optimizers = model, regularizers, optimizers
-        self._objects, self._batches = objects, batches
-        self.steps, self._device, self.profile = steps, device, profile
+        self.objects, self._batches = objects, batches
+        self._progress, self._device, self.profile = progress, device, profile
+        self.data_wait: DataWaitTimer | None = None
+        self.is_restored = False
         self._shard = Shard()
         self.optimizer_name = "+".join(type(optimizer).__name__ for optimizer in optimizers.all)
         self.last_metrics = {}
@@ -140,6 +110,8 @@ class LoopTrainingState(TrainingState):
         for name in dict.fromkeys(name for part in parts for name in part):
             totals, counts = zip(*(part[name] for part in parts if name in part), strict=True)
             metrics[name] = sum(totals) / sum(counts)
+        if self.data_wait is not None:
+            metrics["data_wait_fraction"] = self._shard.sum(self.data_wait.pop_wait_fraction())[0] / self._shard.count
         self._sums, self.averaged_steps = {}, 0
         self._logged_iterations, self._logged_samples = self.iterations, self._samples()
         return metrics
@@ -149,8 +121,8 @@ class LoopTrainingState(TrainingState):
             batches.stream.join(global_step)
 
     def record_to(self, recorder: Recorder, averages_gradients: bool) -> None:
-        for batches in self._batches:
-            batches.recorder = recorder
+        if self.data_wait is not None:
+            self.data_wait.recorder = recorder
 
     def close(self) -> None:
         for batches in self._batches:
@@ -158,32 +130,75 @@ class LoopTrainingState(TrainingState):
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "optimizer": _encode_numpy(self.optimizers.state_dict()),
+            "optimizer": encode(self.optimizers.state_dict()),
+            "last_position": self._progress.last_position,
+            "epoch_steps": self.epoch_steps,
             "batches": [dict(batches.stream.state_dict()) for batches in self._batches],
             "partitions": [batches.partitioning for batches in self._batches],
         } | self._process_state()
 
     def _process_state(self) -> dict[str, Any]:
         return super()._process_state() | {
-            "state": {name: _encode_numpy(value.state_dict()) for name, value in self._objects.items()},
+            "state": {name: encode(value.state_dict()) for name, value in self._own_objects().items()},
+            "loaders": [encode(batches.position and batches.position.state_dict()) for batches in self._batches],
             "unlogged_metrics": (self.averaged_steps, self._plain_sums()),
         }
 
+    def _own_objects(self) -> dict[str, Any]:
+        """Return `state` without the loaders and streams that `batches` resumes, which must not be restored twice."""
+        resumed = [(one.loader, one.loader.dataset) for one in self._batches if one.position is not None]
+        resumed_ids = {id(data) for pair in resumed for data in pair if isinstance(data, DataLoader | IterableDataset)}
+        return {name: value for name, value in self.objects.items() if id(value) not in resumed_ids}
+
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        self.load_data_position(state)
-        if not optimizer or not self.optimizers.load_state_dict(_decode_numpy(state["optimizer"])):
+        self._load_positions(state)
+        optimizer_state = decode(state["optimizer"]) | {"position": max(0, self._progress.last_position)}
+        if not optimizer or not self.optimizers.load_state_dict(optimizer_state):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
         process_state = self._load_process_state(state, own)
         self.averaged_steps, self._sums = process_state["unlogged_metrics"] or (0, {})
-        for name, value in self._objects.items():
-            if isinstance(value, _Generator) and not own:  # two workers would draw the same numbers
+        if not self.is_restored:  # a follower in a new job keeps what it has initialized
+            return
+        self._load_loaders(process_state)
+        is_own = own and self._shard.index <= len(state.get("processes", ()))
+        for name, value in self._own_objects().items():
+            if isinstance(value, Generator) and not is_own:  # two processes would draw the same numbers
                 continue
             if name in process_state["state"]:
-                value.load_state_dict(_decode_numpy(process_state["state"][name]))
+                load_encoded(value, process_state["state"][name])
             else:
                 _log.warning("the checkpoint has no state[%r], which keeps its initial value", name)
 
     def load_data_position(self, state: dict[str, Any]) -> None:
+        self._continue_from(state, own=False)
+
+    def load_after_restart(self, state: dict[str, Any]) -> None:
+        restore_rng = snapshot_rng(self._device)  # the same random numbers might crash the worker again
+        generations = [batches.stream.state_dict()["incarnation"] for batches in self._batches]
+        self._continue_from(state, own=True)
+        for batches, generation in zip(self._batches, generations, strict=True):
+            batches.start(generation)
+        restore_rng()
+
+    def _continue_from(self, state: dict[str, Any], own: bool) -> None:
+        """Let a worker with other weights continue. `state` may depend on the optimizers, as a scheduler does."""
+        if self.objects:
+            self.load_state_dict(state, own=own)
+            self.averaged_steps, self._sums = 0, {}
+        else:
+            self._load_positions(state)
+            self._load_loaders(state)
+
+    def _load_loaders(self, process_state: dict[str, Any]) -> None:
+        for batches, saved in zip(self._batches, process_state.get("loaders", ()), strict=False):
+            if batches.position is not None:
+                batches.position.load_state_dict(decode(saved) or {})
+
+    def _load_positions(self, state: dict[str, Any]) -> None:
+        completed = state.get("last_position", state["optimizer"]["position"]) + 1
+        if self.epoch_steps and state.get("epoch_steps"):  # the job resumes at the same epoch
+            completed = round(completed * self.epoch_steps / state["epoch_steps"])
+        self._progress.last_position, self.is_restored = completed - 1, completed > 0
         partitions = [batches.partitioning for batches in self._batches]
         if partitions != state["partitions"]:
             raise UserError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import torch
@@ -19,8 +20,9 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.loop.attached import AttachedLoop, LoopContext, LoopStopped
+from gosgd.trainers.loop.batch_checks import agree_on_epoch
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
-from gosgd.trainers.loop.state import as_stateful
+from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
@@ -34,21 +36,62 @@ class Worker:
 
     Attributes:
         rank: this worker's rank. The processes of `train.replicate` share it.
-        workers: the initial number of workers.
+        global_rank: this process's rank among `world_size`, as under torchrun.
+        is_main: whether `global_rank` is 0.
         device: where the model belongs.
-        total_steps: `train.steps`, the length of the learning rate schedule.
         seed: the job's seed, which is the same on all workers.
+        run_dir: this run's folder, also in a sweep.
     """
 
     def __init__(self, context: LoopContext) -> None:
-        assert context.run.train.steps is not None
+        self._shard = context.job.shard or Shard()
         self.rank: int = context.job.rank
-        self.workers: int = context.job.workers
+        self.global_rank: int = self.rank * self._shard.count + self._shard.index
+        self.is_main: bool = self.global_rank == 0
         self.device: torch.device = context.device
-        self.total_steps: int = context.run.train.steps
         self.seed: int = context.run.seed
+        self.run_dir: Path = context.directory.path.absolute()
         self._context = context
         self._loop: AttachedLoop | None = None
+
+    @property
+    def workers(self) -> int:
+        """The initial number of workers."""
+        self._context.sizing.note_read("workers")
+        return self._context.job.workers
+
+    @property
+    def world_size(self) -> int:
+        """The initial number of processes, as under torchrun: `workers` times `train.replicate`."""
+        self._context.sizing.note_read("world_size")
+        return self._context.job.workers * self._shard.count
+
+    @property
+    def total_steps(self) -> int:
+        """The length of the learning rate schedule. With `train.epochs`, it is known after `batches`."""
+        return self._context.progress.total_steps
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """The steps in which all workers together draw the first data set of `batches` once."""
+        return self._context.progress.steps_per_epoch
+
+    @property
+    def step(self) -> int:
+        """The position that `steps` last yielded. In `evaluate`, it is the step that is being evaluated."""
+        return self._context.progress.step
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of `step`, from 0."""
+        return self.step // self.steps_per_epoch
+
+    def every(self, n: int) -> bool:
+        """Return whether this iteration is the first whose position reaches or passes a multiple of `n`, including 0.
+
+        Unlike `step % n == 0`, this is unaffected by positions that repeat or are skipped.
+        """
+        return self._context.progress.is_due(n)
 
     def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:
         """Return an endless, resumable iterator over this worker's shuffled batches, on its device.
@@ -56,23 +99,33 @@ class Worker:
         Args:
             dataset: a `Dataset`, an `IterableDataset` or a `DataLoader`.
             options: `batch_size`, `partition`, `loader_workers`, `train_samples` and `shard`, as in a `data` section.
+                `shuffle=False` keeps the order. `batches_per_step` declares how many batches a step draws, for the
+                length of an epoch. `per_process` says whether, with `train.replicate`, the batch size is that of a
+                process or of a worker; by default it is that of a process once the loop has read `world_size`.
         """
         if self._loop is not None and self._loop.has_started:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
-        spec = SamplerSpec(self.rank, self.workers, run.seed, 0, run.train.sampling)
-        created.append(
-            LoopBatches(dataset, BatchOptions.of(**options), spec, len(created), self.device, job.shard or Shard())
+        if options.get("per_process") is None:
+            options["per_process"] = self._context.sizing.guess_per_process()
+        spec, in_epochs = SamplerSpec(self.rank, job.workers, run.seed, 0, run.train.sampling), bool(run.train.epochs)
+        batches = LoopBatches(
+            dataset, BatchOptions.of(**options), spec, len(created), self.device, self._shard, in_epochs
         )
-        return created[-1]
+        if in_epochs and not created and not job.elastic:
+            batches.steps_per_epoch = agree_on_epoch(job, batches)
+        created.append(batches)
+        return batches
 
     def attach(
         self,
         model: Modules,
         optimizer: Optimizer | Sequence[Optimizer],
         *,
-        evaluate: Callable[[Modules], Mapping[str, Any]] | None = None,
+        evaluate: Callable[..., Mapping[str, Any]] | None = None,
+        eval_data: Any = None,
         schedulers: Sequence[LRScheduler] = (),
+        epoch_schedulers: Sequence[LRScheduler] = (),
         state: Mapping[str, Any] | None = None,
     ) -> Modules:
         """Register what the loop trains. Return the modules to call, which are wrapped in DDP if the job needs that.
@@ -81,15 +134,20 @@ class Worker:
             model: a module on `device`, or a list or dictionary of modules and regularizers.
             optimizer: one optimizer or a list.
             evaluate: gets `model` with the consensus weights, in evaluation mode, and returns a dict of numbers.
-            schedulers: `steps` advances them, so the loop must not.
-            state: other objects to checkpoint, such as a `GradScaler`. They need `state_dict` and `load_state_dict`.
+            eval_data: a `DataLoader` or `Dataset`. With it, `evaluate(model, batch)` returns the means of one batch.
+            schedulers: `steps` advances them in every step, so the loop must not.
+            epoch_schedulers: `steps` advances them once per epoch.
+            state: what else to checkpoint, by name: dicts and lists, which are restored in place, random generators,
+                and objects with `state_dict` and `load_state_dict`, such as a `GradScaler`.
         """
         if self._loop is not None:
             raise UserError("got a second worker.attach(), expected one; pass all modules and optimizers as lists")
         if not isinstance(state, Mapping | None):
             raise UserError(f'worker.attach: got a {type(state).__name__} as state, expected {{"name": object}}')
-        objects = {name: as_stateful(name, value) for name, value in (state or {}).items()}
-        self._loop = AttachedLoop(self._context, model, optimizer, evaluate, schedulers, objects)
+        objects = {name: as_stateful(name, value, self.device) for name, value in (state or {}).items()}
+        self._loop = AttachedLoop(
+            self._context, model, optimizer, schedulers, epoch_schedulers, objects, evaluate, eval_data
+        )
         return cast(Modules, self._loop.wrapped)
 
     def steps(self) -> Iterator[int]:
@@ -101,7 +159,8 @@ class Worker:
         loop = self._attached("steps")
         if loop.has_started:
             raise UserError(
-                "got a second worker.steps(), expected one loop over all steps; remove the loop over epochs"
+                "got a second worker.steps(), expected one loop over all steps; remove the loop over epochs, and use"
+                " train.epochs and worker.epoch"
             )
         return loop.steps()
 
@@ -195,6 +254,6 @@ class LoopRunner:
                 raise UserError(
                     f"got a call of torch.distributed{calling_line(error)}, expected none: gosgd creates a process"
                     " group in worker.attach, and only for several synchronous workers; remove init_process_group and"
-                    " collectives, and use worker.rank, worker.workers, worker.batches and worker.log"
+                    " collectives, and use worker.global_rank, worker.world_size, worker.batches and worker.log"
                 ) from error
             raise

@@ -171,9 +171,8 @@ class WorkerCheckpoints:
         if checkpoint is None:
             if resume:
                 self._check_no_checkpoints_exist()
-            if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
-                # A rejoining worker fetches shared weights from the job, but its personalized layers only from disk.
-                self.personal.restore(self.files.load_newest_own())
+            if worker_hooks.rejoins and exchange.me.generation > 0:
+                self._restore_after_restart()
             return 0
         metadata, state = checkpoint
         if metadata.fingerprint != exchange.flat.fingerprint:
@@ -210,6 +209,16 @@ class WorkerCheckpoints:
         self.restored_global_step = state["exchange"].get("job_step", steps)
         own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
         return worker_hooks.first_step(own_step, self.restored_global_step)
+
+    def _restore_after_restart(self) -> None:
+        """Read what a rejoining worker cannot fetch from the job: its personalized layers, and a loop's state."""
+        if self.personal is None and not self._trainer.has_user_state:
+            return
+        checkpoint = self.files.load_newest_own()
+        if self.personal is not None:
+            self.personal.restore(checkpoint)
+        if checkpoint is not None and self._trainer.has_user_state:
+            self._trainer.load_after_restart(copy.deepcopy(checkpoint[1]["local"]))
 
     def _recover_own_step(self, checkpoint: Checkpoint, step_scale: float) -> int | None:
         """Return the step count of a worker that has loaded a peer's checkpoint, or None to resume at the global step.

@@ -40,6 +40,7 @@ class TrainingState(ABC):
     optimizer_name: str
     steps: int  # training duration
     epoch_steps: float | None = None  # set if that duration was given in epochs
+    has_user_state = False  # whether a restarted worker needs `load_after_restart`
     averaged_steps = 0  # since the last call of `figures`; the worker counts them
     last_metrics: dict[str, float]
     profile: StepProfiler
@@ -97,6 +98,9 @@ class TrainingState(ABC):
     @abstractmethod
     def load_data_position(self, state: dict[str, Any]) -> None:
         """Let a new worker continue at the batch index in a peer's `state_dict`."""
+
+    def load_after_restart(self, state: dict[str, Any]) -> None:  # noqa: B027
+        """Restore this worker's last `state_dict`, while the weights come from the running job."""
 
     def _process_state(self) -> dict[str, Any]:
         """Return the state that differs between a worker's processes."""

@@ -29,10 +29,11 @@ def gather(job: Job, name: str, value: Any, timeout_s: float = RENDEZVOUS_TIMEOU
     return list(json.loads(result.read_text()))
 
 
-def compare_with_neighbors(job: Job, name: str, value: Any) -> bool:
-    """Publish `value`, and return whether an adjacent rank has already published the same. This does not wait."""
+def share_with_neighbors(job: Job, name: str, value: Any) -> dict[int, Any]:
+    """Publish `value`, and return by rank those that adjacent workers have already published. This does not wait."""
     _put(job, f"{name}-{job.rank}", value)
-    return any(_get(job, f"{name}-{rank}") == value for rank in (job.rank - 1, job.rank + 1))
+    values = {rank: _get(job, f"{name}-{rank}") for rank in (job.rank - 1, job.rank + 1)}
+    return {rank: value for rank, value in values.items() if value is not None}
 
 
 def _put(job: Job, key: str, value: Any) -> None:

@@ -83,7 +83,6 @@ def test_an_exception_of_the_loop_keeps_its_traceback(mistake, capfd):
     [
         ("model={name: mlp}", "builds its own"),
         ("regularizers=[{name: shade}]", "builds its own"),
-        ("train.epochs=1", "set train.steps"),
         ("train.clip=1", "clip the gradients in the loop"),
         ("train.freeze=[a]", "set requires_grad"),
         ("train.shard=2", "use train.replicate"),

@@ -14,10 +14,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from gosgd.gossip.runtime.devices.data_parallel import TransparentDDP
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
+from gosgd.trainers.config import Train
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.state import LoopTrainingState, as_stateful
+from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.state import LoopTrainingState
+from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.utils.errors import UserError
 
@@ -79,7 +82,9 @@ def scheduled(lr, steps):
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr)
     scheduler = SequentialLR(optimizer, [LinearLR(optimizer, total_iters=2), CosineAnnealingLR(optimizer, steps)], [2])
-    return LoopOptimizers([optimizer], [scheduler], model, [], str(steps))
+    optimizers = LoopOptimizers([optimizer], [scheduler], model, [])
+    optimizers.settings = str(steps)
+    return optimizers
 
 
 @pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR of older torch versions
@@ -97,9 +102,9 @@ def test_attach_rejects_tensors_outside_the_model_and_schedulers_that_need_a_met
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
     with pytest.raises(UserError, match="trains 2 tensors outside"):
-        LoopOptimizers([optimizer], [], nn.Linear(1, 1), [], "")
+        LoopOptimizers([optimizer], [], nn.Linear(1, 1), [])
     with pytest.raises(UserError, match="step it yourself"):
-        LoopOptimizers([optimizer], [ReduceLROnPlateau(optimizer)], model, [], "")
+        LoopOptimizers([optimizer], [ReduceLROnPlateau(optimizer)], model, [])
 
 
 class Memory(dict):
@@ -107,9 +112,9 @@ class Memory(dict):
 
 
 def state_with(memory):
-    return LoopTrainingState(
-        nn.Linear(1, 1), [], scheduled(0.1, 10), {"memory": as_stateful("memory", memory)}, [], 10, CPU, StepProfiler()
-    )
+    progress, objects = Progress(Train(steps=10), []), {"memory": as_stateful("memory", memory, CPU)}
+    progress.last_position = 0
+    return LoopTrainingState(nn.Linear(1, 1), [], scheduled(0.1, 10), objects, [], progress, CPU, StepProfiler())
 
 
 def test_numpy_state_and_unlogged_metrics_survive_a_checkpoint():
@@ -134,6 +139,28 @@ def test_a_generator_can_be_state(make, draw):
     saved, resumed = make(1), make(2)
     state_with(resumed).load_state_dict(from_tree(*to_tree(state_with(saved).state_dict())))
     assert draw(resumed) == draw(saved)
+
+
+def test_dicts_and_lists_are_restored_in_place():
+    history = []
+    resumed = {"best": np.inf, "history": history, "obsolete": 1}
+    saved = {"best": 0.5, "history": [torch.ones(1), 2]}
+    state_with(resumed).load_state_dict(from_tree(*to_tree(state_with(saved).state_dict())))
+    assert resumed == saved
+    assert resumed["history"] is history
+    with pytest.raises(UserError, match="keep a single value in a dict"):
+        state_with(0.5)
+
+
+def test_an_ordered_loader_is_shuffled_with_a_warning_unless_that_is_turned_off(caplog):
+    loader = DataLoader(range(10), batch_size=3)
+    assert [take(batches(loader, rank, shuffle=False), 3) for rank in range(2)] == [
+        [0, 2, 4, 6, 8, 0, 2, 4],
+        [1, 3, 5, 7, 9, 1, 3, 5],
+    ]
+    assert not caplog.text
+    batches(loader)
+    assert "worker.batches(loader, shuffle=False)" in caplog.text
 
 
 def test_state_that_cannot_be_saved_and_reserved_metrics_are_rejected():

@@ -7,6 +7,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+import torch
 
 from gosgd.trainers.data.sampling.stratified_split import index_within_class
 from gosgd.utils.errors import UserError
@@ -116,6 +117,38 @@ class SampleOrder:
     def loading_seed(self, epoch: int, position: int) -> int:
         """Return the seed that a DataLoader worker uses to load the given batch."""
         return int(self._worker_rng(_LOADING_KEY, epoch, position).integers(2**63))
+
+
+class DistributedOrder(SampleOrder):
+    """The order of torch's `DistributedSampler`, whose global batches do not depend on the number of processes.
+
+    Each of the `reader.world_size` processes takes every Mth sample of the epoch, which is padded to a multiple of M.
+
+    Args:
+        drop_last: otherwise the last batch of an epoch may be smaller.
+        multiple: drop the batches of an epoch beyond a multiple of this number.
+    """
+
+    def __init__(
+        self, size: int, batch_size: int, reader: SamplerSpec, shuffle: bool, drop_last: bool, multiple: int = 1
+    ) -> None:
+        self.size, self.batch_size, self._spec, self._shuffle = size, batch_size, reader, shuffle
+        self.samples = -(-size // reader.world_size)
+        self.steps = (
+            (self.samples // batch_size if drop_last else -(-self.samples // batch_size)) // multiple * multiple
+        )
+        if not self.steps:
+            raise UserError(
+                f"got {self.samples} training samples per process ({size} over {reader.world_size}), expected at least"
+                f" the {batch_size * multiple} of one step; lower the batch size"
+            )
+
+    def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
+        spec = self._spec
+        generator = torch.Generator("cpu").manual_seed(spec.seed + epoch + (spec.incarnation << 20))
+        order = torch.randperm(self.size, generator=generator, device="cpu") if self._shuffle else range(self.size)
+        padded = np.resize(np.asarray(order), self.samples * spec.world_size)
+        return padded[spec.rank % spec.world_size :: spec.world_size].copy()
 
 
 def interleave_classes(

@@ -1,0 +1,232 @@
+"""Loops with the idioms of DDP scripts: epochs, a main process, periodic events, streams and an EMA."""
+
+import copy
+import itertools
+import json
+import os
+import signal
+import time
+from contextlib import nullcontext
+
+import torch
+from torch import nn
+from torch.nn.functional import mse_loss
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+
+
+def record(worker, **values):
+    with (worker.run_dir / f"records-{worker.global_rank}").open("a") as file:
+        print(json.dumps(values), file=file)
+
+
+def signal_once(worker, at, number=signal.SIGTERM, rank=0):
+    marker = worker.run_dir / "signalled"
+    if at is not None and worker.global_rank == rank and worker.step >= at and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), number)
+
+
+def regression(count, seed=0):
+    inputs = torch.randn(count, 3, generator=torch.Generator().manual_seed(seed), dtype=torch.float64, device="cpu")
+    return TensorDataset(inputs, inputs.sum(1, keepdim=True))
+
+
+def linear(device="cpu"):
+    model = nn.Linear(3, 1).double().to(device)
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+
+
+def update(model, optimizer, batch):
+    optimizer.zero_grad()
+    mse_loss(model(batch[0]), batch[1]).backward()
+    optimizer.step()
+
+
+def in_epochs(worker, stop_at=None, sampler=False, accumulate=1, declares=True, has_eval_data=False):
+    """A global batch of 8 from 44 samples, so that the last of an epoch has 4."""
+    data, batch_size = regression(44), 8 // worker.world_size // accumulate
+    order = DistributedSampler(data, worker.world_size, worker.global_rank) if sampler else None
+    loader = DataLoader(data, batch_size, shuffle=not sampler, sampler=order)
+    batches = worker.batches(loader, batches_per_step=accumulate if declares else 1)
+    model, optimizer = linear(worker.device)
+    decay = lr_scheduler.MultiStepLR(optimizer, [1, 2], 0.5)
+    counts = {"events": 0}
+
+    def validate(model, batch=None):
+        with (worker.run_dir / f"evaluated-{worker.rank}").open("a") as file:
+            print(37 if batch is None else len(batch[0]), file=file)
+        inputs, targets = batch or (tensor.to(worker.device) for tensor in regression(37, 1).tensors)
+        return {"loss": mse_loss(model(inputs), targets), "at": worker.step}
+
+    held_out = DataLoader(regression(37, 1), 5, shuffle=True) if has_eval_data else None
+    model = worker.attach(
+        model, optimizer, epoch_schedulers=[decay], state={"counts": counts}, evaluate=validate, eval_data=held_out
+    )
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        optimizer.zero_grad()
+        size = 0
+        for index in range(accumulate):
+            inputs, targets = next(batches)
+            size += len(inputs)
+            with worker.no_sync() if index < accumulate - 1 else nullcontext():
+                (mse_loss(model(inputs), targets) / accumulate).backward()
+        optimizer.step()
+        counts["events"] += worker.every(4)
+        lr = optimizer.param_groups[0]["lr"]
+        record(worker, step=step, epoch=worker.epoch, lr=lr, size=size, is_due=worker.every(4), **counts)
+    (worker.run_dir / f"final-rate-{worker.rank}").write_text(str(optimizer.param_groups[0]["lr"]))
+
+
+class HoldThen(lr_scheduler.LRScheduler):
+    """Like common warm-up wrappers, it stops counting when it hands over."""
+
+    def __init__(self, optimizer, inner):
+        self.inner, self.factor = inner, lambda: 1
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        return [lr * self.factor() for lr in self.base_lrs]
+
+    def step(self):
+        super().step() if self.last_epoch < 3 else self.inner.step()
+
+
+def scheduled(worker, kind, stop_at=None):
+    model, optimizer = linear(worker.device)
+    scheduler = {
+        "delegating": lambda: HoldThen(optimizer, lr_scheduler.MultiStepLR(optimizer, [2, 6], 0.5)),
+        "per_epoch": lambda: lr_scheduler.StepLR(optimizer, 1, 0.1),
+        "cosine_per_epoch": lambda: lr_scheduler.CosineAnnealingLR(optimizer, 3),
+        "restarts": lambda: lr_scheduler.CosineAnnealingWarmRestarts(optimizer, worker.total_steps // 3),
+    }.get(kind.removesuffix("_in_state"), lambda: lr_scheduler.ExponentialLR(optimizer, 0.5))()
+    is_attached = not kind.endswith("_in_state")
+
+    def validate(model):
+        if kind == "evaluate_in_state":
+            scheduler.step()
+        return {}
+
+    options = {"schedulers": [scheduler]} if is_attached else {"state": {"scheduler": scheduler}}
+    model = worker.attach(model, optimizer, evaluate=validate, **options)
+    for step in worker.steps():
+        signal_once(worker, stop_at)
+        record(worker, step=step, lr=optimizer.param_groups[0]["lr"])
+        update(model, optimizer, regression(4, step + 1000 * worker.rank).tensors)
+        if kind == "delegating_in_state" or (kind == "main_in_state" and worker.is_main):
+            scheduler.step()
+
+
+def restarting(worker):
+    """Worker 1 halves its rate once, and is killed when it has a checkpoint. The job ends after its next step."""
+    model, optimizer = linear()
+    decay, seen = lr_scheduler.ExponentialLR(optimizer, 0.5), []
+    model = worker.attach(model, optimizer, state={"decay": decay, "seen": seen})
+    has_restarted = worker.rank == 1 and (worker.run_dir / "signalled").exists()
+    for step in worker.steps():
+        record(worker, has_restarted=has_restarted, lr=optimizer.param_groups[0]["lr"], seen=len(seen))
+        update(model, optimizer, [torch.randn(4, size).double() for size in (3, 1)])
+        if worker.every(10**9):
+            decay.step()
+        seen.append(step)
+        if has_restarted:
+            (worker.run_dir / "restarted").touch()
+        if (worker.run_dir / "restarted").exists():
+            os.kill(os.getpid(), signal.SIGTERM)
+        elif any(worker.run_dir.glob("checkpoints/worker-1/step-*")):
+            signal_once(worker, 0, signal.SIGKILL, rank=1)
+        time.sleep(0.01)
+
+
+def own_data(worker, kind, stop_at=None):
+    model, optimizer = linear()
+    batch_size = 8 // worker.world_size if kind == "divided" else 4
+    loader = DataLoader(regression(64, worker.global_rank), batch_size)
+    batches = (batch for _ in itertools.count() for batch in loader)
+    if kind == "early_batch":
+        batches = worker.batches(regression(64), batch_size=4)
+    if kind == "same_loader":
+        batches = (batch for _ in itertools.count() for batch in DataLoader(regression(64), 4))
+    if kind == "global_rng":
+        batches = ([torch.randn(4, size).double() for size in (3, 1)] for _ in itertools.count())
+    if kind == "late_world_size":
+        batches = worker.batches(regression(64), batch_size=4)
+        assert worker.world_size
+    model = worker.attach(model, optimizer)
+    prefetches = kind in ("global_rng", "early_batch")
+    batch = next(batches) if prefetches else None
+    for _ in worker.steps():
+        signal_once(worker, stop_at)
+        update(model, optimizer, batch or next(batches))
+        batch = next(batches) if prefetches else None
+
+
+class Counting(IterableDataset):
+    """An endless stream that knows its position."""
+
+    next = 0
+
+    def __iter__(self):
+        while True:
+            self.next += 1
+            yield self.next - 1
+
+    def state_dict(self):
+        return {"next": self.next}
+
+    def load_state_dict(self, state):
+        self.next = state["next"]
+
+
+class Shuffled(IterableDataset):
+    def __iter__(self):
+        return iter(torch.randperm(40).tolist())
+
+
+class Unrepeatable(IterableDataset):
+    def __iter__(self):
+        return (int.from_bytes(os.urandom(6), "big") for _ in itertools.count())
+
+
+def streaming(worker, kind, stop_at=None):
+    stream = {"shuffled": Shuffled, "unrepeatable": Unrepeatable}.get(kind, Counting)()
+    batches = worker.batches(stream, batch_size=2)
+    model, optimizer = linear()
+    generator = torch.Generator().manual_seed(worker.global_rank)
+    state = {"generator": generator} | ({"stream": stream} if kind == "in_state" else {})
+    model = worker.attach(model, optimizer, state=state)
+    for _ in worker.steps():
+        signal_once(worker, stop_at)
+        record(worker, batch=next(batches).tolist(), number=torch.rand((), generator=generator).item())
+        update(model, optimizer, [torch.randn(4, size).double() for size in (3, 1)])
+
+
+def with_ema(worker):
+    """Each weight of the EMA rises by `1 + rank` per step, so that its mean over the workers is known."""
+    model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(3)))
+    ema = copy.deepcopy(model)
+    for parameter in ema.parameters():
+        nn.init.zeros_(parameter)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    worker.attach([ema, model], optimizer)
+    for _ in worker.steps():
+        update(model, optimizer, torch.randn(2, 4, 8))
+        for parameter in ema.parameters():
+            parameter.data.add_(0.01 * (1 + worker.rank))
+
+
+def two_layers():
+    return nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1)).double()
+
+
+def compiled_block(worker, stop_at=None):
+    model = two_layers()
+    model[0] = torch.compile(model[0], backend="eager")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    model = worker.attach(model, optimizer)
+    for _ in worker.steps():
+        signal_once(worker, stop_at)
+        update(model, optimizer, regression(4).tensors)

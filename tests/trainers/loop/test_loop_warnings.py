@@ -1,0 +1,44 @@
+"""A likely mistake with schedules or batches gets a warning with its fix, and a healthy loop gets none."""
+
+import pytest
+from support.loop_jobs import SIMULATED, train_script
+
+pytestmark = pytest.mark.slow
+PERSYN, GOSGD = ["exchange={method: persyn, tau: 2}", "run.eval_every=4"], ["exchange.method=gosgd", SIMULATED]
+ALONE, REPLICATED = ["run.workers=1"], ["train.replicate=2"]
+CASES = {
+    "evaluate_in_state": ("scheduled", PERSYN, "learning rates differ at step"),
+    "main_in_state": ("scheduled", GOSGD, "learning rates differ at step"),
+    "per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
+    "cosine_per_epoch": ("scheduled", ALONE, "as epoch_schedulers="),
+    "restarts": ("scheduled", [*GOSGD, "train.steps=300"], None),
+    "undivided": ("own_data", REPLICATED, "the global batch is 4 times the loop's batch size"),
+    "late_world_size": ("own_data", REPLICATED, "pass per_process=True or False"),
+    "divided": ("own_data", REPLICATED, None),
+    "global_rng": ("own_data", [], None),
+    "same_loader": ("own_data", [], "the workers compute identical gradients"),
+}
+
+
+@pytest.mark.parametrize("kind", CASES)
+def test_a_loop_gets_a_warning_if_and_only_if_it_needs_one(kind, capfd):
+    function, settings, warning = CASES[kind]
+    train_script(function, *settings, kind=kind)
+    error = capfd.readouterr().err
+    assert (error.count("warning"), (warning or "") in error) == (warning is not None, True), error
+
+
+@pytest.mark.parametrize(
+    ("kind", "warning"),
+    [
+        ("undivided", "own DataLoader is not restored"),
+        ("early_batch", "drawn before worker.steps()"),
+        ("global_rng", ""),
+    ],
+)
+def test_a_resume_says_if_it_cannot_restore_the_position_in_the_data(kind, warning, capfd):
+    for count in 0, bool(warning):
+        train_script("own_data", *ALONE, "--resume", "auto", kind=kind, stop_at=5)
+        error = capfd.readouterr().err
+        assert error.count("warning") == count, error
+    assert warning in error

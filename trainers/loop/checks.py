@@ -1,0 +1,103 @@
+"""Decides when each of the warnings about a loop's likely mistakes is checked."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator, Sequence
+
+from torch.utils.data import DataLoader
+
+from gosgd.gossip.methods import Exchange
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.loop.batch_checks import BatchSizing, GradientComparison, warn_of_own_data_loader
+from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, learning_rates
+from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.state import LoopTrainingState
+
+_log = logging.getLogger("gosgd")
+
+
+class LoopChecks:
+    """Create it right before the first step. The followers of `train.replicate` have no `exchange`."""
+
+    def __init__(
+        self,
+        run: RunConfig,
+        job: Job,
+        exchange: Exchange | None,
+        flat: FlatParameters,
+        shard: Shard,
+        state: LoopTrainingState,
+        batches: Sequence[LoopBatches],
+        progress: Progress,
+        sizing: BatchSizing,
+    ) -> None:
+        self._exchange, self._state, self._batches = exchange, state, batches
+        self._progress, self._sizing = progress, sizing
+        self.gradients = GradientComparison(flat.parameters, job, shard)
+        self._collapse = CollapseWatch(state.steps)
+        self._rates: RateComparison | None = None
+        if exchange is not None and job.workers > 1:
+            self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps)
+        sizing.check_guesses()
+        if flat.untrained and ":" in str(getattr(run.exchange, "rule", "")):
+            _log.warning(
+                "exchange.rule also acts on %s, which no optimizer trains; if the rule has an outer optimizer, it must"
+                " only average the tensors in self.untrained",
+                next(iter(flat.untrained)),
+            )
+
+    @contextlib.contextmanager
+    def iteration(self, position: int) -> Iterator[None]:
+        state, exchange = self._state, self._exchange
+        with self.gradients.iteration(is_new_job=exchange is not None and exchange.steps == state.iterations):
+            yield
+        if exchange is None:
+            return
+        if state.iterations == 0:
+            self._check_first_iteration(exchange)
+        if state.iterations == 1:  # the first one may have prefetched
+            self._check_batches_per_step()
+        if self._rates is not None:
+            self._rates.end_iteration(position)
+        if self._collapse.is_active and state.optimizers.step_schedulers:
+            scheduled = [scheduler.optimizer for scheduler in state.optimizers.step_schedulers]
+            self._collapse.observe(position, max(learning_rates(scheduled)))
+
+    def end(self) -> None:
+        if self._rates is not None:
+            self._rates.close()
+
+    def _check_first_iteration(self, exchange: Exchange) -> None:
+        state = self._state
+        if not self._batches:
+            self._sizing.check_own_loader()
+        if not state.is_restored:
+            if state.objects and (exchange.me.generation or exchange.me.rank >= exchange.job.workers):
+                _log.warning(
+                    "worker %d has no checkpoint, so its `state` starts afresh; set run.checkpoint_every lower",
+                    exchange.me.rank,
+                )
+        elif any(batches.drawn_early for batches in self._batches):
+            _log.warning(
+                "a batch that was drawn before worker.steps() is the job's first one, also after this resume; if the"
+                " loop trains on it, a sample is repeated and another skipped, so call next(batches) inside the loop"
+            )
+        elif not self._batches and not any(isinstance(one, DataLoader) for one in state.objects.values()):
+            warn_of_own_data_loader()
+
+    def _check_batches_per_step(self) -> None:
+        if not (self._batches and self._progress.uses_epochs):
+            return
+        drawn, declared = self._batches[0].drawn_in_step, self._batches[0].options.batches_per_step
+        if drawn not in (0, declared):
+            _log.warning(
+                "a step draws %d batches, but the length of an epoch assumes %d; call worker.batches(...,"
+                " batches_per_step=%d)",
+                *(drawn, declared, drawn),
+            )

@@ -1,0 +1,72 @@
+"""Where a user's loop stands: its step, its epoch and its periodic events."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from numbers import Integral
+
+from gosgd.trainers.config import Train
+from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.utils.errors import UserError
+
+
+class Progress:
+    """All of this follows from the position in the schedule, so workers agree on it whatever their speed.
+
+    Args:
+        batches: may grow until the first step. The first one defines the epoch.
+
+    Attributes:
+        last_position: of the latest completed iteration, also across a resume; -1 before the first.
+        uses_epochs: whether anything depends on the length of an epoch.
+    """
+
+    def __init__(self, train: Train, batches: Sequence[LoopBatches]) -> None:
+        self._train, self._batches = train, batches
+        self.step = 0
+        self.last_position = -1
+        self.is_in_iteration = False
+        self.uses_epochs = False
+
+    @property
+    def steps_per_epoch(self) -> int:
+        self.uses_epochs = True
+        if not self._batches:
+            raise UserError(
+                "got no data set to define an epoch, expected `batches = worker.batches(data)` before the first use of"
+                " epochs or of their total_steps; or count in steps, with train.steps and schedulers="
+            )
+        if self._batches[0].steps_per_epoch is None:
+            raise UserError(
+                "got data without a length in the first worker.batches, expected one to define an epoch; add __len__,"
+                " or count in steps, with train.steps and schedulers="
+            )
+        return self._batches[0].steps_per_epoch
+
+    @property
+    def total_steps(self) -> int:
+        if self._train.epochs is not None:
+            return max(1, round(self._train.epochs * self.steps_per_epoch))
+        assert self._train.steps is not None
+        return self._train.steps
+
+    @contextlib.contextmanager
+    def evaluating(self, step: int) -> Iterator[None]:
+        """In simulated time, an evaluation may also run in the middle of an iteration."""
+        saved = self.step, self.is_in_iteration
+        self.step, self.is_in_iteration = step, False
+        try:
+            yield
+        finally:
+            self.step, self.is_in_iteration = saved
+
+    def is_due(self, interval: int) -> bool:
+        if not isinstance(interval, Integral) or interval < 1:
+            raise UserError(f"worker.every: got {interval!r}, expected a whole number of steps, at least 1")
+        if not self.is_in_iteration:
+            raise UserError(
+                "got worker.every() outside an iteration, expected it in the body of `for step in worker.steps():`;"
+                " in evaluate, use worker.step"
+            )
+        return bool(self.step // interval > self.last_position // interval)
