@@ -62,7 +62,7 @@ def main(mistake: str) -> None:
     rank = int(os.environ["RANK"])
     Path("progress").touch()
     if os.environ.get("TORCH_DISTRIBUTED_DEBUG") == "DETAIL":  # in torch 2.13.0, DDP's constructor then crashes in this
-        dist.Logger.set_construction_data_and_log = lambda *_: None  # type: ignore[attr-defined, method-assign]
+        dist.Logger.set_construction_data_and_log = lambda *_: None  # type: ignore[method-assign]
     with Path("cache.lock").open("w") as cache:
         if mistake == "file_lock_at_start":
             fcntl.flock(cache, fcntl.LOCK_EX)  # file_lock_at_start

@@ -89,7 +89,8 @@ def _run_script(timeout_s: float) -> tuple[str, bool]:
         except subprocess.TimeoutExpired:
             return f"a DDP script did not end within {timeout_s:.0f} s", True
     if process.returncode:
-        return " ".join(process.stderr.splitlines()[-2:]) or f"exit code {process.returncode}", True
+        reason = " ".join(process.stderr.splitlines()[-2:]).partition("; its log")[0]  # the log has been deleted
+        return reason or f"exit code {process.returncode}", True
     return "a DDP script has averaged its gradients", False
 
 
