@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from torch._C._distributed_c10d import HashStore
+from torch.distributed import HashStore
 
 from gosgd.extras.run.config import BALANCED, ScriptRun
 from gosgd.extras.run.files.job_marks import JobMarks

@@ -53,7 +53,7 @@ class LoopState(Protocol):
 
 def is_tracing() -> bool:
     """Return whether torch builds a graph, in which tensors may have no values and shapes no numbers."""
-    if torch._C._get_tracing_state() is not None or torch._C._len_torch_dispatch_stack():
+    if torch.jit.is_tracing() or torch._C._len_torch_dispatch_stack():
         return True
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call, unused-ignore]
 

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors
 
 from gosgd.extras.run.journal.frames import Entry, describe, tensor_of
 from gosgd.extras.run.journal.stand_ins import is_plain
@@ -155,5 +154,4 @@ def _is_usual_buffer(slot: Slot) -> bool:
 
 
 def _joined(tensors: list[Tensor]) -> Tensor:
-    vector: Tensor = _flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
-    return vector.clone() if len(tensors) == 1 else vector
+    return torch.cat([tensor.reshape(-1) for tensor in tensors])

@@ -109,7 +109,8 @@ class StepWork(ScriptWork):
         self._is_overwritten = False
         torch.accelerator.synchronize(self.call.device)  # an aborted kernel may still be running
         if self._restore is None:
-            torch._foreach_zero_(list(self.call.inputs))
+            for tensor in self.call.inputs:
+                tensor.zero_()
             return False
         self._restore()
         return True

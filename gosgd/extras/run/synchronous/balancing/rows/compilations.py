@@ -35,5 +35,5 @@ def compiling_parts() -> Iterator[None]:
 
 
 def _raise_limits(count: int) -> None:
-    torch._dynamo.config.recompile_limit += count
-    torch._dynamo.config.accumulated_recompile_limit += count
+    torch.compiler.config.recompile_limit += count
+    torch.compiler.config.accumulated_recompile_limit += count
