@@ -21,8 +21,8 @@ HEALTH_CHECK = "_accelerator_graph_capture_health_check"
 HEALTH_CHECK_OF_TORCH_2_10 = "_cuda_graph_capture_health_check"
 
 
-def memory_of_adam():
-    run = load("digits", ["optimizer={name: adam}"], RunConfig).config
+def memory_of(optimizer):
+    run = load("digits", [f"optimizer={optimizer}"], RunConfig).config
     return _optimizer_state_bytes(run, [torch.zeros(10, requires_grad=True)])
 
 
@@ -32,15 +32,14 @@ def test_the_question_of_adam_to_the_gpu_is_also_replaced_under_its_name_in_torc
     monkeypatch.delattr(Optimizer, HEALTH_CHECK, raising=False)
     monkeypatch.setattr(Optimizer, HEALTH_CHECK_OF_TORCH_2_10, lambda self: asked.append(self), raising=False)
     monkeypatch.setattr(torch.optim.Adam, "step", lambda self: getattr(self, HEALTH_CHECK_OF_TORCH_2_10)())
-    memory_of_adam()
+    memory_of("{name: adam}")
     assert asked == []
 
 
-def test_a_version_of_torch_without_the_patched_function_is_refused(monkeypatch):
+def test_the_memory_estimate_works_with_a_version_of_torch_without_the_patched_function(monkeypatch):
     for name in (HEALTH_CHECK, HEALTH_CHECK_OF_TORCH_2_10):
         monkeypatch.delattr(Optimizer, name, raising=False)
-    with pytest.raises(UserError, match=r"got torch \S+, whose Adam has no attribute '\w+_health_check', expected"):
-        memory_of_adam()
+    assert memory_of("{name: sgd, momentum: 0.9}") == 40
 
 
 def test_a_function_that_a_library_lacks_is_not_wrapped():

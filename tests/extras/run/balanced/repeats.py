@@ -175,7 +175,7 @@ for epoch in range(EPOCHS):
 
 result = {"weights": net.state_dict(), "best": best, "rate": float(scheduler.get_last_lr()[0])}
 result["has_own_rate"] = optimizer.param_groups[0]["lr"] is rate
-if "traced" in traits:
+if "traced" in traits and hasattr(torch.jit, "trace"):  # torch 2.16 has no TorchScript
     result["traced"] = torch.jit.trace(net.first, x)(x).detach()
 if "compiled" in traits:
     result["graphs"] = torch._dynamo.utils.counters["stats"]["unique_graphs"]

@@ -139,15 +139,15 @@ def gather():
 
 @operation
 def gather_single():
-    """torch has this function from 2.14 on. Before, only gosgd's group has the method that it calls."""
+    """torch has this function from 2.14 on, but not for gloo. gosgd's group always has the method that it calls."""
     whole, options = torch.zeros(6 * size if rank == last else 0), dist.GatherOptions()
     options.rootRank = last
-    if hasattr(dist, "gather_single"):
-        dist.gather_single(mine(), whole, last)
-    elif "GOSGD_JOB" in os.environ:
-        dist.group.WORLD.gather_single(whole, mine(), options).wait()
-    else:
+    if "GOSGD_JOB" not in os.environ:
         dist.gather(mine(), list(whole.chunk(size)) if rank == last else None, last)
+    elif hasattr(dist, "gather_single"):
+        dist.gather_single(mine(), whole, last)
+    else:
+        dist.group.WORLD.gather_single(whole, mine(), options).wait()
     return whole
 
 

@@ -221,7 +221,8 @@ def test_two_hosts_under_torchrun_share_samples_collectives_and_the_consensus(jo
 @pytest.mark.slow
 def test_the_run_directory_has_the_consensus_although_the_script_converts_and_exports_its_model(job):
     """A message in every step and a low rate make it likelier that a late one has other weights."""
-    before, after = "optimizer.param_groups[0]['lr'] = 0.01", "torch.jit.script(model.module)\nmodel.module.double()"
+    export = "torch.jit.script(model.module)\n" if hasattr(torch.jit, "script") else ""  # torch 2.16 has no TorchScript
+    before, after = "optimizer.param_groups[0]['lr'] = 0.01", f"{export}model.module.double()"
     run(job, "--exchange", "rho=1", before=before, after=after)
     vector = load_file(job / "runs/train/checkpoints/consensus.safetensors")["vector"]
     assert vector[0].item() == torch.load("model.pt")
