@@ -112,6 +112,7 @@ def test_a_distributed_checkpoint_is_complete_or_absent(run, death, restarts):
 def test_an_operation_ends_at_the_timeout_of_the_script(run):
     run.under_gosgd("../distributed/waits_too_long", code=1)
     assert "barrier timed out waiting for rank 1" in (run.work / "error").read_text()
+    assert "set_timeout has no effect" in run.output
 
 
 def test_a_number_that_a_trainer_gathers_in_its_step_is_that_of_each_rank(run):

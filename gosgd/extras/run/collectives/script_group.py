@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import pickle
 from collections.abc import Callable
 from datetime import timedelta
@@ -14,11 +15,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C import _distributed_c10d as c10d
+from torch._C._distributed_c10d import AllgatherOptions
 
 from gosgd.extras.run.collectives.call import CPU, CollectiveCall, Needs
 
 BACKEND = "gosgd"
+_log = logging.getLogger("gosgd")
 
 
 def new_script_group(members: list[int]) -> dist.ProcessGroup:
@@ -56,7 +58,7 @@ class ScriptGroup(dist.ProcessGroup):
     # ---- operations that can go on without a rank
 
     def barrier(self, opts: Any = None) -> Any:
-        options = c10d.BarrierOptions()  # without a device: it waits for the processes, so gloo serves
+        options = dist.BarrierOptions()  # without a device: it waits for the processes, so gloo serves
         options.device = CPU
         if opts is not None:
             options.timeout, options.asyncOp = opts.timeout, opts.asyncOp
@@ -65,7 +67,7 @@ class ScriptGroup(dist.ProcessGroup):
         return self._begin(CollectiveCall("barrier", "barrier", (), options, (), (), Needs.ANY, True))
 
     def monitored_barrier(self, timeout: timedelta, wait_all_ranks: bool = False) -> None:
-        options = c10d.BarrierOptions()
+        options = dist.BarrierOptions()
         options.timeout = timeout
         self.barrier(options).wait()
 
@@ -112,7 +114,7 @@ class ScriptGroup(dist.ProcessGroup):
     # ---- operations that need all ranks
 
     def _gather_for_all(self, method: str, arguments: Any, opts: Any, inputs: Any, results: Any) -> Any:
-        options = c10d.AllgatherOptions() if opts is None else opts
+        options = AllgatherOptions() if opts is None else opts
         return self._begin(CollectiveCall("all_gather", method, arguments, options, inputs, results, is_common=True))
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
@@ -180,6 +182,9 @@ class ScriptGroup(dist.ProcessGroup):
         return self._begin(CollectiveCall("recv", "recv_anysource", (tensors,), tag, (), tensors))
 
     # ---- what the base class keeps in backends that this group does not have
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        _log.warning("set_timeout has no effect under gosgd run; pass `timeout` to init_process_group or new_group")
 
     def getBackendName(self) -> str:  # noqa: N802
         return BACKEND

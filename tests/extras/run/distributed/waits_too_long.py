@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 dist.init_process_group("gloo")
 group = dist.new_group(timeout=timedelta(hours=1))
+group.set_timeout(timedelta(hours=2))
 if dist.get_rank() == 1:
     time.sleep(3600)
 try:
