@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
 from typing import Any
 
@@ -16,6 +18,10 @@ _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 class FlightRecorder:
     def __init__(self) -> None:
         self._dump_functions = [getattr(c10d, name) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]
+        with contextlib.suppress(AttributeError, TypeError):  # torch's rewritten NCCL group has a recorder of its own
+            dump = functools.partial(getattr(c10d, _DUMP_FUNCTIONS[0]), backend="nccl2")
+            dump(False, False)
+            self._dump_functions.append(dump)
         self._cached_pg_status: list[Any] = []
         self._cached_entries: list[dict[str, Any]] = []
 

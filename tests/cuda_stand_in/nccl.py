@@ -23,7 +23,7 @@ _UNSUPPORTED_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
 _IN_PLACE = ("broadcast", "allreduce", "allreduce_coalesced", "reduce", "recv")
 _CAN_BE_POLLED = ("allreduce", "broadcast", "allgather")
 """gloo completes the others only inside `wait`."""
-_ABORTED = "NCCL communicator was aborted"
+_ABORTED = "NCCL communicator was aborted after a previous error"
 
 
 class ProcessGroupNCCL(native.NcclBackend):
@@ -96,7 +96,7 @@ class ProcessGroupNCCL(native.NcclBackend):
         if hasattr(options, "reduceOp") and options.reduceOp.op.name in ("BAND", "BOR", "BXOR"):
             raise ValueError(f"Cannot use ReduceOp.{options.reduceOp.op.name} with NCCL")
         if self._aborted.is_set():
-            raise torch.distributed.DistBackendError(_ABORTED)
+            raise RuntimeError(_ABORTED)  # as in torch 2.16; older versions raise the subclass DistBackendError
 
 
 class _Communicator:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
@@ -17,10 +18,12 @@ import torch
 import torch.distributed as dist
 
 _WATCHDOG_POLL_S = 0.25
-_NCCL_ENV = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_NAN_CHECK": "0"}
+_NCCL_ENV = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0", "TORCH_NCCL_NAN_CHECK": "0"}
 """Blocking wait disables PyTorch's watchdog. After an error, that watchdog would sleep for a minute holding a lock that
-collectives need, then kill the process or abort the communicator, which makes failed operations report success. The NaN
-check is disabled to allow float16 gradient overflow."""
+collectives need, then kill the process or abort the communicator, which makes failed operations report success. Even
+without it, torch 2.16 kills the process at the next launch, unless error handling is off. The NaN check is disabled to
+allow float16 gradient overflow."""
+_LAUNCH_FAILURE = re.compile(r"NCCL (communicator was aborted|operation timed out|Async Error|\w+ failed)")
 
 
 class Communicator:
@@ -44,16 +47,18 @@ class Communicator:
         self._device = device
         self._must_abort = must_abort
         self._closed = threading.Event()
+        self.is_aborted = False
         self._watchdog = threading.Thread(target=self._run_watchdog, name="gosgd-nccl-watcher", daemon=True)
-        nccl: Any = dist.ProcessGroupNCCL
-        options = nccl_options(nccl.Options(), pg_options)
+        options = nccl_options(dist.ProcessGroupNCCL.Options(), pg_options)
         options._timeout = timedelta(seconds=2 * timeout_s)
+        if hasattr(options, "lazy_init"):  # or the constructor would connect, before anyone forwards the store's keys
+            options.lazy_init = True
         # Set an NCCL timeout, and connect eagerly so that no later collective blocks to connect. These variables are
         # read only once per process.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout_s)))
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
         with _temporary_env(_NCCL_ENV):  # `ProcessGroupNCCL` reads these variables in its constructor
-            self.backend = nccl(store, rank, size, options)
+            self.backend = create_nccl_backend(store, rank, size, options, device)
         torch.cuda.empty_cache()  # NCCL allocates outside the caching allocator, which may hold all GPU memory
 
     def connect(self) -> Any:
@@ -69,6 +74,7 @@ class Communicator:
             while not self._closed.wait(_WATCHDOG_POLL_S) and not self._must_abort():
                 pass
         finally:
+            self.is_aborted = True
             self.backend.abort()
 
     def close(self) -> None:
@@ -76,6 +82,28 @@ class Communicator:
         self._closed.set()
         if self._watchdog.is_alive():
             self._watchdog.join()
+
+
+def create_nccl_backend(store: Any, rank: int, size: int, options: Any, device: torch.device) -> Any:
+    """Create a `ProcessGroupNCCL` for a GPU.
+
+    In torch 2.16 that name refers to a rewritten class, which is bound to one GPU when it is constructed. Its default
+    is the GPU with the index `rank`, which is wrong in a subgroup and after a worker has dropped out.
+    """
+    nccl: Any = dist.ProcessGroupNCCL
+    is_rewritten = nccl is getattr(dist, "ProcessGroupNCCL2", None)
+    return nccl(store, rank, size, options, device) if is_rewritten else nccl(store, rank, size, options)
+
+
+@contextlib.contextmanager
+def launch_failures_as_dist_errors() -> Iterator[None]:
+    """Tell a broken communicator from wrong arguments. torch 2.16 raises a plain `RuntimeError` for both."""
+    try:
+        yield
+    except RuntimeError as error:
+        if _LAUNCH_FAILURE.match(str(error)):
+            raise dist.DistBackendError(str(error)) from error
+        raise
 
 
 def nccl_options(options: Any, user_options: Any) -> Any:

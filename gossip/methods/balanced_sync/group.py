@@ -20,9 +20,9 @@ from typing import Any, Protocol
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import HashStore, PrefixStore
+from torch.distributed import HashStore, PrefixStore
 
-from gosgd.gossip.methods.balanced_sync.communicator import Communicator
+from gosgd.gossip.methods.balanced_sync.communicator import Communicator, launch_failures_as_dist_errors
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
 _LIVENESS_CHECK_S = 0.02
@@ -263,7 +263,8 @@ class QuorumGroup:
         work = None
         if not self._failure_reason:
             try:
-                work = operation(self.gloo if nccl is None else nccl.backend)
+                with launch_failures_as_dist_errors():
+                    work = operation(self.gloo if nccl is None else nccl.backend)
                 self.track(work, on_nccl=nccl is not None)
             except dist.DistError as error:
                 self._failure_reason = format_backend_error(error)

@@ -12,6 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gosgd.gossip.methods.balanced_sync.communicator import launch_failures_as_dist_errors
+
 Reduction: Any = dist.ReduceOp.RedOpType
 CPU = torch.device("cpu")
 Restore = Callable[[], None]
@@ -87,7 +89,8 @@ class CollectiveCall:
     def _start(self, group: dist.ProcessGroup, device: torch.device, arguments: Sequence[Any]) -> dist.Work:
         if device != CPU:  # otherwise NCCL would block the script's stream for as long as a rank is missing
             self.options.asyncOp = True
-        work: dist.Work = getattr(group, self.method)(*arguments, self.options)
+        with launch_failures_as_dist_errors():
+            work: dist.Work = getattr(group, self.method)(*arguments, self.options)
         return work
 
     def back_up(self, device: torch.device) -> Restore:

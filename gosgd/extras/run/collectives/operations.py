@@ -75,6 +75,7 @@ class GroupState:
         direct: for each type of device, the team that needs no roll call, and the training in which that holds.
         pending: the operations that have begun and have not been waited for, in their order.
         options: the script's `pg_options`.
+        device_id: as given to `init_process_group`.
         plain: takes all operations, once the members have agreed that the script runs as under torchrun.
     """
 
@@ -91,6 +92,7 @@ class GroupState:
         self.direct: dict[str, tuple[Team, int]] = {}
         self.pending: list[CollectiveWork] = []
         self.options: Any = None
+        self.device_id: torch.device | None = None
         self.plain: dist.ProcessGroup | None = None
         self.warned: set[tuple[Any, ...]] = set()
         self._position = START
@@ -212,7 +214,8 @@ class CollectiveWork(ScriptWork):
         except GroupBrokenError:
             return self.wait()
         self._ranks.while_waiting()
-        return work.is_completed() and self.wait()
+        # In torch 2.16, the work of a closed NCCL group points to its freed backend.
+        return (team.is_closed or work.is_completed()) and self.wait()
 
     # ---- on a real group
 
@@ -371,7 +374,9 @@ class CollectiveWork(ScriptWork):
             group.direct[self._device.type] = team, self._position.training
         if team.ranks == group.members and all(entry.about.is_plain for entry in team.entries.values()):
             name = f"store-{self._name}"
-            group.plain = plain_group(ranks, name, group.members, group.timeout_s, group.uses_gpus, group.options)
+            group.plain = plain_group(
+                ranks, name, group.members, group.timeout_s, group.uses_gpus, group.options, group.device_id
+            )
 
     def _others(self) -> list[Status | None]:
         return [self._ranks.status(rank) for rank in self._group.members if rank != self._ranks.rank]

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
+from torch.distributed import HashStore
 
 from gosgd.extras.run.collectives.call import CPU
 from gosgd.extras.run.ranks.board import RecordChange
@@ -90,7 +90,8 @@ class Team:
     @property
     def process_group(self) -> dist.ProcessGroup:
         """The group with all operations of torch.distributed."""
-        if self._process_group is None:
+        # In torch 2.16, a launch during an abort reads the NCCL communicator while it is being freed.
+        if self._process_group is None or (self.group.nccl is not None and self.group.nccl.is_aborted):
             raise GroupBrokenError("the group is closed")
         return self._process_group
 

@@ -34,10 +34,12 @@ class ScriptCollectives:
 
     Attributes:
         replaces_groups: whether each new process group is a `ScriptGroup`, whatever backend the script names.
+        device_id: as given to `init_process_group`.
     """
 
     def __init__(self, ranks: Ranks) -> None:
         self.replaces_groups = False
+        self.device_id: torch.device | None = None
         self._ranks = ranks
         self._results = KeptResults(ranks)
         self._groups: dict[str, GroupState] = {}
@@ -48,6 +50,7 @@ class ScriptCollectives:
             self._groups[name].roll_calls.close()
             name += "+"
         self._groups[name] = GroupState(self._ranks, self._results, name, members, timeout_s, uses_gpus)
+        self._groups[name].device_id = self.device_id
         return self._groups[name]
 
     @property

@@ -40,13 +40,13 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
     if group.size == 1:
         return new_script_group([rank])
     device = next(module.parameters()).device
-    backend = "gloo"
+    backend, gpu = "gloo", None
     if device.type != "cpu":
         # A process may see only its own GPU, as under SLURM.
         name = str(torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else device)
         gpus = [number for (number,) in all_gather_integers([zlib.crc32(name.encode())])]
         if len(set(gpus[rank - group.index :][: group.size])) == group.size:
-            backend = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}"
+            backend, gpu = f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device)}", device
         else:
             _log.warning(
                 "processes of the same worker (--group-size) share a GPU, so they average their gradients with gloo"
@@ -55,7 +55,7 @@ def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGr
     members = list(range(rank - group.index, rank - group.index + group.size))
     replaces_groups, process.collectives.replaces_groups = process.collectives.replaces_groups, False
     try:
-        own: dist.ProcessGroup = dist.new_group(members, INTRA_WORKER_TIMEOUT, backend)
+        own: dist.ProcessGroup = dist.new_group(members, INTRA_WORKER_TIMEOUT, backend, device_id=gpu)
     finally:
         process.collectives.replaces_groups = replaces_groups
     group.process_group = own

@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store
-from torch.distributed import distributed_c10d
+from torch.distributed import PrefixStore, Store, distributed_c10d
 
 from gosgd.extras.run.collectives.call import CollectiveCall
+from gosgd.extras.run.collectives.plain_groups import can_use_nccl
 from gosgd.extras.run.collectives.script_group import BACKEND, ScriptGroup, new_script_group
 from gosgd.extras.run.patches.torch_training import status_of
 from gosgd.extras.run.process import current_process, current_strategy, in_main_thread
@@ -75,7 +75,7 @@ def register_backend() -> None:
         if asked != BACKEND and (process is None or not process.collectives.replaces_groups):
             return original(*arguments, **options)
         shown = dist.get_backend() if asked == BACKEND and dist.is_initialized() else asked
-        if "nccl" in shown and not dist.is_nccl_available():  # a script for GPUs is tried without them
+        if "nccl" in shown and not can_use_nccl():  # a script for GPUs is tried without them
             shown = dist.Backend("gloo")
         asked_backends[:] = [shown]
         group, store = original(
@@ -130,6 +130,7 @@ def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool
         backend, device = given.get("backend"), given.get("device_id")
         if device is not None and torch.accelerator.is_available():  # the real groups connect on this device
             torch.accelerator.set_device_index(device)
+            process.collectives.device_id = torch.device(device)
             backend = backend or dist.get_default_backend_for_device(torch.accelerator.current_accelerator() or "cpu")
         own_store = PrefixStore(str(next(numbers)), store)
         original(backend, store=own_store, rank=rank, world_size=size, timeout=given.get("timeout"))

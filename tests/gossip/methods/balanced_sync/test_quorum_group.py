@@ -10,10 +10,11 @@ from support.remote_objects import PATIENCE_S
 
 from gosgd.gossip.methods.balanced_sync.communicator import nccl_options
 
-STUCK = """
+CONNECTED = """
+import sys
 import threading
 import torch
-from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 
 records = {}
 
@@ -26,22 +27,65 @@ class Peers:
         return {key: value for key, value in dict(records).items() if key not in own}
 
 groups = [QuorumGroup(rank, 2, Peers(), timeout_s=3600) for rank in range(2)]
-threads = [threading.Thread(target=group.connect, args=("127.0.0.1", torch.device("cpu"))) for group in groups]
+devices = [torch.device(name) for name in sys.argv[1:]]
+threads = [threading.Thread(target=group.connect, args=("127.0.0.1", device)) for group, device in zip(groups, devices)]
 for thread in threads:
     thread.start()
 for thread in threads:
     thread.join()
+"""
+STUCK = """
 groups[0].begin_sum(torch.ones(3))
 groups[0]._listeners = []  # as if gloo had missed the end of the connection, which it does in the middle of a message
 groups[0].close()
 print("closed")
 """
+ABORTED = """
+groups[0].nccl.backend.abort()
+wait = groups[0].begin_sum(torch.ones(3, device=devices[0]))
+try:
+    wait()
+except GroupBrokenError as error:
+    print(error)
+for group in groups:
+    group.close()
+"""
+UNCONNECTED = """
+import os
+import torch
+import torch.distributed as dist
+from gosgd.gossip.methods.balanced_sync.communicator import Communicator
+
+store = dist.HashStore()
+communicator = Communicator(store, 0, 2, torch.device("cuda", 3), 3600, None, lambda: False)
+print(communicator.backend.bound_device_id, store.list_keys(), flush=True)
+os._exit(0)  # the backend's destructor needs a GPU driver
+"""
+
+
+def output_of(program, *arguments):
+    command = [sys.executable, "-c", program, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 @pytest.mark.slow
 def test_stuck_gloo_collective_does_not_block_close_or_exit():
-    done = subprocess.run([sys.executable, "-c", STUCK], capture_output=True, text=True, timeout=PATIENCE_S)
-    assert (done.returncode, done.stdout) == (0, "closed\n"), done.stderr
+    assert output_of(CONNECTED + STUCK, "cpu", "cpu") == "closed\n"
+
+
+@pytest.mark.gpu(devices=2)
+def test_launch_on_an_aborted_communicator_fails_in_the_wait_instead_of_the_backward_hook():
+    assert "NCCL communicator was aborted" in output_of(CONNECTED + ABORTED, "cuda:0", "cuda:1")
+
+
+@pytest.mark.skipif(
+    getattr(dist, "ProcessGroupNCCL2", False) is not getattr(dist, "ProcessGroupNCCL", None),
+    reason="needs a CUDA build of torch 2.16 or later",
+)
+def test_rewritten_nccl_group_is_bound_to_the_workers_gpu_and_does_not_connect_in_its_constructor():
+    assert output_of(UNCONNECTED) == "cuda:3 []\n"
 
 
 def new_options():
