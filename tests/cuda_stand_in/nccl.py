@@ -141,6 +141,9 @@ class _Communicator:
                 work.finish_with(_ABORTED)
             else:
                 self._operations.put((work, name, options, views))
+        # A future's callback runs in the serving thread, and may wait for its own operation, as PowerSGD's does.
+        if threading.current_thread() is self._thread and not self._has_ended:
+            self._serve(until=work)
 
     def end(self):
         """Wait until all operations have ended."""
@@ -151,13 +154,16 @@ class _Communicator:
                 native.return_outside_memory(self.device.index, self._bytes)
         self._thread.join()
 
-    def _serve(self):
+    def _serve(self, until=None):
         while operation := self._operations.get():
             with torch.inference_mode():  # a kernel writes to inference tensors as to any others
                 work, error = operation[0], self._run(*operation)
             del operation  # the caller may free the tensors as soon as the work has ended
             work.finish_with(error)
+            if work is until:
+                return
             del work
+        self._operations.put(None)  # for an enclosing call
 
     def _run(self, work, name, options, views):
         """Run an operation on copies of its tensors, and return its error or an empty text."""
