@@ -230,3 +230,14 @@ def compiled_block(worker, stop_at=None):
     for _ in worker.steps():
         signal_once(worker, stop_at)
         update(model, optimizer, regression(4).tensors)
+
+
+def captured(worker):
+    """The emulator cannot capture a graph, so an alias stands for the address that it has captured."""
+    model, optimizer = linear(worker.device)
+    graph = object.__new__(torch.cuda.CUDAGraph), model.weight.detach()
+    model = worker.attach(model, optimizer)
+    for _ in worker.steps():
+        assert torch.equal(graph[1], model.weight)
+        update(model, optimizer, [tensor.to(worker.device) for tensor in regression(4, worker.rank).tensors])
+    record(worker, weight=graph[1].tolist())

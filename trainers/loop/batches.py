@@ -172,6 +172,11 @@ class LoopBatches(Iterator[Any]):
         if self.position is not None:
             self.position.reseed()
 
+    def close(self) -> None:
+        self.stream.close()
+        if self.position is not None:
+            self.position.load_state_dict({})
+
     def __next__(self) -> Any:
         is_prefetching = threading.current_thread() is not threading.main_thread()
         with contextlib.nullcontext() if is_prefetching else self.measure_wait():

@@ -126,7 +126,7 @@ class LoopTrainingState(TrainingState):
 
     def close(self) -> None:
         for batches in self._batches:
-            batches.stream.close()
+            batches.close()
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -75,7 +75,9 @@ def test_gosgd_train_takes_a_function():
     assert run.summary["slope"] == pytest.approx(3, abs=0.01)
 
 
-@pytest.mark.parametrize(("example", "metric"), [("gpt", "test_loss"), ("epochs", "test_loss"), ("gan", "test_radius_error")])
+@pytest.mark.parametrize(
+    ("example", "metric"), [("gpt", "test_loss"), ("epochs", "test_loss"), ("gan", "test_radius_error")]
+)
 def test_an_example_learns(example, metric):
     Path("examples").symlink_to(EXAMPLES)
     train("run", "train.steps=30", "run.workers=2", "run.eval_at_start=true", job=f"examples/{example}_loop.yaml")

@@ -1,12 +1,15 @@
 """The batches, schedulers and state of a user's loop, in one process."""
 
 import copy
+from contextlib import closing
 from itertools import islice
 
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from support.optional_software import need_package
+from support.script_loops import Counting
 from torch import nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, ReduceLROnPlateau, SequentialLR
 from torch.utils.data import DataLoader, IterableDataset
@@ -20,7 +23,7 @@ from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
 from gosgd.trainers.loop.progress import Progress
 from gosgd.trainers.loop.state import LoopTrainingState
-from gosgd.trainers.loop.user_state import as_stateful
+from gosgd.trainers.loop.user_state import as_stateful, decode, encode
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.utils.errors import UserError
 
@@ -66,6 +69,25 @@ def test_batches_resume_and_split_among_processes(data):
     assert halves[0] + halves[1] == take(whole, 1)
     resumed.stream.load_state_dict(whole.stream.state_dict())
     assert take(resumed, 12) == take(whole, 12)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:'set_vital' is deprecated", "ignore:This process .* is multi-threaded")
+@pytest.mark.parametrize(("is_stream", "loader_workers"), [(False, 0), (True, 0), (True, 2)])
+def test_a_stateful_loader_resumes_without_reading_its_earlier_samples(is_stream, loader_workers):
+    need_package("torchdata")
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def open_batches():
+        data = Counting() if is_stream else range(30)
+        return batches(StatefulDataLoader(data, 4, shuffle=not is_stream, num_workers=loader_workers), rank=1)
+
+    with closing(open_batches()) as whole, closing(open_batches()) as resumed:
+        take(whole, 3)
+        saved = from_tree(*to_tree(encode(whole.position.state_dict())))
+        resumed.stream.load_state_dict(whole.stream.state_dict() | {"position": 1})  # a replay would go wrong
+        resumed.position.load_state_dict(decode(saved))
+        assert take(resumed, 10) == take(whole, 10)
 
 
 def test_a_step_that_iterates_over_the_endless_batches_gets_a_warning(caplog):

@@ -43,7 +43,7 @@ class LoaderPosition:
         return self._pass if self._stateful is None else {"reader": self._reader, "state": self._stateful.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._saved, self._pass = state, None
+        self._saved, self._pass, self._stateful = state, None, None  # which also ends a stateful loader's workers
 
     def reseed(self) -> None:
         """Expect another order from now on, unless the loader has a state."""
