@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -27,14 +28,18 @@ from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.worker.replicated_state import ReplicatedState
 
+_FOLLOWER_TIMEOUT = timedelta(days=20)
+"""Followers wait on the CPU for a loop's `evaluate`, which has no time limit. They die with their leader."""
+
 
 def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Create the worker's DDP process group. Its first process also sets up weight averaging with other workers."""
     job = dataclasses.replace(job, collective_timeout=get_method_options(run).collective_timeout())
     get_method_traits(run).join_group_of_shards(job, device)
-    group = create_replica_group(run.train.replicate, INTRA_WORKER_TIMEOUT)
+    timeout = INTRA_WORKER_TIMEOUT if run.loop is None else _FOLLOWER_TIMEOUT
+    group = create_replica_group(run.train.replicate, timeout)
     if run.loop is not None and group is dist.group.WORLD:  # which is left to the loop's own collectives
-        group = create_subgroups([dist.get_process_group_ranks(group)], INTRA_WORKER_TIMEOUT)
+        group = create_subgroups([dist.get_process_group_ranks(group)], timeout)
     exchange_class = METHODS.get(run.exchange.method)
     return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 

@@ -235,7 +235,7 @@ class PeerExchange(Exchange):
         self._last_loads = ()
 
     def _stay(self, timeout_s: float) -> None:
-        """Process messages until all workers have finished, or until none has taken a step for `timeout_s`.
+        """Process messages until all workers have finished, or until none has stepped or evaluated for `timeout_s`.
 
         If finished workers left immediately, the slowest would train alone and the final model would not be an average.
         """
@@ -249,7 +249,8 @@ class PeerExchange(Exchange):
             ]
             if not training_peers:
                 break
-            if timeout.has_expired(sum(peer.status.process_steps for peer in training_peers), readers=()):
+            progress = sum(peer.status.process_steps + peer.status.beat for peer in training_peers)
+            if timeout.has_expired(progress, readers=()):
                 log.warning(
                     "worker %d: exiting without waiting for %d workers that have stopped making progress",
                     self.me.rank,

@@ -74,7 +74,14 @@ class CollectiveWatch:
     def evaluating(self) -> Iterator[None]:
         self._count_before_evaluation = self.count_own_collectives()
         yield
+        self._check_evaluation(self._count_before_evaluation)  # a collective may return at once, as on NCCL
         self._count_before_evaluation = None
+
+    def _check_evaluation(self, count_before: int | None) -> None:
+        if count_before not in (None, self.count_own_collectives()):
+            self._abort(
+                UserError("evaluate: got a collective, expected none, because only one worker calls it; remove it")
+            )
 
     def _position(self) -> dict[str, list[int]]:
         iteration, counts = self._iteration
@@ -88,10 +95,7 @@ class CollectiveWatch:
                 return
             if position != self._position():
                 continue
-            if count_before_evaluation not in (None, self.count_own_collectives()):
-                self._abort(
-                    UserError("evaluate: got a collective, expected none, because only one worker calls it; remove it")
-                )
+            self._check_evaluation(count_before_evaluation)
             with contextlib.suppress(RuntimeError):  # the store's host has exited
                 if position != published:
                     self._store.set(str(self._rank), json.dumps(published := position))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -27,6 +28,8 @@ from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.training_state import TrainingState
 
 _log = logging.getLogger("gosgd")
+_WAITING_SHARE, _MIN_WAITING_S = 0.1, 1.0
+"""A warning is due once synchronous workers have waited this much for one worker's evaluations."""
 
 
 class ConsensusEvaluation:
@@ -60,7 +63,8 @@ class ConsensusEvaluation:
         self._stopping = stop_policy
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self.measurement = Measurement(exchange, evaluator, stop_policy)
-        self._training_start = self._evaluation_s = 0.0
+        self._training_start = self._evaluation_s = self._waiting_s = 0.0
+        self._may_advise_sharding = exchange.collective and exchange.job.workers > 1 and evaluator.sharding is None
         self._may_advise_global = (
             exchange.options.has_global_weights() and not exchange.options.evaluates_global_weights()
         )
@@ -151,7 +155,8 @@ class ConsensusEvaluation:
             return {}
         self._evaluator.step = step
         max_samples = None if is_final else self._options.run.eval_samples
-        sums = self.measurement.sums(self._evaluator.batches(max_samples, local=True))
+        with self._exchange.coordination.evaluating():
+            sums = self.measurement.sums(self._evaluator.batches(max_samples, local=True))
         self._exchange.flat.reshard()
         if sums is None:
             return {}
@@ -261,10 +266,26 @@ class ConsensusEvaluation:
 
     def _evaluate(self, step: int, consensus: Consensus) -> None:
         self._evaluator.step = step
-        with self._exchange.flat.replaced(consensus.vector):
+        exchange, start_time = self._exchange, time.monotonic()
+        # Synchronous workers are already in that context, because those that only wait must enter it too.
+        evaluating = contextlib.nullcontext() if exchange.collective else exchange.coordination.evaluating()
+        with evaluating, exchange.flat.replaced(consensus.vector):
             test_metrics = self.measurement.metrics(self._batches_during_training(consensus.vector))
+            if step and self._may_advise_sharding:
+                self._advise_sharding(time.monotonic() - start_time)
             if test_metrics is not None:
                 self._record_evaluation(step, test_metrics, consensus)
+
+    def _advise_sharding(self, evaluation_s: float) -> None:
+        self._waiting_s += evaluation_s
+        share = self._waiting_s / (time.monotonic() - self._training_start)
+        if share > _WAITING_SHARE and self._waiting_s > _MIN_WAITING_S:
+            self._may_advise_sharding = False
+            _log.warning(
+                "the other workers have waited for `evaluate` %.0f%% of the time; to divide its batches among all"
+                " workers, use worker.attach(..., eval_data=), or raise run.eval_every",
+                100 * share,
+            )
 
     def _evaluate_sharded(self, step: int, find_consensus: Callable[[], Consensus | None]) -> bool:
         """Evaluate together with all other workers, and return False if a single worker has to evaluate instead.

@@ -7,6 +7,7 @@ checkpoints take the place of the final model.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 from gosgd.gossip.communication.deadline import Cancelled
@@ -68,14 +69,17 @@ class Shutdown:
             self._report_cancellation()
             exchange.abandon()
             return
-        if not is_last_worker:
-            if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
+        # A torchrun whose workers have ended waits only five minutes for the other nodes, and may host their store.
+        waits_for_results = exchange.collective and exchange.job.hosts is not None
+        with exchange.coordination.evaluating() if waits_for_results else contextlib.nullcontext():
+            if not is_last_worker:
+                if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
+                    self._report_cancellation()
+                self._results.serve_final_snapshot()
+            elif exchange.missing_workers and self._shard.any(self._stop.interrupted):
                 self._report_cancellation()
-            self._results.serve_final_snapshot()
-        elif exchange.missing_workers and self._shard.any(self._stop.interrupted):
-            self._report_cancellation()
-        else:
-            self._write_final_model(job_start_time, bool(interrupted))
+            else:
+                self._write_final_model(job_start_time, bool(interrupted))
         self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
         exchange.release(is_last_worker)
 

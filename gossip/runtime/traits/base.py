@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -276,6 +277,10 @@ class MethodTraits:
         """
         if evaluates:
             self._exchange.published()  # called for its side effect: it starts fetching weights from other hosts
+
+    def evaluating(self) -> contextlib.AbstractContextManager[None]:
+        """Keep the peers from giving up on this worker. Synchronous workers all enter this, and leave together."""
+        return contextlib.nullcontext()
 
     def evaluation_begins(self) -> None:
         """Called on the worker that runs the evaluation, before it averages all workers' weight snapshots."""

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from functools import cached_property
+from typing import Any, Protocol
 
 import torch
-from torch import Tensor
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, Job
+from gosgd.gossip.runtime.lifecycle.evaluation_barrier import EvaluationBarrier
 from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy, SynchronizedStopPolicy
 from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore, Failure, MethodTraits, Participant, Reaction
@@ -18,6 +20,8 @@ from gosgd.utils.errors import UserError
 
 class CollectiveParticipant(Participant, Protocol):
     """The part of `Collective` that `LockstepTraits` uses."""
+
+    options: Any
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]: ...
 
@@ -111,18 +115,19 @@ class LockstepTraits(MethodTraits):
         return self._exchange.broadcast([job_step])[0]
 
     def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: StopPolicy) -> None:
-        """Evaluate now, or wait for the evaluating worker, which broadcasts 1 while busy and 0 when done."""
-        evaluate()
-        while self._exchange.broadcast([0])[0]:
-            stopping.requested()  # propagates a local stop signal to the evaluating worker
+        """Evaluate now, or wait for the evaluating worker."""
+        self._exchange.sum([0])  # barrier: the weight snapshots must exist before they are averaged
+        with self.evaluating():
+            evaluate()
 
-    def evaluation_begins(self) -> None:
-        """Synchronize with the other workers, so that their weight snapshots exist before they are averaged."""
-        self._exchange.broadcast([1])
+    def evaluating(self) -> contextlib.AbstractContextManager[None]:
+        return super().evaluating() if self._exchange.job.workers == 1 else self._evaluation_barrier.evaluating()
 
-    def between_test_batches(self, own_weights: Tensor) -> None:
-        """Broadcast a heartbeat to the waiting workers, so that the process group does not time out."""
-        self._exchange.broadcast([1])
+    @cached_property
+    def _evaluation_barrier(self) -> EvaluationBarrier:
+        job, timeout = self._exchange.job, self._exchange.options.collective_timeout()
+        timeout_s = COLLECTIVE_TIMEOUT_S if timeout is None else timeout.total_seconds()
+        return EvaluationBarrier(job.store("evaluation"), job.workers * self._shard.count, timeout_s)
 
     def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> StopPolicy:
         job = self._exchange.job
