@@ -45,7 +45,7 @@ def report_job_end(
         checkpoint_errors: messages about processes that failed to save a checkpoint after the signal.
 
     Raises:
-        RunFailedError: no worker has written the final model.
+        RunFailedError: no worker has written the final model, or a signalled worker could not save.
     """
     directory = plan.directory
     summary = directory.read_summary()
@@ -58,6 +58,10 @@ def report_job_end(
         for reason in checkpoint_errors:
             print_message(reason)
         return 128 + interrupted if checkpoint_errors else _exit_code_for_signal(interrupted)
+    if checkpoint_errors and (summary is None or summary["interrupted"]):
+        for reason in checkpoint_errors:
+            print_message(reason)
+        raise RunFailedError(f"a signal has stopped the job, which could not save; see the logs in {directory.logs}")
     if summary is None and others:
         print(f"done; {other_workers} will write {directory.summary}")
         return DONE

@@ -37,6 +37,7 @@ from gosgd.launch.errors import (
     RunDivergedError,
     RunFailedError,
     last_logged_message,
+    print_message,
 )
 from gosgd.launch.process_setup import reap_orphans
 from gosgd.launch.supervisor.exit_message import describe_exit, report_interrupted_start, report_job_end
@@ -46,8 +47,10 @@ from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
+from gosgd.trainers.run_files.lost_steps import describe_lost_steps
 from gosgd.utils.atomic_files import append_line
 from gosgd.utils.errors import UserError
+from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.usable_processors import oversubscription_factor
 
 _POLL_INTERVAL_S = 0.05
@@ -138,13 +141,16 @@ class Supervisor:
                 self._wait_for_fork_server()
                 if self.interrupted:
                     return report_interrupted_start(self.interrupted)
+                for warning in describe_early_kills(self.plan.limits.grace_s, self.plan.setting("grace_s")):
+                    print_message(warning)
                 step = self._run_processes()
             finally:
                 other_ranks = self._membership.leave()
                 if self._discard_run_dir:
                     self.plan.directory.discard()
                 self.plan.directory.release()
-        code = report_job_end(self.plan, step, other_ranks, self.interrupted, self._checkpoint_failures)
+        failures = [*self._checkpoint_failures, *describe_lost_steps(self.plan.directory, self._membership.ranks)]
+        code = report_job_end(self.plan, step, other_ranks, self.interrupted, failures)
         sys.stdout.flush()  # keep the summary ahead of the warnings when stdout and stderr share a file
         for warning in self._warnings:
             self._progress.print_line(warning)
@@ -185,8 +191,12 @@ class Supervisor:
         with ProgressBar(self.plan, self._shm_dir) as self._progress:
             try:
                 self._monitor_processes()
-            except Exception:
+            except Exception as error:
                 self._stop_processes(_STOP_TIMEOUT_S)
+                # For `gosgd status`: the other workers were just signalled, and have written an interrupted summary.
+                self.plan.directory.update_env_file(error=str(error))
+                for line in describe_lost_steps(self.plan.directory, self._membership.ranks):
+                    self._progress.print_line(line)
                 for warning in self._hang_detector.warnings():  # e.g. NaN weights, which may explain the failure
                     self._progress.print_line(warning)
                 raise
@@ -267,6 +277,8 @@ class Supervisor:
                 self._late_failure = ProcessExit(process, FAILED)
             if code == CHECKPOINT_FAILED:
                 self._progress.print_line(f"{process.name} could not write its last checkpoint; see its log")
+                if not (self._view.is_ending() or describe_lost_steps(self.plan.directory, [process.rank])):
+                    self._checkpoint_failures.append(f"{process.name} has stopped without its last checkpoint")
             if process.done and process.rank is not None:
                 self._handle_clean_exit(process, process.rank)
             elif process.rank is not None:

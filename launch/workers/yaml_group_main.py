@@ -16,6 +16,7 @@ from gosgd.launch.workers.yaml_worker import create_worker, start_reporter
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.replicated_trainer import run_ddp_follower
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.loader_signals import protect_loader_workers
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
@@ -27,10 +28,11 @@ def main(arguments: Sequence[str]) -> NoReturn:
         add_working_directory_to_path()
         run = load(config_path, overrides, RunConfig).config
         directory = RunDirectory(Path(config_path).parent)
-        if run.train.replicate > 1 and run.loop is None:
-            run_ddp_follower(run, directory, job)
-        else:
-            create_worker(run, directory, job, resume_flag == "1").work()
+        with protect_loader_workers():
+            if run.train.replicate > 1 and run.loop is None:
+                run_ddp_follower(run, directory, job)
+            else:
+                create_worker(run, directory, job, resume_flag == "1").work()
         return DONE
 
     run_in_group(train)

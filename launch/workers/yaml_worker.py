@@ -36,6 +36,9 @@ from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 from gosgd.utils.errors import ConfigError, UserError
+from gosgd.utils.kill_timeouts import describe_early_kills
+from gosgd.utils.loader_signals import protect_loader_workers
+from gosgd.utils.safeguard import describe_error
 
 _workers: list[Worker | LoopRunner] = []
 """They live until the process exits. DDP would free gloo's threads while it holds the GIL, for which they may wait."""
@@ -61,6 +64,8 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
     """Train in a torchrun process and return the exit code. Only rank 0 gets a `plan`, to show progress and results."""
     if plan is None:
         return _train(run, directory, job, resume)[0]
+    for warning in describe_early_kills(run.run.grace_s, "run.grace_s"):
+        print_message(warning)
     job_view = JobView.open(job.directory)
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
     local_workers = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
@@ -98,6 +103,7 @@ def start_reporter(job: Job) -> Reporter | None:
 
 def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> Worker | LoopRunner:
     def abort(error: UserError) -> None:
+        _record_error(directory, job, error)
         _reject(job, str(error))
         os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
 
@@ -112,6 +118,12 @@ def _reject(job: Job, message: str) -> None:
     job.abort()
 
 
+def _record_error(directory: RunDirectory, job: Job, error: Exception) -> None:
+    """Without a supervisor, tell `gosgd status` why the job has failed. The first error causes the others."""
+    if not job.supervised and "error" not in directory.read_environment():
+        directory.update_env_file(error=f"worker {job.rank} raised {describe_error(error)}")
+
+
 def _train(
     run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
@@ -123,19 +135,21 @@ def _train(
         "gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides]
     )
     try:
-        with group_processes(run.train.processes, job, child_command) as job:
+        with group_processes(run.train.processes, job, child_command) as job, protect_loader_workers():
             reporter = start_reporter(job)
             worker = create_worker(run, directory, job, resume)
             completed = worker.work()
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except DivergedError as error:
+        _record_error(directory, job, error)
         print_message(str(error))
         return FAILED, False
     except AfterTrainingError as error:
         traceback.print_exception(error.__cause__)
         return FAILED_AFTER_TRAINING if job.supervised else FAILED, True
     except Exception as error:
+        _record_error(directory, job, error)
         has_stepped = isinstance(worker, Worker) and worker.exchange.status.process_steps > 0
         is_loop = isinstance(worker, LoopRunner)
         if reporter is not None and worker is not None and (has_stepped or is_loop) and raised_in_user_code(error):
@@ -149,5 +163,6 @@ def _train(
             traceback.print_exc()
         _reject(job, f"{error}{calling_line(error)}" if is_loop else format_user_error(error))
         return INVALID_INPUT, False
-    checkpoint_failed = job.supervised and worker is not None and worker.final_checkpoint_failed
+    # torchrun would restart a job that has completed.
+    checkpoint_failed = (job.supervised or not completed) and worker is not None and worker.final_checkpoint_failed
     return CHECKPOINT_FAILED if checkpoint_failed else DONE, completed

@@ -32,6 +32,7 @@ from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.errors import UserError
+from gosgd.utils.kill_timeouts import launcher_settings
 
 _log = logging.getLogger("gosgd")
 
@@ -147,9 +148,10 @@ class WorkerCheckpoints:
             if self._exchange.job.directory.claim("slow-checkpoint"):
                 _log.warning(
                     "a checkpoint takes about %.3g s, so a stop signal may leave none within run.grace_s = %g s; raise"
-                    " it to %d, or set run.checkpoint_every to limit the loss",
+                    " it%s to %d, or set run.checkpoint_every to limit the loss",
                     save_s,
                     grace_s,
+                    launcher_settings(),
                     math.ceil(2 * save_s),
                 )
 

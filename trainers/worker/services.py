@@ -29,6 +29,8 @@ from gosgd.trainers.worker.stop_request import StopRequest
 from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_log import TrainingLog
 from gosgd.trainers.worker.training_state import TrainingState
+from gosgd.trainers.worker.unsaved_steps import UnsavedSteps
+from gosgd.utils.safeguard import describe_error
 
 _log = logging.getLogger("gosgd")
 
@@ -81,6 +83,7 @@ class WorkerServices:
         self._checkpoints = WorkerCheckpoints(
             options, directory, exchange, local, writers, self._sent_bytes, self._time_log
         )
+        self._unsaved = UnsavedSteps(exchange, directory, self._checkpoints.files)
         self._evaluation = ConsensusEvaluation(
             options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
         )
@@ -103,7 +106,7 @@ class WorkerServices:
         """Handle stop signals, and the errors that a stopping peer causes in the body of the loop."""
         try:
             try:
-                with self._stop.watching():
+                with self._stop.watching(self._unsaved.update):
                     yield
             except RuntimeError as error:
                 if not self._is_training:
@@ -112,12 +115,17 @@ class WorkerServices:
                 if isinstance(error, StoppedError):  # while waiting for peers; the last completed step is intact
                     self._finish(is_complete=steps >= self.local.steps)
                 elif self._stopping.explains_failed_step():
-                    _log.warning("step %d was interrupted because another worker has stopped: %s", steps, error)
+                    _log.warning("step %d has failed while the job was stopping: %s", steps + 1, error)
+                    self.final_checkpoint_failed = self._unsaved.settle(f"it raised {describe_error(error)}")
                     self._finish(is_complete=False, step_failed=True)
                 else:
                     raise
         except DivergedError:
             self._close_files(self.options.run.grace_s / 4)
+            raise
+        except Exception as error:
+            if self._stopping.poll():
+                self._unsaved.settle(f"it raised {describe_error(error)}")
             raise
         finally:
             self._checkpoints.files.finish()
@@ -136,6 +144,7 @@ class WorkerServices:
         self._start()
         self._job_start_time = self.job.started_at()  # unaffected by worker restarts
         self._is_training = True
+        self._unsaved.first_step = self._first_step
         while self._position < self.local.steps and not (self._monitor is not None and self._monitor.stops):
             if self._stopping.stops_before(self.exchange.steps + 1):
                 return False
@@ -159,6 +168,8 @@ class WorkerServices:
             self._training_log.write(self._global_step, {})
         if not step_failed:
             self.final_checkpoint_failed = not self._shutdown.save(self._first_step, self._previous_global_step)
+            is_lost = self.final_checkpoint_failed and self._stopping.poll()
+            self._unsaved.settle("its checkpoint could not be written" if is_lost else None)
             self.local.end()
         self._time_log.write_timeline()
         stops_together = self._monitor is not None and self._monitor.stops_together

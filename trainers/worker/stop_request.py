@@ -11,11 +11,12 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FrameType
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
+from gosgd.utils.kill_timeouts import launcher_settings, likely_grace_s
 from gosgd.utils.stop_signals import STOP_SIGNALS, handle_stop_signals
 
 _log = logging.getLogger("gosgd")
@@ -25,6 +26,8 @@ _SHARE_BEFORE_CHECKPOINT = 1 / 6
 """The part of the grace period in which a running evaluation or transfer may finish."""
 _SHARE_AFTER_CHECKPOINT = 1 / 3
 """The final average gets this part of what remains. The rest is for writing the final model and the logs."""
+_SHARE_BEFORE_KILL = 2 / 3
+"""A worker without a checkpoint says what is at stake after this part of the grace period."""
 _SHARE_OF_STEP = 1 / 3
 """Longer synchronous steps are a risk, because the workers may need two of them to stop at the same one."""
 
@@ -45,6 +48,7 @@ class StopRequest:
         self.interrupted = False
         self.policy = exchange.coordination.stopping(lambda: self.interrupted, grace_s)
         self.grace_s = grace_s
+        self._likely_grace_s = likely_grace_s(grace_s)
         self._shard = job.shard or Shard()
         self._deadline = exchange.transport.deadline
         self._deadline.has_checkpoints = True
@@ -57,15 +61,15 @@ class StopRequest:
         self._overlap_s = 0.0
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Watch for stop signals in a thread.
+    def watching(self, while_stopping: Callable[[bool], None]) -> Iterator[None]:
+        """Watch for stop signals in a thread. After one, keep telling `while_stopping` whether a kill is near.
 
         Python runs no signal handler during a collective, but it writes to the wakeup pipe at once.
         """
         handle_stop_signals(self.interrupt)
         reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         previous_writer = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-        threading.Thread(target=self._watch, args=(reader,), name="gosgd-signals", daemon=True).start()
+        threading.Thread(target=self._watch, args=(reader, while_stopping), name="gosgd-signals", daemon=True).start()
         try:
             yield
         finally:
@@ -104,12 +108,12 @@ class StopRequest:
 
     def _update_deadline(self) -> None:
         if self._saved_at is None:
-            self._deadline.at = self._requested_at + _SHARE_BEFORE_CHECKPOINT * self.grace_s
+            self._deadline.at = self._requested_at + _SHARE_BEFORE_CHECKPOINT * self._likely_grace_s
         else:
             used_s = max(0.0, self._saved_at - self._requested_at)
             self._deadline.at = self._requested_at + used_s + _SHARE_AFTER_CHECKPOINT * (self.grace_s - used_s)
 
-    def _watch(self, reader: int) -> None:
+    def _watch(self, reader: int, while_stopping: Callable[[bool], None]) -> None:
         poller = select.poll()
         poller.register(reader, select.POLLIN)
         while True:
@@ -122,6 +126,7 @@ class StopRequest:
             self._warn_about_long_step()
             if self.policy.poll():
                 self._start_grace_period()
+                while_stopping(time.monotonic() - self._requested_at > _SHARE_BEFORE_KILL * self._likely_grace_s)
             if not numbers and self._deadline.interrupts_python and self._deadline.has_passed:
                 # Only a signal handler can raise `Cancelled` in the training thread.
                 signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
@@ -133,7 +138,9 @@ class StopRequest:
             self._warns = False
             _log.warning(
                 "a step and its exchange can block for more than %.3g s, so a stop signal may leave no time for a"
-                " checkpoint within run.grace_s = %g s; raise it, send less per exchange, or set run.checkpoint_every",
+                " checkpoint within run.grace_s = %g s; raise it%s, send less per exchange, or set"
+                " run.checkpoint_every",
                 limit_s,
                 self.grace_s,
+                launcher_settings(),
             )

@@ -22,6 +22,7 @@ from gosgd.launch.tools.status.recorded_workers import (
     recent_lines,
     recorded_workers,
 )
+from gosgd.trainers.run_files.lost_steps import describe_lost_steps
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
@@ -186,12 +187,19 @@ def _status_from_files(directory: RunDirectory) -> JobStatus:
     return status
 
 
+def _causes_of_failure(directory: RunDirectory) -> list[str]:
+    error = directory.read_environment().get("error")
+    return [*([error] if error else []), *describe_lost_steps(directory)]
+
+
 def _set_outcome(status: JobStatus, directory: RunDirectory) -> None:
     summary = directory.summary_of_last_job()
     status.steps = summary.get("steps_total", status.steps)
     status.simulated_seconds = summary.get("simulated_seconds")
     if summary.get("diverged"):
         status.detail = "The training has diverged: the loss of the final model is not finite."
+    elif summary.get("interrupted", bool(not summary)) and (causes := _causes_of_failure(directory)):
+        status.detail = f"The job has failed: {'; '.join(causes)}."
     elif summary.get("interrupted"):
         status.state = "stopped"
         status.detail = "A signal has stopped the job before its end. Continue it with --resume auto."

@@ -1,0 +1,45 @@
+"""Keeps the workers of every `DataLoader` alive during a graceful shutdown, including those of a user's own loaders.
+
+torchrun, SLURM and systemd signal all processes of a job, but finishing the current step needs its batch. A handler
+cannot protect these processes: torch replaces it, and a spawned one spends seconds in imports before it runs any of our
+code. A signal mask is inherited, so they start with the stop signals blocked. They exit when their loader does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from multiprocessing.process import BaseProcess
+
+from gosgd.utils.stop_signals import STOP_SIGNALS
+
+
+@contextlib.contextmanager
+def protect_loader_workers() -> Iterator[None]:
+    """Wrap `multiprocessing.Process.start`, for lack of a hook that all start methods call."""
+    start = BaseProcess.start
+
+    def start_with_signals_blocked(process: BaseProcess) -> None:
+        is_loader = sys._getframe(1).f_globals.get("__name__", "").endswith("dataloader")  # also that of torchdata
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            if not is_loader:  # it is blocked at first too, because it may start the fork server that loaders use
+                vars(process)["run"] = partial(_run_with_mask, process.run, mask)
+            start(process)
+        finally:
+            vars(process).pop("run", None)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    BaseProcess.start = start_with_signals_blocked  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        BaseProcess.start = start  # type: ignore[method-assign]
+
+
+def _run_with_mask(run: Callable[[], None], mask: Iterable[int]) -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    run()
