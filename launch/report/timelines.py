@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 from collections.abc import Iterator
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from gosgd.trainers.run_files.time_breakdown import ACTIVITIES
 from gosgd.utils.errors import UserError
 
 _SPAN_KEYS = (*ACTIVITIES, "send")
-_TRAINING_TRACK, _ARRIVAL_TRACK, _FIRST_SEND_TRACK = range(3)
+_Event = dict[str, Any]
 
 
 def _read_aligned(directory: RunDirectory) -> dict[int, dict[str, Any]]:
@@ -67,7 +68,7 @@ def write_trace(run_path: Path, path: Path) -> None:
             f"--timeline: got {run_path}, which has no workers/K/timeline.json; expected a run of gosgd train that has"
             " ended or taken 200 steps"
         )
-    events = [event for rank in files for event in _worker_events(rank, files)]
+    events = list(_trace_events(files))
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps({"traceEvents": events}) + "\n")
@@ -78,31 +79,43 @@ def write_trace(run_path: Path, path: Path) -> None:
     print(f"wrote {path}; open it at ui.perfetto.dev")
 
 
-def _slice(name: str, rank: int, track: int, start: float, end: float, **args: Any) -> dict[str, Any]:
+def _slice(name: str, rank: int, start: float, end: float, least_us: int = 0, **args: Any) -> _Event:
     start_us, end_us = round(1e6 * start), round(1e6 * end)  # integers, so that adjacent slices do not overlap
-    return {"ph": "X", "name": name, "pid": rank, "tid": track, "ts": start_us, "dur": end_us - start_us, "args": args}
+    return {"ph": "X", "name": name, "pid": rank, "ts": start_us, "dur": max(least_us, end_us - start_us), "args": args}
 
 
-def _worker_events(rank: int, files: dict[int, dict[str, Any]]) -> Iterator[dict[str, Any]]:
-    file = files[rank]
-    for activity in ACTIVITIES:
-        for start, end in file.get(activity, ()):
-            yield _slice(activity, rank, _TRAINING_TRACK, start, end)
-    track_ends: dict[int, float] = {}  # slices of one track must not overlap, so concurrent messages get their own
-    details = file.get("messages") or itertools.repeat((None, None))  # unknown in the runs of earlier releases
-    messages = sorted(zip(file["send"], details, strict=False), key=lambda message: message[0])
-    for index, ((start, end), (peer, nbytes)) in enumerate(messages):
-        track = next(track for track in itertools.count(_FIRST_SEND_TRACK) if track_ends.get(track, start) <= start)
-        track_ends[track] = end
-        sent = _slice("send", rank, track, start, end, peer=peer, bytes=nbytes)
-        yield sent
-        if peer in files:
-            arrow = {"name": "message", "cat": "message", "id": index * (max(files) + 1) + rank}
-            received = _slice("receive", peer, _ARRIVAL_TRACK, end, end + 1e-6, peer=rank, bytes=nbytes)
-            yield arrow | {"ph": "s", "pid": rank, "tid": track, "ts": sent["ts"]}
-            yield received
-            yield arrow | {"ph": "f", "bp": "e", "pid": peer, "tid": _ARRIVAL_TRACK, "ts": received["ts"]}
-    name = f"worker {rank} on {file['host']}" if "host" in file else f"worker {rank}"
-    yield {"ph": "M", "name": "process_name", "pid": rank, "args": {"name": name}}
-    for track, name in enumerate(["training", "received", *["sent"] * len(track_ends)]):
-        yield {"ph": "M", "name": "thread_name", "pid": rank, "tid": track, "args": {"name": name}}
+def _trace_events(files: dict[int, dict[str, Any]]) -> Iterator[_Event]:
+    sent: dict[int, list[_Event]] = {rank: [] for rank in files}
+    received: dict[int, list[_Event]] = {rank: [] for rank in files}
+    arrows = []
+    for rank, file in files.items():
+        details = file.get("messages") or itertools.repeat((None, None))  # unknown in the runs of earlier releases
+        for (start, end), (peer, nbytes) in zip(file["send"], details, strict=False):
+            # An arrow attaches to the slice that contains its time, so a slice must not be empty.
+            sent[rank].append(_slice("send", rank, start, end, least_us=1, peer=peer, bytes=nbytes))
+            if peer in files:
+                received[peer].append(_slice("receive", peer, end, end, least_us=1, peer=rank, bytes=nbytes))
+                arrows.append((sent[rank][-1], received[peer][-1]))
+    # For Perfetto, a `tid` is unique in the whole trace, and one that equals a `pid` is that process's main thread.
+    tids = itertools.count(max(files) + 1)
+    for rank, file in files.items():
+        name = f"worker {rank} on {file['host']}" if "host" in file else f"worker {rank}"
+        yield {"ph": "M", "name": "process_name", "pid": rank, "args": {"name": name}}
+        training = [_slice(activity, rank, *span) for activity in ACTIVITIES for span in file.get(activity, ())]
+        for track_name, slices in (("training", training), ("received", received[rank]), ("sent", sent[rank])):
+            yield from _place_on_tracks(track_name, slices, tids)
+    for index, (source, target) in enumerate(arrows):
+        arrow = {"name": "message", "cat": "message", "id": index}
+        yield arrow | {"ph": "s"} | {key: source[key] for key in ("pid", "tid", "ts")}
+        yield arrow | {"ph": "f", "bp": "e"} | {key: target[key] for key in ("pid", "tid", "ts")}
+
+
+def _place_on_tracks(name: str, slices: list[_Event], tids: Iterator[int]) -> Iterator[_Event]:
+    """Set the `tid` of each slice. Slices of one track must not overlap, so concurrent messages get their own."""
+    track_ends: dict[int, int] = {}
+    for event in sorted(slices, key=itemgetter("ts", "dur")):
+        event["tid"] = next((tid for tid, end in track_ends.items() if end <= event["ts"]), None) or next(tids)
+        if event["tid"] not in track_ends:
+            yield {"ph": "M", "name": "thread_name", "pid": event["pid"], "tid": event["tid"], "args": {"name": name}}
+        track_ends[event["tid"]] = event["ts"] + event["dur"]
+        yield event
