@@ -68,11 +68,14 @@ class Recorder:
     def start(self, now: float, device: torch.device) -> None:
         self._is_timing, self._message_limit = not self._simulated, _MAX_EVENTS
         self._activity: Activity = "exchange" if self._simulated else "other"
-        self._time = self._step_start = now
         self._earlier_exchange_s = 0.0
         if self._is_timing and device.type != "cpu":
             self._stream = torch.accelerator.current_stream(device)
         self._last_stamp = self._stamp()
+        if self._stream is not None:  # later events are timed from this one, and messages by the host's clock
+            self._last_stamp.synchronize()
+            now = time.monotonic()
+        self._time = self._step_start = now
 
     def stop(self) -> None:
         self.switch("other")

@@ -27,3 +27,20 @@ def test_kernels_count_for_the_activity_that_has_launched_them():
     recorder.update()
     assert recorder.steps == 3
     assert recorder.seconds["compute"] >= 0.299
+
+
+def test_activities_and_messages_share_a_clock_although_the_device_was_behind_at_the_start():
+    recorder = Recorder()
+    torch.cuda._sleep(3 * 10**8)
+    recorder.start(time.monotonic(), torch.device("cuda:0"))
+    torch.cuda.synchronize()
+    recorder.switch("exchange")
+    torch.cuda.synchronize()
+    recorder.send(1, 4, key="message")
+    recorder.confirm("message")
+    time.sleep(0.05)
+    recorder.end_step(0, time.monotonic())
+    torch.cuda.synchronize()
+    recorder.update()
+    timeline = recorder.timeline()
+    assert timeline["send"][0][0] < timeline["exchange"][0][1]
