@@ -42,7 +42,7 @@ from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.evaluator import LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
-from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
 from gosgd.trainers.replicated_trainer import build_replication
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -74,8 +74,8 @@ class LoopContext:
     cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
     @cached_property
-    def progress(self) -> Progress:
-        return Progress(self.run.train, self.batches)
+    def progress(self) -> LoopProgress:
+        return LoopProgress(self.run.train, self.batches)
 
     @cached_property
     def sizing(self) -> BatchSizing:

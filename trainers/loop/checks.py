@@ -16,7 +16,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.batch_checks import BatchSizing, GradientComparison, warn_of_own_data_loader
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, learning_rates
-from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState
 
 _log = logging.getLogger("gosgd")
@@ -34,7 +34,7 @@ class LoopChecks:
         shard: Shard,
         state: LoopTrainingState,
         batches: Sequence[LoopBatches],
-        progress: Progress,
+        progress: LoopProgress,
         sizing: BatchSizing,
     ) -> None:
         self._exchange, self._state, self._batches = exchange, state, batches

@@ -11,7 +11,7 @@ from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.utils.errors import UserError
 
 
-class Progress:
+class LoopProgress:
     """All of this follows from the position in the schedule, so workers agree on it whatever their speed.
 
     Args:

@@ -21,7 +21,7 @@ from gosgd.regularizers import Regularizer
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.user_state import Generator, decode, encode, load_encoded
 from gosgd.trainers.run_files.worker_records import LOGGED_BY_WORKER
 from gosgd.trainers.torch_settings.profiling import StepProfiler
@@ -61,7 +61,7 @@ class LoopTrainingState(TrainingState):
         optimizers: LoopOptimizers,
         objects: Mapping[str, Any],
         batches: Sequence[LoopBatches],
-        progress: Progress,
+        progress: LoopProgress,
         device: torch.device,
         profile: StepProfiler,
     ) -> None:

@@ -21,7 +21,7 @@ from gosgd.trainers.config import Train
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
-from gosgd.trainers.loop.progress import Progress
+from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState
 from gosgd.trainers.loop.user_state import as_stateful, decode, encode
 from gosgd.trainers.torch_settings.profiling import StepProfiler
@@ -134,7 +134,7 @@ class Memory(dict):
 
 
 def state_with(memory):
-    progress, objects = Progress(Train(steps=10), []), {"memory": as_stateful("memory", memory, CPU)}
+    progress, objects = LoopProgress(Train(steps=10), []), {"memory": as_stateful("memory", memory, CPU)}
     progress.last_position = 0
     return LoopTrainingState(nn.Linear(1, 1), [], scheduled(0.1, 10), objects, [], progress, CPU, StepProfiler())
 
