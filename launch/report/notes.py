@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from statistics import fmean
 
 from gosgd.launch.report.file_versions import FILE_VERSIONS_KEY, changed_files
 from gosgd.launch.report.groups import SeedGroup, evaluation_split
@@ -11,6 +12,7 @@ from gosgd.launch.report.run_reader import FINISHED, RunData
 from gosgd.trainers.data.summary_line import name_list
 
 GRID_EDGE_MARK = "*"
+_NOTABLE_LR_CHANGE = 0.05
 
 
 def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
@@ -33,6 +35,10 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         yield f"bytes are estimated from the log lines of a script or an earlier release: {name_list(estimated_runs)}"
     if any(run.config.get("simulate.model_size") for run in runs):
         yield "bytes are those of the trained model; simulate.model_size scales only their transfer time"
+    if any(run.config.get("simulate.bandwidth") and not run.config.get("simulate.model_size") for run in runs):
+        yield "transfers are timed for the trained model; if it stands for a larger one, set simulate.model_size"
+    if len({run.method for run in runs}) > 1:
+        yield from optimizer_notes(groups)
     yield from _tuning_notes(groups)
     yield from _missing_worker_notes(runs)
     yield from _evaluation_notes(runs)
@@ -50,6 +56,22 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         yield f"warning: the runs used different versions of {name_list(changed_paths)}; {hint} --ignore-changed-files"
     if irreproducible_runs := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
         yield f"may not be reproducible, because of a failure or a resume: {name_list(irreproducible_runs)}"
+
+
+def optimizer_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
+    """Name the methods that also change the optimizer, which may explain a lead over the others."""
+    labels = defaultdict(list)
+    for group in groups:
+        stats = [line["exchange"] for run in group.runs for line in run.worker_lines if "exchange" in line]
+        factors = [one["lr_factor"] for one in stats if one.get("lr_factor")]
+        if any(one.get("orthogonalizes") for one in stats):
+            labels["orthogonalizes its updates, as Muon does"].append(group.label)
+        elif group.runs[0].config.get("exchange.outer_momentum") not in (None, 0, "auto"):
+            labels["adds outer momentum"].append(group.label)
+        elif factors and abs(fmean(factors) - 1) > _NOTABLE_LR_CHANGE:
+            labels[f"multiplies the learning rate by {fmean(factors):.1f} to compensate for delays"].append(group.label)
+    for change, names in labels.items():
+        yield f"the optimizer differs: {name_list(names)} {change}"
 
 
 def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:

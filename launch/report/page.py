@@ -19,6 +19,7 @@ from gosgd.launch.report.groups import evaluation_split, format_value, group_run
 from gosgd.launch.report.latex_table import latex_table, unsupported_characters
 from gosgd.launch.report.notes import notes
 from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, MetricsLine, RunData
+from gosgd.launch.report.simulated_cluster import describe_cluster
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.utils.errors import UserError
 
@@ -125,6 +126,8 @@ def render_html(
         overview_rows=tables.overview_rows(groups),
         winners=list(tables.describe_winners(groups)),
         summary=_summary_line(runs),
+        verdict=runs[0].planned.verdict if runs[0].planned else [],
+        clusters=_cluster_lines(runs),
         split=evaluation_split(groups),
         notes=list(notes(groups)),
         group_rows=tables.group_rows(groups),
@@ -149,6 +152,12 @@ def _summary_line(runs: Sequence[RunData]) -> str:
     worker_counts = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
     workers_text = " or ".join(pluralize(count, "worker") for count in worker_counts)
     return f"{', '.join(methods)} with {workers_text}, {'; '.join(dict.fromkeys(map(_describe_workload, runs)))}"
+
+
+def _cluster_lines(runs: Sequence[RunData]) -> list[str]:
+    simulated = [run for run in runs if run.is_simulated]
+    with_links = [run for run in simulated if run.config.get("run.workers") != 1]
+    return list(dict.fromkeys(describe_cluster(run.config) for run in with_links or simulated))
 
 
 def _describe_workload(run: RunData) -> str:

@@ -63,6 +63,8 @@ _TIME_TO_TARGET_COLUMNS = {
 }
 """Columns for the time needed to reach `--target`: wall-clock time (key False) and simulated time (key True)."""
 _BYTES_TO_TARGET_COLUMN = Column("bytes_to_target", "to target: sent/worker", size)
+_CLEARLY_LONGER = 1.2
+"""The conclusion mentions the time if the best run took this many times as long as another."""
 _NOT_REACHED = "not reached"
 _LOST_MASS_COLUMN = Column("mass_lost", "mass lost", "{:.4g}".format)
 _BEST_STEP_COLUMN = Column("best_step", "best model: step", "{:,.0f}".format)
@@ -277,14 +279,24 @@ def describe_winners(groups: Sequence[SeedGroup]) -> Iterator[str]:
         winners = []
         for models in [main_models] if has_test_metrics else [main_models, {LOCAL_PREFIX: LOCAL_MODELS}]:
             if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
-                best_mean = pick_best(mean for mean, _ in means)
-                winners.append(" ties with ".join(text for mean, text in means if math.isclose(mean, best_mean)))
+                winners.append(_describe_best(means, pick_best, len({group.is_simulated for group in groups}) == 1))
         if winners:
             yield f"{word} mean {'test' if has_test_metrics else evaluation_split(groups)} {name}: {', '.join(winners)}"
 
 
-def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
-    """Return the mean of the metric `name` over seeds and a display text, or None if no run has that metric.
+def _describe_best(means: Sequence[tuple[float, str, float]], pick_best: Callable[..., Any], one_clock: bool) -> str:
+    """Name the best of several (mean, text, seconds), and then the best of those that took clearly less time."""
+    best_mean = pick_best(mean for mean, _, _ in means)
+    tied = {text: seconds for mean, text, seconds in means if math.isclose(mean, best_mean)}
+    text, best_s = " ties with ".join(tied), min(tied.values())
+    if one_clock and (faster := [entry for entry in means if 0 < entry[2] * _CLEARLY_LONGER < best_s]):
+        _, other, other_s = pick_best(faster, key=lambda entry: entry[0])
+        text += f", but it took {best_s / other_s:,.1f} times as long as {other}"
+    return text
+
+
+def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str, float] | None:
+    """Return the mean of the metric `name` over seeds, a display text and the seconds; None if no run has it.
 
     Args:
         models: maps a metric prefix to a label, as in `{"best_": "best model"}`. The first prefix with data is used.
@@ -293,7 +305,8 @@ def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -
         mean, _, num_runs = statistic(group, prefix + name)
         if mean is not None:
             count_note = f", {num_runs} of {len(group.runs)} runs" if num_runs < len(group.runs) else ""
-            return mean, f"{group.label} ({number(mean, metric_format(name))}, {model}{count_note})"
+            seconds = statistic(group, SIMULATED_TIME_KEY if group.is_simulated else _SECONDS_COLUMN.key).mean
+            return mean, f"{group.label} ({number(mean, metric_format(name))}, {model}{count_note})", seconds or 0.0
     return None
 
 

@@ -318,3 +318,20 @@ def test_characters_that_latex_or_the_plot_font_lack_are_named(tmp_path, capsys)
     from gosgd.launch.report.charts import missing_glyphs
 
     assert missing_glyphs("基线 größer ϵ ≈ ∇") == ["基", "线"]
+
+
+def test_the_conclusion_mentions_a_longer_time_and_the_page_its_cluster(tmp_path):
+    simulate = {"step_time": [1, 1, 2.5], "bandwidth": "1Gbit/s", "latency": "5ms", "jitter": 0.5}
+    for name, loss, seconds, exchange in (("ddp", 0.5, 1300, PERSYN), ("gossip", 0.6, 100, GOSSIP)):
+        write_run(tmp_path / name, loss, summary={"simulated_seconds": seconds}, simulate=simulate, exchange=exchange)
+        stats = {"lr_factor": 1.6} if name == "gossip" else {"orthogonalizes": 1}
+        for path in (tmp_path / name).rglob("metrics.jsonl"):
+            lines = map(json.loads, path.read_text().splitlines())
+            write_lines(path, [line | {"simulated_seconds": line["step"], "exchange": stats} for line in lines])
+    runs = read_all([tmp_path])
+    text = tables.terminal_table(group_runs(runs))
+    assert "ddp (0.5000, consensus model), but it took 13.0 times as long as gossip (0.6000" in text
+    assert "ddp orthogonalizes" in text and "gossip multiplies the learning rate by 1.6" in text
+    assert "set simulate.model_size" in text
+    first_screen = render_html(runs, []).partition("<table>")[0]
+    assert "1 Gbit/s, 5 ms latency, steps of 1 s or 2.5 s with random stragglers" in first_screen
