@@ -52,6 +52,11 @@ def test_the_bottleneck_is_what_the_workers_wait_for(workers, synchronous, cause
     assert (found and found["cause"]) == cause
 
 
+def test_one_host_has_no_link_to_blame():
+    found = find_bottleneck({0: totals(exchange=5), 1: totals(exchange=5)}, True, False, False, has_link=False)
+    assert found["cause"] == "host" and "link" not in found["message"] and "compress" not in found["message"]
+
+
 def test_asynchronous_workers_with_equal_steps_wait_for_the_straggler_at_the_end():
     found = find_bottleneck({0: totals(), 1: totals(compute=30)}, False, equal_steps=True, simulated=False)
     assert found["message"] == (

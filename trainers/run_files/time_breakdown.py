@@ -13,7 +13,8 @@ _MIN_LOST_S = 0.5
 """In real time, the first steps alone can lose this much."""
 _MAX_NAMED_RANKS = 8
 _ADVICE = {
-    "link": "communication over the link; try exchanging less often, or a method with exchange.compress",
+    "link": "communication over the link; `gosgd compare` finds the method that suits it",
+    "host": "exchanges within this host; check that each worker has its own CPU, or exchange less often",
     "data": "data loading; try more loader_workers with a CPU for each, or a faster disk",
     "evaluation": "evaluations; try a larger run.eval_every, or evaluate fewer samples",
     "checkpoint": "checkpoints; try a larger run.checkpoint_every, or a run.dir on a faster disk",
@@ -40,12 +41,13 @@ def find_stragglers(step_seconds: Mapping[int, float]) -> list[int]:
 
 
 def find_bottleneck(
-    workers: Mapping[int, WorkerTotals], synchronous: bool, equal_steps: bool, simulated: bool
+    workers: Mapping[int, WorkerTotals], synchronous: bool, equal_steps: bool, simulated: bool, has_link: bool = True
 ) -> dict[str, Any] | None:
     """Return the largest cause of lost time, if the workers together have lost over a fifth of theirs.
 
     Args:
         equal_steps: whether asynchronous workers each take all their steps, so that the job waits for the slowest.
+        has_link: whether the workers are on several hosts, or simulate that.
     """
     times = [worker.time_breakdown for worker in workers.values()]
     stragglers = find_stragglers({rank: worker.step_s for rank, worker in workers.items()})
@@ -60,6 +62,8 @@ def find_bottleneck(
     if sum(lost.values()) <= max(_LOST_FRACTION * sum(durations), 0 if simulated else _MIN_LOST_S * len(workers)):
         return None
     cause = max(lost, key=lost.__getitem__)
+    if cause == "link" and not has_link:
+        cause = "host"
     advice = _ADVICE.get(cause) or _straggler_advice(stragglers, synchronous)
     fraction = sum(lost.values()) / sum(durations)
     message = f"the job lost {fraction:.0%} of its {'simulated ' * simulated}time, mainly to {advice}"

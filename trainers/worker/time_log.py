@@ -130,4 +130,5 @@ def add_time_breakdown(summary: RunSummary, exchange: Exchange, directory: RunDi
     timed = {rank: worker for rank, worker in workers.items() if worker.timed_steps}
     summary["stragglers"] = find_stragglers({rank: worker.step_s for rank, worker in timed.items()})
     simulated = exchange.job.clock.simulated
-    summary["bottleneck"] = find_bottleneck(timed, exchange.kind.steps_together, equal_steps, simulated)
+    has_link = simulated or exchange.job.spans_hosts
+    summary["bottleneck"] = find_bottleneck(timed, exchange.kind.steps_together, equal_steps, simulated, has_link)
