@@ -5,6 +5,8 @@ examples:
   gosgd explain --model-size 4GB --hosts 8 --bandwidth 1Gbit/s --step-time 2s
   gosgd explain job.yaml exchange.rho=0.02 --workers 64
   gosgd explain digits exchange='{method: matrix, schedule: base_graph}' --workers 6 --plot graph.png
+
+With a bandwidth, it starts with a recommended method. That is a rule of thumb; `gosgd compare` trains the candidates.
 """
 
 from __future__ import annotations
@@ -12,15 +14,17 @@ from __future__ import annotations
 import functools
 import json
 import math
-from argparse import ArgumentParser, ArgumentTypeError, Namespace
+import sys
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gosgd.launch.argument_parser import add_config_arguments, parse_duration
+from gosgd.launch.argument_parser import add_config_arguments
+from gosgd.launch.cli import cluster_options
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.output import check_plot_file, remove_on_write_error
 from gosgd.utils.byte_sizes import size as format_size
-from gosgd.utils.errors import ConfigError, UserError
+from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
     from gosgd.configs import LoadedConfig
@@ -35,67 +39,11 @@ if TYPE_CHECKING:
 _MAX_FULL_MATRIX_SIZE = 9
 """Mixing matrices with more rows than this are printed with their middle rows and columns omitted."""
 _LEADING_ROWS_SHOWN = 4
-_DEFAULT_STEP_TIME_S = 1.0
-_BASE_RECIPE = "digits"
-"""Supplies the defaults if only --model-size is given. Its model and its method are not used."""
-
-
-def _parse_bandwidth(text: str) -> float:
-    """Convert a bandwidth such as `100Mbit/s` or `12.5MB/s` to bytes per second."""
-    from gosgd.gossip.simulation.options import parse_bandwidth
-
-    bytes_per_s = parse_bandwidth(text)
-    if math.isinf(bytes_per_s):
-        raise ArgumentTypeError(f"got {text!r}, expected a bandwidth above 0 such as 100Mbit/s, 1Gbit/s or 12.5MB/s")
-    return bytes_per_s
-
-
-def _parse_step_time(text: str) -> float:
-    from gosgd.gossip.simulation.options import parse_seconds
-
-    return parse_seconds(text) or parse_duration(text)
-
-
-def _parse_model_size(text: str) -> str:
-    from gosgd.gossip.simulation.options import SimulateConfig
-
-    try:
-        SimulateConfig.of(step_time=_DEFAULT_STEP_TIME_S, model_size=text)
-    except UserError as error:
-        raise ArgumentTypeError(str(error).removeprefix("model_size: ")) from None
-    return text
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_config_arguments(parser, required=False)
-    parser.add_argument(
-        "--model-size",
-        type=_parse_model_size,
-        metavar="SIZE",
-        help="size of the weights, such as 4GB; makes CONFIG optional (default: simulate.model_size, or the model's)",
-    )
-    parser.add_argument(
-        "--workers", type=int, metavar="N", help="worker processes (default: run.workers, at least --hosts)"
-    )
-    parser.add_argument(
-        "--bandwidth",
-        type=_parse_bandwidth,
-        metavar="RATE",
-        help="network bandwidth per host, such as 100Mbit/s (default: simulate.bandwidth); also prints a recommended"
-        " method",
-    )
-    parser.add_argument(
-        "--step-time",
-        type=_parse_step_time,
-        metavar="TIME",
-        help=f"computation time of a training step (default: simulate.step_time, or {_DEFAULT_STEP_TIME_S:g}s)",
-    )
-    parser.add_argument(
-        "--hosts",
-        type=int,
-        metavar="N",
-        help="number of hosts; prints the inter-node traffic (default: from simulate, or one per worker)",
-    )
+    cluster_options.add_cluster_options(parser)
     parser.add_argument(
         "--plot", type=Path, metavar="FILE.png", help="save a plot of the communication topology to this file"
     )
@@ -113,9 +61,8 @@ def run(args: Namespace) -> int:
 
     if args.plot is not None:
         check_plot_file(args.plot)
-    loaded, has_step_time = _load_job(args)
+    loaded, has_step_time = cluster_options.load_job(args)
     job = loaded.config
-    _check_network_options(args, job)
     method, exchange = exchange_options(loaded)
     exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
@@ -124,7 +71,7 @@ def run(args: Namespace) -> int:
         print_message(f"warning: {warning}")
     planned_model = functools.cache(lambda: plan_model(job))
     results: dict[str, Any] = {"workers": job.run.workers, "warnings": warnings, "cluster": None, "link": None}
-    if simulate := _simulate_section(args, job):
+    if simulate := cluster_options.simulate_section(args, job):
         size_suffices = simulate.model_bytes and (args.config is None or names_files(job))
         model = PlannedModel() if size_suffices else planned_model()
         if args.bandwidth and not simulate.model_bytes and model.flat is None:
@@ -133,7 +80,7 @@ def run(args: Namespace) -> int:
             results |= _predict(args, job, method, exchange, simulate, model.flat)
         if not has_step_time and results["cluster"]["ddp"]["step_s"] is not None:
             results["cluster"]["notes"].append(
-                f"a step is assumed to compute for {_DEFAULT_STEP_TIME_S:g} s; set --step-time"
+                f"a step is assumed to compute for {cluster_options.DEFAULT_STEP_TIME_S:g} s; set --step-time"
             )
         if not args.json:
             print(_format_prediction(results), end="\n\n" if args.config else "\n", flush=True)
@@ -144,34 +91,6 @@ def run(args: Namespace) -> int:
     elif args.config is not None:
         print(_format_analysis(results, planned_model().error))
     return DONE
-
-
-def _load_job(args: Namespace) -> tuple[LoadedConfig[RunConfig], bool]:
-    """Return the configuration, and whether the user has given a step time."""
-    from gosgd.configs.error_messages import MISSING_TEXT
-    from gosgd.launch.jobs.load_config import read_run_config
-    from gosgd.trainers.run_options import MAX_WORKERS
-
-    config, overrides, workers = args.config, args.overrides, args.workers
-    for flag, count in (("--hosts", args.hosts), ("--workers", workers)):
-        if count is not None and not 1 <= count <= MAX_WORKERS:
-            raise UserError(f"got {flag} {count}, expected 1 to {MAX_WORKERS}")
-    if config is None:
-        if args.plot or not (args.model_size and args.bandwidth and (args.hosts or workers)):
-            alternative = "for --plot" if args.plot else "or else --model-size, --hosts and --bandwidth"
-            raise UserError(f"got no CONFIG, expected a YAML file or a recipe such as gpt2, {alternative}")
-        config, overrides = _BASE_RECIPE, ["run.workers=1"]
-    try:
-        loaded = read_run_config(config, overrides, workers)
-        has_step_time = loaded.config.simulate is not None
-    except ConfigError as error:
-        if f"simulate.step_time: {MISSING_TEXT}" not in str(error):
-            raise
-        overrides = [*overrides, f"simulate.step_time={_DEFAULT_STEP_TIME_S}"]  # --step-time replaces it later
-        loaded, has_step_time = read_run_config(config, overrides, workers), False
-    if workers is None and (args.hosts or 0) > loaded.config.run.workers:
-        loaded = read_run_config(config, overrides, args.hosts)
-    return loaded, has_step_time or args.step_time is not None
 
 
 def _predict(
@@ -273,6 +192,7 @@ def _analyze(
             )
     return {
         "name": job.name,
+        "timed_bytes": simulate and simulate.model_bytes,
         "vector_bytes": memory.get("weights"),
         "memory": memory,
         "processes": job.train.shard,
@@ -285,40 +205,6 @@ def _analyze(
         "this": rows[0],
         "others": rows[1:],
     }
-
-
-def _check_network_options(args: Namespace, job: RunConfig) -> None:
-    workers = job.run.workers
-    if args.step_time is not None and args.bandwidth is None and job.simulate is None:
-        raise UserError(
-            "got --step-time without --bandwidth, expected a bandwidth as well, such as --bandwidth 1Gbit/s"
-        )
-    if args.step_time == 0:
-        raise UserError("got --step-time 0, expected a time above 0 such as 0.5s")
-    if args.hosts is not None and args.hosts > workers:
-        raise UserError(f"got --hosts {args.hosts}, expected 1 to {workers}, the number of workers; see --workers")
-
-
-def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
-    """Return the job's simulated-cluster settings with the command-line options applied; None if unset."""
-    from gosgd.gossip.simulation.options import SimulateConfig
-
-    changes: dict[str, Any] = {}
-    if args.step_time is not None:
-        changes["step_time"] = args.step_time
-    if args.bandwidth is not None:
-        changes["bandwidth"] = f"{args.bandwidth}B/s"
-    if args.model_size is not None:
-        changes["model_size"] = args.model_size
-    if args.hosts is not None:
-        changes["workers_per_node"] = math.ceil(job.run.workers / args.hosts)
-    if args.hosts == 1:
-        changes["bandwidth"] = None
-    return (
-        (job.simulate or SimulateConfig(step_time=_DEFAULT_STEP_TIME_S)).model_copy(update=changes)
-        if changes
-        else job.simulate
-    )
 
 
 def _memory(
@@ -360,6 +246,7 @@ def _method_row(
 def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat: FlatParameters) -> float:
     from gosgd.gossip.communication_matrices import Mix, messages
     from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
+    from gosgd.gossip.methods.fully_sync import FullySyncConfig
     from gosgd.gossip.methods.gosgd.options import GoSGDConfig
     from gosgd.gossip.methods.matrix.options import MatrixConfig
     from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic
@@ -369,6 +256,8 @@ def _bytes_per_step(config: MethodConfig, schedule: Schedule, workers: int, flat
         message_bytes = message_spec(config, flat).message_bytes(for_scaling=False)
     elif isinstance(config, AsyncDiLoCoConfig):  # it quantizes parameters, but not buffers
         message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype, flat.dimension - flat.parameter_size)
+    elif isinstance(config, FullySyncConfig) and (hook := config.hook_options()):
+        message_bytes = sum(hook.all_reduces(flat.parameters, sys.maxsize)) + flat.vector[flat.parameter_size :].nbytes
     else:
         message_bytes = config.message_bytes(flat.dimension, flat.vector.dtype)
     nbytes = messages(schedule, workers) * message_bytes
@@ -393,8 +282,10 @@ def format_results(results: dict[str, Any], load_error: str) -> str:
 
 
 def _format_analysis(results: dict[str, Any], load_error: str) -> str:
-    size = results["vector_bytes"]
+    size = results["vector_bytes"] or results.get("timed_bytes")
     vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({load_error})"
+    if size and not results["vector_bytes"]:
+        vector += " as given; the memory and the bytes below need a model that can be built here"
     rows = [results["this"], *results["others"]]
     width = max(50, *(len(row["exchange"]) for row in rows))
     lines = [

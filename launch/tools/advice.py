@@ -17,6 +17,7 @@ MOST_DILOCO_WORKERS = 16
 """An estimate. Compressed DiLoCo and `async_diloco` connect all pairs of workers, and were studied with eight."""
 _MAX_PERIOD = 16
 """An estimate. Plain averaging was studied only with periods up to 8."""
+_BITS = {None: 32, "int8": 8.5, "int4": 4.25, "int2": 2.125, "sign": 1}
 _STUDY = "../results/time_to_accuracy.md"
 _LANGUAGE_MODEL = "../results/language_model.md"
 Stragglers = Literal["none", "permanent", "random"]
@@ -79,8 +80,28 @@ def _suits_diloco(cluster: Cluster) -> bool:
 
 def _one_bit_period(cluster: Cluster) -> int:
     """Return the steps in which a host's link carries its workers' all-reduce of one bit per float32 weight."""
-    copies = 2 * (1 - 1 / cluster.hosts) * (cluster.workers / cluster.hosts) / 32
-    return math.ceil(copies / cluster.copies_per_step)
+    return math.ceil(_steps_per_bit(cluster))
+
+
+def _steps_per_bit(cluster: Cluster) -> float:
+    return 2 * (1 - 1 / cluster.hosts) * (cluster.workers / cluster.hosts) / 32 / cluster.copies_per_step
+
+
+def gosgd_settings(cluster: Cluster) -> dict[str, Any]:
+    return {"method": "gosgd", "rho": "auto", **({"compress": "modulo"} if cluster.has_slow_link else {})}
+
+
+def persyn_settings(cluster: Cluster, stragglers: Stragglers) -> dict[str, Any]:
+    """Return the shortest period of at least two steps that the link allows, with as many bits as fit into it."""
+    tau = max(2, _one_bit_period(cluster))
+    compress = next(name for name, bits in _BITS.items() if bits * _steps_per_bit(cluster) <= tau)
+    # Blocks arrive sooner, but make the workers wait for each other in every step.
+    overlap = (
+        {"blocks": min(tau, _MAX_PERIOD), "overlap_steps": math.ceil(tau / _MAX_PERIOD)}
+        if stragglers == "none"
+        else {"overlap_steps": tau}
+    )
+    return {"method": "persyn", "tau": tau, **overlap, **({"compress": compress} if compress else {})}
 
 
 _TEMPLATES = [

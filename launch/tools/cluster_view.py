@@ -60,6 +60,8 @@ def estimate_costs(
         except UserError as error:
             notes.append(f"cannot predict {_ROW_TITLES[key]}: {error}")
             return row
+        if cost.note:
+            notes.append(cost.note)
         if knows_step_time and key == "this":
             notes.extend(_warnings(method, cost, row["finish_s"] or 0.0))
             if row["evaluation_s"] and 0 < run.run.eval_every < (run.train.steps or math.inf):

@@ -13,6 +13,7 @@ from gosgd.launch.jobs.yaml_plan import check_parallelism
 from gosgd.launch.tools.advice import Cluster, Stragglers, advice_for, yaml_line
 from gosgd.launch.tools.cluster_view import format_seconds, mean_compute_s
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.optim.optimizers import OPTIMIZERS
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 
@@ -27,14 +28,14 @@ def recommend(
 ) -> tuple[dict[str, Any], RunConfig]:
     """Return the link's model copies per step with the advice for them, and the job that follows the best advice."""
     dry_run = DryRun(run, FullySyncConfig(), options, flat)
-    gpus = dry_run.cluster.workers_per_node * dry_run.cluster.processes
-    bytes_per_s *= min(1, gpus / options.links_per_node)  # a network card without a GPU is unused
+    bytes_per_s *= min(1, _gpus_per_host(dry_run) / options.links_per_node)  # a network card without a GPU is unused
     step_s = mean_compute_s(run, options)
-    copies_per_step = bytes_per_s * step_s / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
-    cluster = Cluster(dry_run.cluster.nodes, gpus, copies_per_step, dry_run.cluster.processes, run.train.shard > 1)
-    stragglers = _find_stragglers(dry_run)
+    cluster, stragglers = describe(dry_run, bytes_per_s * step_s)
+    gpus = cluster.gpus
     # The method depends on the number of workers, so choose it after their layout.
-    layout = _one_worker_per_host(run, options, cluster) if cluster.has_slow_link and stragglers == "none" else {}
+    layout = one_worker_per_host(dry_run, cluster, stragglers)
+    optimizer = getattr(run.optimizer, "name", None) if has_data else None
+    is_assumed = optimizer not in OPTIMIZERS.names()
     advised_cluster = cluster._replace(gpus_per_worker=gpus) if layout else cluster
     sections = dict(run) | {"simulate": options}
     sections |= {name: sections[name].model_copy(update=changes) for name, changes in layout.items()}
@@ -50,7 +51,7 @@ def recommend(
     if not jobs:
         raise UserError(str(errors[-1]))
     rules.sort(key=lambda rule: (rule.stragglers not in (None, stragglers), rule.stragglers == "none" != stragglers))
-    rules.sort(key=lambda rule: bool(rule.optimizers) and getattr(run.optimizer, "name", None) not in rule.optimizers)
+    rules.sort(key=lambda rule: bool(rule.optimizers) and not is_assumed and optimizer not in rule.optimizers)
     rules.sort(key=lambda rule: rule.exchange is None)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in rules]
     if not has_data:
@@ -64,17 +65,34 @@ def recommend(
         "exchange": rules[0].exchange_line,
         "layout": layout,
         "advice": advice,
+        "assumes": [
+            "AdamW, because the optimizer is unknown" if is_assumed else f"the optimizer {optimizer}",
+            "equally fast workers" if stragglers == "none" else f"{stragglers} stragglers",
+            *(["that the loop keeps its batch size per GPU"] if layout and run.loop else []),
+        ],
     }
     return link, jobs[rules[0].situation]
 
 
-def _one_worker_per_host(run: RunConfig, options: SimulateConfig, cluster: Cluster) -> dict[str, dict[str, int]]:
-    """Return the changes that merge each host's workers at the same global batch size, if they are interchangeable."""
+def describe(dry_run: DryRun, bytes_per_step: float) -> tuple[Cluster, Stragglers]:
+    """Return what the advice depends on, for hosts whose links carry these bytes during a step."""
+    copies_per_step = bytes_per_step / dry_run.simulated_bytes(dry_run.flat.vector.nbytes)
+    hosts, gpus, is_sharded = dry_run.cluster.nodes, _gpus_per_host(dry_run), dry_run.run.train.shard > 1
+    return Cluster(hosts, gpus, copies_per_step, dry_run.cluster.processes, is_sharded), _find_stragglers(dry_run)
+
+
+def _gpus_per_host(dry_run: DryRun) -> int:
+    return dry_run.cluster.workers_per_node * dry_run.cluster.processes
+
+
+def one_worker_per_host(dry_run: DryRun, cluster: Cluster, stragglers: Stragglers) -> dict[str, dict[str, int]]:
+    """Return the changes that merge each host's workers at the same global batch size, if that is advisable."""
+    if not cluster.has_slow_link or stragglers != "none":
+        return {}
+    run, options = dry_run.run, dry_run.options
     merged = cluster.gpus // cluster.gpus_per_worker
     workers_differ = getattr(run.data, "partition", None) or not isinstance(options.step_time, int | float)
     if merged == 1 or cluster.is_sharded or workers_differ or run.run.workers != cluster.workers:
-        return {}
-    if run.loop is not None:  # its batch size is in its code
         return {}
     layout = {"run": {"workers": cluster.hosts}, "train": {"replicate": cluster.gpus}}
     if batch_size := getattr(run.data, "batch_size", None):
@@ -109,7 +127,15 @@ def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> li
     if period > _LONGEST_USEFUL_PERIOD:
         lines.append("# warning: the workers would hardly train together; use a faster link or a smaller model")
     best, *others = link["advice"]
-    return [*lines, "", describe_link(link), f"This is the choice for {best['situation']}.", *format_advice(others)]
+    return [
+        *lines,
+        "",
+        describe_link(link),
+        f"This is the choice for {best['situation']}.",
+        f"It assumes {'; '.join(link['assumes'])}.",
+        *format_advice(others),
+        "These are rules of thumb. `gosgd compare` trains the candidates and DDP's compression hooks on this cluster.",
+    ]
 
 
 def describe_link(link: dict[str, Any]) -> str:

@@ -226,3 +226,16 @@ def test_a_step_time_that_needs_an_absurd_period_comes_with_a_warning(explain, h
     cluster = [f"--hosts={hosts}", "--bandwidth=200Mbit/s"]
     assert " steps\n# warning: the workers would hardly" in explain("--model-size=999999999999TB", *cluster)
     assert " steps\n\n" in explain("--model-size=498MB", *cluster)
+
+
+def test_one_cluster_has_one_answer_with_its_assumptions(explain):
+    Path("advised_loop.py").write_text("def main(worker): ...")
+    Path("loop.yaml").write_text(
+        "{name: a, loop: {name: 'advised_loop:main'}, exchange: {method: gosgd}, train: {steps: 9}}"
+    )
+    jobs = "--workers=32", "loop.yaml --workers=32", "loop.yaml train.replicate=8 --workers=4"
+    texts = [explain(*job.split(), "--model-size=498MB", *LINK[1:]) for job in jobs]
+    for text in texts:
+        assert text.startswith("exchange: {method: async_diloco}") and "unknown size" not in text
+        assert "It assumes AdamW, because the optimizer is unknown; equally fast" in text and "gosgd compare" in text
+    assert "train: {replicate: 8}" in texts[1] and "keeps its batch size per GPU" in texts[1]

@@ -58,6 +58,7 @@ def test_all_numbers_of_a_streamed_ring(explain):
             "evaluation": 2 * WEIGHTS,
             "checkpoint": 3 * WEIGHTS + GRADIENTS,
         },
+        "timed_bytes": 1e6,
         "spectral_gap": 2 / 3,
         "spectral_gap_step": 2 / 3 / TAU,
         "schedule": {
