@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
@@ -160,8 +160,7 @@ def with_values(loaded: LoadedConfig[Schema], values: Mapping[str, Any]) -> Load
     document, schema = loaded.document.copy(), type(loaded.config)
     for key, value in values.items():
         apply_override(document, f"{key}={dump_value(escape_references(value))}", schema)
-    changed = validate(loaded.path, loaded.text, document, schema)
-    return replace(loaded, config=changed.config, data=changed.data, document=document)
+    return validate(loaded.path, loaded.text, document, schema)
 
 
 def _format_with_locations(document: Document, issues: Sequence[Problem]) -> list[str]:

@@ -53,6 +53,8 @@ NOT_HERE = {
     r"gosgd train .*--join": "needs a job that is running: tests/launch/jobs/test_join.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/models/test_pretrained.py",
     r"gosgd (sample|merge)": "needs a language model: tests/trainers/evaluation/test_final_language_model.py",
+    r"gosgd compare": "trains a dozen runs: tests/launch/compare/test_compare_command.py",
+    r"gosgd launch slurm \S+/best\.yaml": "needs a comparison: tests/launch/compare/test_compare_command.py",
     r"gosgd chaos": "takes two runs: tests/launch/tools/test_chaos.py",
     r"gosgd doctor": "tests/launch/tools/test_doctor.py",
     r"torchrun .* -m gosgd train": "tests/launch/cli/test_train.py",

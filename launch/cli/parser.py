@@ -12,6 +12,7 @@ from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.launch.cli import (
     analyze,
     chaos,
+    compare,
     completion,
     consensus,
     doctor,
@@ -35,7 +36,7 @@ from gosgd.launch.cli import (
 
 COMMANDS = {
     "training": (train, recipes, validate, preview),
-    "comparing methods": (consensus, explain, sweep, report, replay),
+    "comparing methods": (compare, consensus, explain, sweep, report, replay),
     "using a trained model": (evaluate, predict, analyze),
     "clusters and fault tolerance": (launch, status, serve, chaos),
     "extras for DDP scripts and language models": (run, sample, merge),
@@ -72,6 +73,7 @@ def parser() -> Parser:
         "examples:\n"
         "  gosgd train digits --workers 4     train with GoSGD on a bundled dataset\n"
         "  gosgd report runs/digits           write an HTML report of that run\n"
+        "  gosgd compare slow_cluster         find the best method for a simulated cluster\n"
         "  gosgd doctor                       check the installation\n"
         "\n"
         "`gosgd COMMAND --help` shows options and examples of a command.\n"

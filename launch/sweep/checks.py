@@ -27,19 +27,22 @@ class CheckedRun(NamedTuple):
     resources: Resources
 
 
-def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
+def check_runs(
+    entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool = True, printed_lines: set[str] | None = None
+) -> list[CheckedRun]:
     """Validate each unfinished run by building its data and model.
 
     Args:
         max_gpus: maximum number of GPUs per run.
         on_this_host: whether to also check that this machine has the resources for the runs; False for SLURM.
+        printed_lines: the messages of earlier calls, which are not repeated.
 
     Raises:
         UserError: a run cannot start.
     """
     resource_cache: dict[str, Resources] = {}
     checked_runs: dict[str, CheckedRun] = {}
-    printed_lines: set[str] = set()
+    printed_lines = set() if printed_lines is None else printed_lines
     target_check = TargetCheck()
     for entry in entries:
         if entry.run.state().is_final:

@@ -142,8 +142,8 @@ def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
 def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Write the sweep's report and print its results table. Return exit code 0 only if every run has finished."""
     print(update_comparison(folder.path))
-    names = "runs.csv", "curves.csv", "table.tex", LAUNCHABLE_DIR, "report-figures", "report.html"
-    files = [folder.path / name for name in names]
+    outputs = "runs.csv", "curves.csv", "table.tex", LAUNCHABLE_DIR, "report-figures", "report.html"
+    files = [folder.path / name for name in outputs]
     print("", _status_line(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
     if old_runs := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:

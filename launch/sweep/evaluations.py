@@ -32,13 +32,13 @@ def with_default_eval_interval(combinations: Sequence[Combination]) -> list[Comb
         cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
         if cache_key not in step_counts:
             with prefix_errors_with_run(combo.name):
-                step_counts[cache_key] = run.train.steps or _steps_from_epochs(combo.loaded)
+                step_counts[cache_key] = run.train.steps or steps_from_epochs(combo.loaded)
         interval = max(1, step_counts[cache_key] // _EVALUATIONS_PER_RUN)
         results.append(replace(combo, loaded=with_values(combo.loaded, {"run.eval_every": interval})))
     return results
 
 
-def _steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
+def steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
     run = loaded.config
     import_custom_components(loaded)
     with locate_errors(loaded, "data"):

@@ -71,9 +71,8 @@ class SweepProgress:
         self._num_ended += 1
         self._bar.update()
         self._ended_work += self._work.get(run.name, 0)
-        self._print(f"[{self._num_ended}/{self._total_runs}] {run.name}: {_format_result(run)}")
-        if self._bar.disable and (remaining := self._remaining_time(self._ended_work)):
-            self._print(*remaining)
+        result = ", ".join([_format_result(run), *self._remaining_time(self._ended_work)])
+        self._print(f"[{self._num_ended}/{self._total_runs}] {run.name}: {result}")
 
     def update(self) -> None:
         """Refresh the step counts of the active runs, at most once per refresh interval."""

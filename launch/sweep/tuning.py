@@ -29,13 +29,16 @@ class Metric(NamedTuple):
     is_maximized: bool
     is_monitored: bool = False
 
+    def value(self, run: RunData) -> float:
+        """Return this metric of a run, on test data if the sweep has tested its best model. NaN if it has none."""
+        tested = run.planned.best_on_test if run.planned else {}
+        value = (tested or run.best.get("metrics", {}) if self.is_monitored else run.summary).get(self.name)
+        return math.nan if value is None else float(value)
+
     def cost(self, runs: Sequence[RunData]) -> float:
         """Return this metric's mean over the runs, negated if it is maximized, so that lower is always better."""
-        metrics = [run.best.get("metrics", {}) if self.is_monitored else run.summary for run in runs]
-        values: list[Any] = [run_metrics.get(self.name) for run_metrics in metrics]
-        if None in values:
-            return math.inf
-        return -fmean(values) if self.is_maximized else fmean(values)
+        mean = fmean(map(self.value, runs))
+        return math.inf if math.isnan(mean) else -mean if self.is_maximized else mean
 
     def __str__(self) -> str:
         return f"the {'best' if self.is_monitored else 'final'} {self.name}"

@@ -1,0 +1,221 @@
+"""`gosgd compare` with real runs of a small regression loop. Its verdict is checked against the runs' own summaries."""
+
+import json
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from support.commands import gosgd
+from support.commands import main as forked
+from support.launching import processes, started, under_torchrun, until
+
+from gosgd.launch.cli.main import main
+
+LOOP = """
+import torch
+from gosgd import UpdateRule
+
+def main(worker, lr=0.05, noise=0.0, horizon=None, divides=False, metric="loss", held_out="test", file=None):
+    truth, inputs = torch.randn(16, 16), torch.randn(256, 16, generator=torch.Generator().manual_seed(len(held_out)))
+    model = torch.nn.Linear(16, 16)
+    optimizer = torch.optim.SGD(model.parameters(), lr)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, horizon or worker.total_steps)
+    batch_size = 16 // worker.world_size if divides else 8
+
+    def error(model, x, noise=0.0):
+        return (model(x) - x @ truth - noise * torch.randn(len(x), 16)).square().mean()
+
+    model = worker.attach(model, optimizer, schedulers=[scheduler], evaluate=lambda one: {metric: error(one, inputs)})
+    for _ in worker.steps():
+        optimizer.zero_grad()
+        error(model, torch.randn(batch_size, 16), noise).backward()
+        optimizer.step()
+
+def by_epochs(worker):
+    batches, model = worker.batches(torch.randn(64, 16), batch_size=4), torch.nn.Linear(16, 16)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    model = worker.attach(model, optimizer, evaluate=lambda model: {"error": model.weight.square().sum()})
+    for _ in worker.steps():
+        optimizer.zero_grad()
+        model(next(batches)).square().mean().backward()
+        optimizer.step()
+
+class Halfway(UpdateRule):
+    def exchange(self, weights, state, mix):
+        return (weights + mix(weights)) / 2
+"""
+JOB = """
+name: job
+loop: {name: "regression:main", lr: 0.2, file: "${run.dir}/own"}
+exchange: {method: gosgd, rho: auto, compress: modulo}
+train: {steps: 40}
+run: {workers: 2, tensorboard: false}
+simulate: {step_time: 1, model_size: 500MB, bandwidth: 1Gbit/s}
+"""
+FAST = "--bandwidth=1000Gbit/s"
+
+
+@pytest.fixture(autouse=True)
+def regression(job):
+    Path("regression.py").write_text(LOOP)
+    Path("job.yaml").write_text(JOB)
+    yield
+    sys.modules.pop("regression", None)
+
+
+def without_plots(arguments):
+    sys.modules["matplotlib"] = None
+    return gosgd(arguments)
+
+
+def start(*words):
+    return started(Path.cwd(), "compare", "job.yaml", *words, program=without_plots)
+
+
+def compare(*words, code=0):
+    """Return the verdict, the table and verdict in the terminal, and the messages."""
+    with start(*words) as process:
+        out, err = process.communicate()
+        assert process.returncode == code, err
+        assert not processes(Path.cwd())
+    return json.loads(Path("runs/job/verdict.json").read_text()) if code < 2 else None, out, err
+
+
+def by_name(verdict):
+    return {row["name"]: row for row in verdict["rows"] + verdict["longer_rows"]}
+
+
+def summary(row):
+    return json.loads(Path("runs/job", row["runs"][0], "final/summary.json").read_text())
+
+
+@pytest.mark.slow
+def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_to_launch(capsys):
+    words = "--methods", "ddp,ddp_bf16", "GoSGD", "one worker", "loop.lr=0.1"
+    with start(*words) as process:
+        until(Path("runs/job/DDP_seed-0/final/summary.json").exists)
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 130
+    assert not Path("runs/job/verdict.json").exists()
+    verdict, out, err = compare(*words)
+    assert "DDP_seed-0" not in err and "min left" in err
+
+    rows = by_name(verdict)
+    assert [row["name"] for row in verdict["rows"]] == ["DDP", "DDP bf16", "GoSGD", "one worker"]
+    for row in rows.values():
+        assert [row[key] for key in ("steps", "simulated_seconds", "score")] == [
+            summary(row)[key] for key in ("steps", "simulated_seconds", "loss")
+        ]
+    assert rows["DDP"]["steps"] == 9, "the all-reduce of 500 MB takes 4 s, and follows a third of the step"
+    for row in verdict["rows"]:
+        assert row["simulated_seconds"] == pytest.approx(40, abs=max(2, row["simulated_seconds"] / row["steps"]))
+    best = min(verdict["rows"], key=lambda row: row["score"])
+    assert verdict["best"] == best["name"] and not best["name"].startswith("DDP")
+    low_s, high_s = (factor * best["simulated_seconds"] for factor in verdict["speedup_range"])
+    baselines = [row for name, row in rows.items() if name.startswith("DDP")]
+    assert high_s == pytest.approx(min(row["simulated_seconds"] for row in baselines if row["score"] <= best["score"]))
+    for method, step_s in (("DDP ", 4.4), ("DDP bf16 ", 2.4)):
+        failed = [
+            row for row in baselines if row["score"] > best["score"] and row["name"].rstrip("0123456789.x") == method
+        ]
+        assert max(row["simulated_seconds"] for row in failed) + step_s >= low_s
+    assert 80 <= low_s < high_s < 1.4 * low_s
+    assert "2 workers, 500 MB, 1 Gbit/s, steps of 1 s; 40 s for each method" in out
+    assert "The best baseline, DDP bf16, needs" in out and "add --seeds 3 --tune loop.lr=0.05,0.1,0.2" in out
+    assert "total_steps" not in out and "contributes" not in out
+    assert verdict["text"][1] in Path("runs/job/report.html").read_text().partition("<table>")[0]
+
+    assert main(["sweep", "runs/job/study.yaml", "--out", "runs/job", "--dry-run"]) == 0
+    assert capsys.readouterr().out.endswith(f"{len(rows)} runs in runs/job: {len(rows)} finished\n")
+    assert main(["status", "runs/job"]) == 0
+    assert verdict["text"][1] in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
+    verdict, out, _ = compare(FAST, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
+    assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
+    assert "so use DDP." in out and "control" not in out
+    assert "simulate" not in yaml.safe_load(Path("runs/job/best.yaml").read_text())
+
+    assert forked(["train", "runs/job/best.yaml"]) == 0
+    under_torchrun("runs/job/best.yaml", "run.dir=torchrun")
+    for run in ("runs/job-best", "torchrun"):
+        assert json.loads(Path(run, "final/summary.json").read_text())["loss"] == by_name(verdict)["DDP"]["score"]
+        assert yaml.safe_load(Path(run, "config.resolved.yaml").read_text())["loop"]["file"] == f"{run}/own"
+    command = verdict["text"][-1].removeprefix("To train it: gosgd ").split()
+    assert command[-4:] == ["--nodes", "2", "--gpus-per-node", "1"]
+    assert forked([*command, "run.dir=cluster"]) == 0 and Path("cluster/slurm.sh").exists()
+
+
+@pytest.mark.slow
+def test_on_an_easy_task_a_control_ties_and_a_row_that_cannot_run_is_listed():
+    verdict, out, _ = compare(FAST, "loop.lr=4", "--methods=DDP,none,balanced_sync")
+    assert verdict["ties"] == ["no communication"] and "A control ties (no communication)" in out
+    assert "with `loop`" in verdict["left_out"]["balanced_sync"] and "balanced_sync cannot run: " in out
+    assert "balanced_sync" not in Path("runs/job/study.yaml").read_text()
+
+
+@pytest.mark.slow
+def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
+    exchange = "exchange={method: matrix, schedule: ring, rule: 'regression:Halfway'}"
+    verdict, out, _ = compare(exchange, "loop.horizon=40", "loop.divides=true", "--methods=this job,one worker,none")
+    rows = by_name(verdict)
+    assert (rows["this job"]["steps"], rows["this job"]["simulated_seconds"]) == (8, pytest.approx(40))
+    assert rows["one worker"]["steps"] == 20, "it computes the batches of both workers"
+    assert "the schedule does not follow total_steps" in out and "No DDP row has a result" in out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("methods", ["one worker", "DDP,GoSGD"])
+@pytest.mark.in_ci("one worker")
+def test_an_open_grid_grows_until_it_encloses_the_best_value(methods):
+    words = "train.steps=10", "loop.noise=2", f"--methods={methods}", "--seeds=2", "--tune", "loop.lr=1,2,..."
+    verdict, out, _ = compare(*words)
+    trials = {}
+    for run in json.loads(Path("runs/job/tuning/sweep.json").read_text())["runs"]:
+        assert (run["config"]["seed"], run["config"]["loop"]["held_out"]) == (100, "validation")
+        loss = json.loads(Path("runs/job/tuning", run["name"], "final/summary.json").read_text())["loss"]
+        trials.setdefault(run["variant"], {})[run["settings"]["loop.lr"]] = loss
+    for name, losses in trials.items():
+        row = by_name(verdict)[name]
+        assert min(losses) < row["tuned"]["loop.lr"] == min(losses, key=losses.get) < max(losses)
+        assert len(set(row["scores"])) == 2
+    assert trials and "add --" not in out and "edge" not in out
+
+
+@pytest.mark.slow
+def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_with_several_gpus():
+    job = "loop={name: 'regression:by_epochs'}", "train={epochs: 3, monitor: {metric: error, mode: min}}"
+    verdict, out, _ = compare(*job, "--workers=4", "--hosts=2", "--methods=async_diloco")
+    assert (verdict["metric"], verdict["budget_seconds"]) == ("error", 3 * 64 // (4 * 4))
+    best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
+    assert (best["run"]["workers"], best["train"]["sampling"]) == (4, "sharded")
+    assert "each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
+
+
+@pytest.mark.slow
+def test_a_job_without_a_known_metric_is_told_what_to_add():
+    _, _, err = compare("loop.metric=reward", code=2)
+    assert "[reward], expected loss or accuracy" in err and "train.monitor" in err
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("simulate=null", "add --hosts 8 --bandwidth 1Gbit/s --step-time 1s"),
+        ("simulate=null --bandwidth 1Gbit/s", "got no step time"),
+        ("--workers 1", "add --workers 8"),
+        ("--seeds 0", "--seeds: got 0"),
+        ("--methods gosdg", "GoSGD"),
+        ("--tune exchange.tau=1,2", "expected a key that all rows share"),
+        ("--tune loop.lr=1,...", "several positive numbers"),
+        ("--tune loop.typo=1,2", "typo"),
+        ("simulate.step_time=[1,2,3]", "got 3 times"),
+    ],
+)
+def test_invalid_input_writes_nothing(words, message):
+    _, _, err = compare(*words.split(), code=2)
+    assert message in err and not Path("runs").exists()
