@@ -46,6 +46,7 @@ METHODS: dict[str, Settings] = {
     "ring_streamed": {"method": "matrix", "schedule": "ring", "tau": 2, "blocks": 2, "overlap_steps": 2},
 }
 _LEARNING_RATE = 0.001
+_WIDTH = 2048
 
 
 def _slower_cluster(slowdown: int) -> Settings:
@@ -78,7 +79,7 @@ def job(exchange: Settings, workers: int, steps: int) -> Settings:
     return {
         "name": exchange["method"],
         "data": {"name": "digits", "batch_size": 16},
-        "model": {"name": "mlp", "hidden": [2048]},
+        "model": {"name": "mlp", "hidden": [_WIDTH]},
         "optimizer": {"name": "sgd", "lr": _LEARNING_RATE},
         "exchange": exchange,
         "train": {"steps": steps},
@@ -107,10 +108,17 @@ def on_hosts(settings: Settings, folder: Path, hosts: int, slowdown: int = 1, la
 
 
 def measure(
-    method: str, workers: int, steps: int, workers_per_node: int = 1, slowdown: int = 1, latency_ms: int = 0
+    method: str,
+    workers: int,
+    steps: int,
+    workers_per_node: int = 1,
+    slowdown: int = 1,
+    latency_ms: int = 0,
+    width: int = _WIDTH,
 ) -> dict[str, float]:
     """Return the time and the final loss of both runs, and the simulated time without the bandwidth limit."""
     settings = job(METHODS[method], workers, steps)
+    settings["model"]["hidden"] = [width]
     cluster = _slower_cluster(slowdown) | {"workers_per_node": workers_per_node, "latency": latency_ms / 1e3}
     paced = {
         "name": "benchmarks.simulation.fidelity:PacedSGD",
@@ -163,6 +171,7 @@ def main(arguments: list[str] | None = None) -> None:
     command.add_argument("--steps", type=command_line.COUNT, default=128, help="local steps of each worker")
     command.add_argument("--slowdown", type=command_line.COUNT, default=1, help="of steps and links, for busy machines")
     command.add_argument("--latency-ms", type=command_line.whole(0), default=0, help="one way, between any two hosts")
+    command.add_argument("--width", type=command_line.COUNT, default=_WIDTH, help="hidden units, of 300 bytes each")
     given, machine = command_line.begin(command, arguments, methods="persyn", workers=2, steps=4)
     if reason := network_namespaces.why_none():
         command.error(reason)
@@ -171,7 +180,7 @@ def main(arguments: list[str] | None = None) -> None:
     results = compare(
         given.methods,
         lambda method: measure(
-            method, given.workers, given.steps, given.workers_per_node, given.slowdown, given.latency_ms
+            method, given.workers, given.steps, given.workers_per_node, given.slowdown, given.latency_ms, given.width
         ),
     )
     report.finish(given, machine, results)
