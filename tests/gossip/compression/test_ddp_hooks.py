@@ -2,12 +2,15 @@
 
 import copy
 from functools import partial
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from support.commands import Command, environment
+from support.interpreters import torchrun
 from support.remote_objects import RemoteError
 from support.workers import Worker, batch
 from torch import nn
@@ -142,6 +145,14 @@ def test_powersgd_trains_on_after_zero_and_infinite_gradients(rank, compressing)
     before = job.ask("set_gate", 1.0)[0]
     assert np.isfinite(job.ask("train", range(3))).all()
     assert np.abs(job.ask("set_gate", 1.0)[0] - before).max() > 1e-3
+
+
+@pytest.mark.slow
+def test_the_state_of_an_attached_ddp_group_includes_all_its_ranks():
+    options = ["--standalone", "--nproc-per-node=4", str(Path(__file__).parent / "replicated_powersgd.py")]
+    with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
+        _, error = job.communicate()
+    assert job.returncode == 0, error[-3000:]
 
 
 @pytest.mark.slow
