@@ -3,6 +3,7 @@
 import copy
 import itertools
 import json
+import logging
 import os
 import signal
 import time
@@ -152,6 +153,8 @@ def own_data(worker, kind, stop_at=None):
         batches = (batch for _ in itertools.count() for batch in DataLoader(regression(64), 4))
     if kind == "global_rng":
         batches = ([torch.randn(4, size).double() for size in (3, 1)] for _ in itertools.count())
+    if kind == "stream_by_rank":
+        batches = worker.batches(Rows(regression(64, worker.global_rank)), batch_size=4)
     if kind == "late_world_size":
         batches = worker.batches(regression(64), batch_size=4)
         assert worker.world_size
@@ -162,6 +165,20 @@ def own_data(worker, kind, stop_at=None):
         signal_once(worker, stop_at)
         update(model, optimizer, batch or next(batches))
         batch = next(batches) if prefetches else None
+
+
+class Rows(IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        return iter(self.rows)
+
+
+def with_logging(worker):
+    logging.basicConfig(level=logging.INFO, filename=worker.run_dir / "log.txt", format="%(message)s")
+    logging.info("ready")
+    scheduled(worker, "per_epoch")
 
 
 class Counting(IterableDataset):

@@ -90,7 +90,7 @@ class LoopBatches(Iterator[Any]):
     ) -> None:
         self.options, self._device, self._shard = options, device, shard
         self.samples = self.drawn_in_step = 0
-        self.drawn_early = False
+        self.drawn_early = self.splits_stream = False
         self.measure_wait: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.is_partitioned = options.partition is not None
         self.partitioning = "all samples"  # which a resumed job must keep
@@ -143,6 +143,7 @@ class LoopBatches(Iterator[Any]):
         if options.per_process:
             spec = spec._replace(rank=process, world_size=spec.world_size * self._shard.count)
         should_shard = options.shard and not self.is_partitioned
+        self.splits_stream = should_shard and spec.world_size > 1 and isinstance(loader.dataset, IterableDataset)
         self.position = LoaderPosition(loader, [process, spec.world_size, self._shard.count, self.batch_size])
         self.stream = loader_batches(
             loader,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,6 +28,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
+_log = logging.getLogger("gosgd")
 Modules = TypeVar("Modules")
 _PROCESS_GROUP_ERRORS = re.compile("[Dd]efault process group|env:// rendezvous")
 
@@ -35,8 +37,6 @@ class Worker:
     """The first argument of a `loop` function. It exchanges, logs, evaluates and checkpoints between the steps.
 
     Attributes:
-        rank: this worker's rank. The processes of `train.replicate` share it.
-        global_rank: this process's rank among `world_size`, as under torchrun.
         is_main: whether `global_rank` is 0.
         device: where the model belongs.
         seed: the job's seed, which is the same on all workers.
@@ -45,14 +45,24 @@ class Worker:
 
     def __init__(self, context: LoopContext) -> None:
         self._shard = context.job.shard or Shard()
-        self.rank: int = context.job.rank
-        self.global_rank: int = self.rank * self._shard.count + self._shard.index
-        self.is_main: bool = self.global_rank == 0
+        self._has_read_rank = False
+        self.is_main: bool = context.job.rank == self._shard.index == 0
         self.device: torch.device = context.device
         self.seed: int = context.run.seed
         self.run_dir: Path = context.directory.path.absolute()
         self._context = context
         self._loop: AttachedLoop | None = None
+
+    @property
+    def rank(self) -> int:
+        """This worker's rank. The processes of `train.replicate` share it."""
+        self._has_read_rank = True
+        return self._context.job.rank
+
+    @property
+    def global_rank(self) -> int:
+        """This process's rank among `world_size`, as under torchrun."""
+        return self.rank * self._shard.count + self._shard.index
 
     @property
     def workers(self) -> int:
@@ -108,10 +118,15 @@ class Worker:
         run, job, created = self._context.run, self._context.job, self._context.batches
         if options.get("per_process") is None:
             options["per_process"] = self._context.sizing.guess_per_process()
-        spec, in_epochs = SamplerSpec(self.rank, job.workers, run.seed, 0, run.train.sampling), bool(run.train.epochs)
+        spec, in_epochs = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling), bool(run.train.epochs)
         batches = LoopBatches(
             dataset, BatchOptions.of(**options), spec, len(created), self.device, self._shard, in_epochs
         )
+        if batches.splits_stream and self._has_read_rank and "shard" not in options:
+            _log.warning(
+                "worker.batches gives each worker only its share of this stream; if the stream depends on the rank, it"
+                " loses the other samples, so pass shard=False, and otherwise shard=True"
+            )
         if in_epochs and not created and not job.elastic:
             batches.steps_per_epoch = agree_on_epoch(job, batches)
         created.append(batches)
@@ -190,6 +205,18 @@ class Worker:
         return self._loop
 
 
+def _release_root_logger() -> None:
+    """Move this process's handler to gosgd's logger, because a script's `logging.basicConfig` would do nothing."""
+    root = logging.getLogger()
+    for handler in root.handlers[:1]:
+        root.removeHandler(handler)
+        _log.addHandler(handler)
+        _log.setLevel(root.level)
+        _log.propagate = False
+        root.setLevel(logging.WARNING)
+        logging.lastResort = handler  # so that the launcher still shows the warnings of libraries
+
+
 class AfterTrainingError(Exception):
     """The code after a loop has raised an error, which is the cause of this one. A restart would not help."""
 
@@ -234,6 +261,7 @@ class LoopRunner:
     def _call_function(self) -> None:
         run = self._context.run
         assert run.loop is not None
+        _release_root_logger()
         seed_all(0)  # the import may draw random numbers
         function = import_object(run.loop.path)
         seed_all(run.seed)

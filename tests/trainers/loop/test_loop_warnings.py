@@ -1,5 +1,7 @@
 """A likely mistake with schedules or batches gets a warning with its fix, and a healthy loop gets none."""
 
+from pathlib import Path
+
 import pytest
 from support.loop_jobs import SIMULATED, train_script
 
@@ -14,6 +16,7 @@ CASES = {
     "restarts": ("scheduled", [*GOSGD, "train.steps=300"], None),
     "undivided": ("own_data", REPLICATED, "the global batch is 4 times the loop's batch size"),
     "late_world_size": ("own_data", REPLICATED, "pass per_process=True or False"),
+    "stream_by_rank": ("own_data", [], "so pass shard=False"),
     "divided": ("own_data", REPLICATED, None),
     "global_rng": ("own_data", [], None),
     "same_loader": ("own_data", [], "the workers compute identical gradients"),
@@ -42,3 +45,9 @@ def test_a_resume_says_if_it_cannot_restore_the_position_in_the_data(kind, warni
         error = capfd.readouterr().err
         assert error.count("warning") == count, error
     assert warning in error
+
+
+def test_a_loop_configures_logging_without_hiding_our_warnings(capfd):
+    train_script("with_logging", *ALONE)
+    assert Path("run/log.txt").read_text() == "ready\n"
+    assert "as epoch_schedulers=" in capfd.readouterr().err
