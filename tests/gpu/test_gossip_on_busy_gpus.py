@@ -8,6 +8,7 @@ import time
 import pytest
 import torch
 from support.gpus import blocked
+from support.remote_objects import until
 from support.workers import Team
 
 import gosgd
@@ -86,6 +87,68 @@ def start():
             return team
 
         yield start_team
+
+
+class LargeWorker:
+    """Has 16 MiB of weights, and four message buffers of 2 MiB. With Adam and `activations` MiB, it trains."""
+
+    def __init__(self, method, rank, options, activations):
+        torch.cuda.set_device(rank)
+        self.model = torch.nn.ParameterList([torch.zeros(1 << 19, device="cuda") for _ in range(8)])
+        self.optimizer = torch.optim.Adam(self.model.parameters(), foreach=False)
+        self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
+        self.exchange.publish_regularly(False)
+        self.exchange.start()
+        self.activations = activations
+
+    def step(self):
+        activations = torch.empty(self.activations << 20, dtype=torch.uint8, device="cuda")
+        for parameter in self.model:
+            parameter.grad = torch.ones_like(parameter)
+        del activations
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        torch.cuda.synchronize()
+
+    def answer(self):
+        self.exchange.answer()
+        torch.cuda.synchronize()
+
+    def close(self):
+        return self.exchange.close()
+
+    def memory(self):
+        free, total = torch.cuda.mem_get_info()
+        return self.exchange.transport.slots(), self.exchange.memory_in_use, total - free
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("activations", "slots"), [(28, 4), (35, 2)])
+def test_buffers_leave_room_for_training_and_a_busy_peer_adds_none(monkeypatch, request, activations, slots):
+    monkeypatch.setenv("STANDIN_MIB", "112")
+    team = Team("gosgd", 3, {"blocks": 8}, worker=LargeWorker, activations=activations)
+    request.addfinalizer(team.end)
+    take_turns(team, 6)
+    before = team.ask("memory")
+    assert [memory[:2] for memory in before] == [(slots, "GPU memory (verified)")] * 3
+    for _ in range(15):
+        for worker in team.workers[1:]:
+            worker.ask("step")
+    for (slots_after, _, used_after), (_, _, used) in zip(team.ask("memory"), before, strict=True):
+        assert slots_after == slots and used_after < used + (2 << 20)
+
+
+@pytest.mark.nightly
+def test_workers_join_and_leave_before_the_peak_memory_is_known(monkeypatch, request):
+    monkeypatch.setenv("STANDIN_MIB", "112")
+    team = Team("gosgd", 2, {"blocks": 8}, capacity=3, worker=LargeWorker, activations=0)
+    request.addfinalizer(team.end)
+    assert [memory[0] for memory in team.ask("memory")] == [0, 0]
+    joiner = team.run(2)
+    until(lambda: team.ask("answer") and joiner.answered())
+    joiner.answer()
+    team.workers.append(joiner)
+    assert sorted(team.ask("close")) == [False, False, True]
 
 
 def take_turns(team, steps, slowdowns=None):

@@ -50,6 +50,7 @@ class Transport(MemberTable):
     directory: ShmDirectory
     reaches_all = False  # whether all peers are always reachable, which lets callers skip per-peer checks
     clock: Clock = WALL_CLOCK  # decides when messages arrive if time is simulated
+    postpones_slots = False  # while True, message buffers are allocated by the first `grow` and not by `reserve`
     totals = ""  # the text of `post_totals`
     server_clock_offset_s: float | None = None  # set by the client of a parameter server
 
@@ -131,13 +132,15 @@ class Transport(MemberTable):
 
     @property
     def in_gpu_memory(self) -> bool:
-        """Whether this worker's message buffers are in GPU memory (default: False). Fixed once `reserve` returns."""
+        """Whether this worker's message buffers are in GPU memory (default: False). Fixed once they exist."""
         return False
 
     def describe_slots(self, device: torch.device) -> str:
         """Describe where message buffers are stored for weights on `device`. Returns "" if there are no buffers."""
         if not self.spec.slots:
             return ""
+        if self.postpones_slots:
+            return "GPU memory (verified) if they fit"
         if self.in_gpu_memory:
             return "GPU memory (verified)"
         return "shared memory" if device.type == "cpu" else "host memory"

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
+from gosgd.utils.byte_sizes import size
 
 _log = logging.getLogger("gosgd")
 
@@ -23,6 +24,8 @@ _DLPACK_CUDA, _DLPACK_CPU = 2, 1  # device types in DLPack
 _DL_DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16), torch.bfloat16: (4, 16)}
 _ALLOCATION_GRANULARITY = 1 << 21
 """The driver's allocation and export granularity. A smaller allocation may share its block with unrelated data."""
+_PEAK_MARGIN = 1.05
+"""Later steps may need somewhat more memory than the earlier ones."""
 
 _is_allowed = True  # cleared to disable CUDA IPC in this process
 
@@ -41,10 +44,12 @@ class CudaIpc:
         """Allocate a 1-D tensor outside torch's caching allocator, and return it with its IPC handle.
 
         Raises:
-            DriverError: the GPU is out of memory.
+            DriverError: the GPU is out of memory, or training needs the memory.
         """
         pointer, handle = ctypes.c_uint64(), _IpcMemHandle()
         nbytes = -(-elements * dtype.itemsize // _ALLOCATION_GRANULARITY) * _ALLOCATION_GRANULARITY
+        if nbytes > (spare_bytes := self._spare_bytes()):
+            raise DriverError(f"{size(nbytes)} do not fit into the {size(spare_bytes)} that training leaves free")
         with self._driver.current():
             try:
                 self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(nbytes))
@@ -60,6 +65,12 @@ class CudaIpc:
                 self._driver.call("cuMemFree_v2", pointer)
                 raise
         return as_tensor(pointer.value, elements, dtype, self.device), bytes(handle)
+
+    def _spare_bytes(self) -> int:
+        """Return the memory that would be free at the peak of torch's usage so far, even if its cache is empty now."""
+        free_bytes, _ = torch.cuda.mem_get_info(self.device)
+        peak_bytes = int(_PEAK_MARGIN * torch.cuda.max_memory_reserved(self.device))
+        return max(0, free_bytes + torch.cuda.memory_reserved(self.device) - peak_bytes)
 
     def free(self, vector: Tensor) -> None:
         """Free a tensor allocated by `make`. No other process may still have it mapped."""

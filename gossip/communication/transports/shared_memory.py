@@ -86,7 +86,7 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.spare_numel = elements
 
     def reserve(self) -> None:
-        if self._storage.count:
+        if self._storage.count or self.postpones_slots:
             return
         if self._gpu is not None:
             self._reserve_gpu_slots(self._gpu)
@@ -184,6 +184,10 @@ class SharedMemory(JobMembers, Transport):
         return self._storage.count
 
     def grow(self) -> None:
+        if self.postpones_slots:
+            self.postpones_slots = False
+            self.reserve()
+            return
         self._add_slots(self._storage, self.slots() + 1, f"all {self.slots()} message buffers hold unread messages")
 
     def _add_slots(self, storage: SlotStorage, count: int, reason: str, planned: bool = False) -> None:

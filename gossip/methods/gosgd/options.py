@@ -30,7 +30,7 @@ from gosgd.utils.errors import InvalidKeyError, UserError
 WIRE_DTYPES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MAX_RHO = 64.0
 _LARGE_MODEL_NUMEL = 32_000_000
-"""For models this large, `rho: auto` limits send buffers to one model copy, and skips sends while all are in use."""
+"""Models this large have a limited number of send buffers, and skip sends while all are in use."""
 _LARGE_RECEIVE_BUFFERS = 3
 """Number of every eight message buffers of a large model that are reserved for receiving from other hosts."""
 
@@ -215,6 +215,13 @@ class GoSGDConfig(MethodConfig):
         if self.first_rho >= 1:
             return max(self.slots, 2 * num_blocks)
         return max(self.slots, math.ceil(self.first_rho * num_blocks))
+
+    def slot_limit(self, dimension: int, slots: int, simulated: bool = False) -> int:
+        """Return the number to which `slots` send buffers may grow, or 0. A straggler can hold one per block."""
+        if self.saves_memory(dimension):
+            return slots
+        num_blocks = self.blocks_of(dimension)
+        return 0 if simulated or dimension < _LARGE_MODEL_NUMEL else max(slots, num_blocks) + num_blocks
 
     def for_gpu_hosts(self, dimension: int) -> Self:
         """Double-buffer even a large model: GPU copies hold a buffer for two steps, and host memory is ample."""

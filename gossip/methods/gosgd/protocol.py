@@ -42,6 +42,8 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _MAX_STEP = 1 << 48
+_MAX_STRAGGLER_STEPS = 12
+"""Within a host, a peer that leaves messages unread for longer is busy, however often that happens."""
 _ACTIVE = int(State.ACTIVE)  # a plain int avoids a slow Enum lookup in the loop over peers, which is a hot path
 
 
@@ -61,7 +63,7 @@ class MessageQueue(Peers[Peer]):
         write: copies this worker's weights into a message buffer. It receives None if a filled buffer is reused.
         merge: averages a received message buffer into this worker's weights.
         patience: stop sending to a peer that leaves a message unread for more than this many steps.
-        slot_limit: maximum number of message buffers, not counting those held by unresponsive peers; 0 means no limit.
+        slot_limit: maximum number of message buffers, unless all are held by busy peers; 0 means no limit.
         transit_steps: steps for which a message normally occupies its buffer, such as during an asynchronous GPU copy.
             More buffers are allocated only if a message is older than this.
         approve: called after `write` completes. If it returns False, as for diverged weights, the send is cancelled.
@@ -97,6 +99,7 @@ class MessageQueue(Peers[Peer]):
         self.transit_steps = transit_steps
         self.approve = approve
         self.counters = Counters()
+        self._catch_up_until = 0  # until this step, blocks that waited for a busy peer may leave in a burst
         num_blocks = transport.blocks
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
@@ -134,6 +137,19 @@ class MessageQueue(Peers[Peer]):
             if peer.status.state == _ACTIVE
             and (not peer.pending or all(step - message.step <= self.patience for message in peer.pending.values()))
         ]
+
+    def _is_busy(self, peer: Peer, step: int) -> bool:
+        """Return whether a peer takes much longer than usual to read a message, for example during an evaluation.
+
+        A straggler or a slow link is not busy, because its delay is the usual one. Simulated time has no such pauses.
+        """
+        transport = self.transport
+        if not peer.pending or transport.clock.simulated:
+            return False
+        if peer.read_steps > _MAX_STRAGGLER_STEPS and transport.same_host(transport.me, peer.member):
+            return True  # its next evaluation may follow at once, so it must first read one message in time
+        max_steps = max(2, self.transit_steps, 2 * peer.read_steps - self.transit_steps)
+        return any(step - message.step > max_steps for message in peer.pending.values())
 
     def has_read(self, peer: Peer, block: int = 0) -> bool:
         """Return whether a peer has read the last message in which this worker sent it this block of the weights."""
@@ -177,8 +193,8 @@ class MessageQueue(Peers[Peer]):
             exact: disables compression, as does a peer that is joining or has asked for this block exactly.
 
         Returns:
-            False if nothing was sent: `shares` is 0, the peer has not read the previous message, no buffer that the
-            peer can read is free, or the weights failed the divergence check (`approve`).
+            False if nothing was sent: `shares` is 0, the peer is busy or has not read the previous message, no buffer
+            that the peer can read is free, or the weights failed the divergence check (`approve`).
         """
         if shares <= 0:
             return False
@@ -186,8 +202,10 @@ class MessageQueue(Peers[Peer]):
             for other in self.reachable():
                 if other.pending:
                     self._free_acknowledged_slots(other)
+                    if self._is_busy(other, step):
+                        self._catch_up_until = step + self.transport.blocks
         counter_increment = 1 if block == 0 else 0
-        if block in peer.pending:
+        if block in peer.pending or self._is_busy(peer, step):
             self.counters.skipped_unread += counter_increment
             return False
         if copies is None:
@@ -227,7 +245,7 @@ class MessageQueue(Peers[Peer]):
         occupied_slots = {message.slot for message in [*unread_messages, *reusable_sends.values()]}
         slot = next((slot for slot in self.transport.slots_for(peer.member) if slot not in occupied_slots), None)
         if slot is None:
-            if self._may_add_slot(unread_messages, step):
+            if self._may_add_slot(peer, unread_messages, step):
                 self.transport.grow()
             return None
         slot_descriptor = self._slot_address(slot, exact, peer, block)
@@ -238,15 +256,26 @@ class MessageQueue(Peers[Peer]):
         transport = self.transport
         return not transport.in_gpu_memory or transport.slots_for(receiver) == transport.slots_for(other)
 
-    def _may_add_slot(self, unread_messages: list[PendingSend], step: int) -> bool:
-        if self.status.state == State.LEAVING:  # always allow a new buffer: without steps, messages never age
-            return True
-        if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread_messages):
+    def _may_add_slot(self, receiver: Peer, unread_messages: list[PendingSend], step: int) -> bool:
+        """Return whether the traffic needs another buffer. Buffers that a busy peer holds are not replaced."""
+        if not self.transport.slots() and receiver.state() == State.JOINING:
+            return True  # it cannot wait for postponed buffers
+        is_leaving = self.status.state == State.LEAVING
+        if self.transport.clock.simulated:
+            if is_leaving:
+                return True
+        elif is_leaving or self.status.finished:  # without steps, messages never age, so any peer may be busy
+            return is_leaving and not receiver.pending
+        busy_peers = [peer for peer in self.peers if self._is_busy(peer, step)]
+        if busy_peers:  # one buffer must remain for the other peers
+            busy_slots = {message.slot for peer in busy_peers for message in peer.pending.values()}
+            return len(busy_slots) >= self.transport.slots()
+        if self.transit_steps:
+            if all(step - message.step <= self.transit_steps for message in unread_messages):
+                return False
+        elif step < self._catch_up_until:
             return False
-        if not self.slot_limit:
-            return True
-        stalled_slots = {message.slot for message in unread_messages if step - message.step > self.patience}
-        return self.transport.slots() - len(stalled_slots) < self.slot_limit
+        return not self.slot_limit or self.transport.slots() < self.slot_limit
 
     def _slot_address(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
         """Return a send buffer's address for the message header, or None if the peer cannot access the buffer yet."""
@@ -303,14 +332,18 @@ class MessageQueue(Peers[Peer]):
     def _free_acknowledged_slots(self, peer: Peer, has_exited: bool = False) -> None:
         clock, me = self.transport.clock, self.transport.me
         simulates_delay = clock.simulated and not has_exited
+        read_messages = []
         for block, message in [*peer.pending.items()]:
             if simulates_delay and clock.acknowledgement_in_flight(self._mailbox_key(me, peer.member, block)):
                 continue
             if peer.mailboxes.has_acknowledged(me, block, message.id.sequence):
                 del peer.pending[block]
+                read_messages.append(message)
                 clock.recorder.confirm((self, message.id))
                 if self.on_delivered is not None and message.announced_at is not None:
                     self.on_delivered(peer, message.announced_at, self._transfer_end(peer, block))
+        if read_messages:
+            peer.read_steps = self.status.step - read_messages[0].step  # that of the oldest message
 
     def _transfer_end(self, peer: Peer, block: int) -> float:
         transport = self.transport

@@ -7,6 +7,7 @@ import random
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
+import torch
 from torch import Event, Tensor
 
 from gosgd.gossip.communication.membership.member import State, StopReason, WorkerId
@@ -44,6 +45,11 @@ from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.divergence import AsyncRms
 from gosgd.gossip.weights.sharded_replicas import Shard
 
+_SMALL_GPU_FRACTION = 0.01
+"""Message buffers that take more of the GPU's memory are allocated only when it is known how much training needs."""
+_STEPS_TO_PEAK_MEMORY = 2
+"""The first step creates the optimizer state, so the second is the first that has it beside the activations."""
+
 
 class _BlockCopy(NamedTuple):
     """Describes a block of weights in a message buffer."""
@@ -77,14 +83,13 @@ class VectorGossip(PeerExchange):
             self.flat, self.seed, parts=block_slices, worker=self.me, wire_format=spec.wire_format
         )
         self._codec = None if spec.message_dtype is None else self._copier.codec(spec.message_dtype)
-        slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
         self.queue = MessageQueue(
             self.transport,
             self.initial,
             self._write,
             self._merge,
             self.options.patience,
-            slot_limit=slot_limit,
+            slot_limit=self.options.slot_limit(self.flat.dimension, spec.slots, self.job.clock.simulated),
             transit_steps=TRANSIT_STEPS if self._copier.backend.asynchronous and not self.job.clock.simulated else 0,
             approve=self._approve,
         )
@@ -106,6 +111,16 @@ class VectorGossip(PeerExchange):
         self._rate_tuner: AutomaticRate | None = None
         self._has_logged_rate = False
         self._apply_rho()
+        if self.status.reads_gpu and self.flat.vector.is_cuda:
+            self._plan_gpu_slots()
+
+    def _plan_gpu_slots(self) -> None:
+        spec, vector = self.transport.spec, self.flat.vector
+        nbytes = spec.slots * spec.block_size * vector.element_size()
+        is_small = nbytes < _SMALL_GPU_FRACTION * torch.cuda.get_device_properties(vector.device).total_memory
+        self.transport.postpones_slots = not (is_small or self.job.clock.simulated or self.options.memory == "device")
+        # Buffers that are allocated before the peak is known leave room for the gradients and for Adam's state.
+        self.transport.leave_room(3 * self.flat.parameter_size)
 
     def _policy(self, budget: ByteBudget) -> PushPolicy:
         options = self.options
@@ -198,6 +213,9 @@ class VectorGossip(PeerExchange):
         self.count_step()
         if self._runtime.guard.recovery.pending:
             return
+        if self.transport.postpones_slots and self._process_steps >= _STEPS_TO_PEAK_MEMORY:
+            self.transport.leave_room(0)
+            self.transport.grow()
         self._copier.backend.wait_for_last_step()
         start_time = self.job.clock.now()
         self._compensation.count_update()

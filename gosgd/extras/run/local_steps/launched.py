@@ -186,7 +186,6 @@ class LaunchedTrainings(Trainings, Listener):
         assert exchange is not None
         if self._started_at is not None:
             return max(steps, exchange.steps)
-        exchange.transport.leave_room(2 * exchange.flat.parameter_size)  # Adam allocates its state in its first step
         if exchange.me.generation == 0 and not exchange.view.has_begun():
             self._files.directory.check_room(exchange.flat.vector.nbytes, "--run-dir")
         if self._checkpoint.is_to_load:

@@ -175,12 +175,12 @@ def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():
 
 
 def test_send_buffer_pool_exceeds_its_limit_only_when_a_peer_stops_reading():
-    sender, *_ = job([0] * 3, slots=1, slot_limit=1, patience=10)
+    sender, *_ = job([0] * 3, slots=1, slot_limit=1)
     assert sender.queue.push(sender.peer(1), 1000, step=1)
-    assert not sender.queue.push(sender.peer(2), 1000, step=11)
+    assert not sender.queue.push(sender.peer(2), 1000, step=3)
     assert sender.transport.slots() == 1
-    assert not sender.queue.push(sender.peer(2), 1000, step=12)
-    assert sender.queue.push(sender.peer(2), 1000, step=13)
+    assert not sender.queue.push(sender.peer(2), 1000, step=4)
+    assert sender.queue.push(sender.peer(2), 1000, step=5)
     assert sender.transport.slots() == 2
 
 
