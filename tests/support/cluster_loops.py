@@ -22,7 +22,7 @@ def noted(name):
 
 
 def train(worker, evaluate, batches=None, before_step=lambda step: None):
-    model = torch.nn.Linear(1, 1)
+    model = torch.nn.Linear(1, 1).to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     batches = batches or (torch.randn(2) for _ in itertools.count())
     # The workers meet here, so that a short exchange.timeout_s need not cover their start.
@@ -33,7 +33,7 @@ def train(worker, evaluate, batches=None, before_step=lambda step: None):
     for step in worker.steps():
         before_step(step)
         optimizer.zero_grad()
-        model(next(batches).view(-1, 1).float()).square().mean().backward()
+        model(next(batches).view(-1, 1).to(worker.device)).square().mean().backward()
         optimizer.step()
         note(f"steps-{worker.rank}")
 
