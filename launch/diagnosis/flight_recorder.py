@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import os
 from typing import Any
 
+import torch
 from torch._C import _distributed_c10d as c10d
 
 from gosgd.launch.diagnosis.waits import SequenceNumbers, Wait
@@ -17,6 +19,8 @@ _DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 
 class FlightRecorder:
     def __init__(self) -> None:
+        if torch.__version__ < "2.13" and "TORCH_NCCL_TRACE_BUFFER_SIZE" not in os.environ:
+            os.environ.setdefault("TORCH_FR_BUFFER_SIZE", "2000")  # torch 2.10 records nothing by default
         self._dump_functions = [getattr(c10d, name) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]
         with contextlib.suppress(AttributeError, TypeError):  # torch's rewritten NCCL group has a recorder of its own
             dump = functools.partial(getattr(c10d, _DUMP_FUNCTIONS[0]), backend="nccl2")
