@@ -183,6 +183,8 @@ def reduce_scatter_tensor():
 
 @operation
 def all_to_all():
+    if torch.__version__ < "2.11":  # its gloo has only all_to_all_single
+        return None
     dist.all_to_all(values := empty(), [mine() + part for part in range(size)])
     return values
 
