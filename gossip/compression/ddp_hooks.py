@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed import GradBucket  # type: ignore[attr-defined]
+from torch.distributed import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.futures import Future
@@ -38,7 +38,7 @@ class _Bucket:
 
     def gradients(self) -> list[Tensor]:
         """Return a view for each parameter. PowerSGD needs at least one row, which a scalar does not have."""
-        parts = self.values.split([parameter.numel() for parameter in self.parameters])
+        parts = torch.split(self.values, [parameter.numel() for parameter in self.parameters])
         return [part.view(one.shape or 1) for part, one in zip(parts, self.parameters, strict=True) if len(part)]
 
     def index(self) -> int:
@@ -77,7 +77,7 @@ class _ModuleHook:
             future = self._run(values, indices, position)
         else:  # DDP reads the result only after its last bucket
             self._deferred.update(
-                zip(indices, values.split([self.parameters[i].numel() for i in indices]), strict=True)
+                zip(indices, torch.split(values, [self.parameters[i].numel() for i in indices]), strict=True)
             )
             future = _completed(values)
         if bucket.is_last():
@@ -89,7 +89,7 @@ class _ModuleHook:
             if indices[0] in self._deferred:
                 parts = [self._deferred.pop(index) for index in indices]
                 mean = self._run(torch.cat(parts), indices, position).wait()
-                for part, result in zip(parts, mean.split([len(part) for part in parts]), strict=True):
+                for part, result in zip(parts, torch.split(mean, [len(part) for part in parts]), strict=True):
                     part.copy_(result)
         if not self.layout and (self._process_passes or self.state.q_memory_dict):
             self.layout = self._seen
@@ -127,18 +127,18 @@ class _ModuleHook:
         return mean
 
     def state_dict(self) -> dict[str, Any]:
-        _, keys, position, *_ = self.state.rng.get_state()
+        rng = self.state.rng.get_state(legacy=False)["state"]
         return {name: dict(getattr(self.state, name)) for name in _STATE_TENSORS} | {
             "passes": self.passes,
             "layout": self.layout,
-            "rng": torch.tensor([*keys.tolist(), position], device="cpu"),
+            "rng": torch.tensor([*rng["key"].tolist(), rng["pos"]], device="cpu"),
             "process": [self.group.rank(), self.group.size()],
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         self.passes, self.layout = saved["passes"], saved["layout"]
         *keys, position = saved["rng"].tolist()
-        self.state.rng.set_state(("MT19937", keys, position))
+        self.state.rng.set_state({"bit_generator": "MT19937", "state": {"key": keys, "pos": position}})
         if saved["error_dict"] and saved["process"] != [self.group.rank(), self.group.size()]:
             _log.warning("the checkpoint is from other processes, so PowerSGD's error feedback starts at zero")
             saved = saved | {"error_dict": {}}

@@ -7,6 +7,7 @@ import torch
 from support.loop_jobs import assert_same_weights, train, weights, write_jobs
 
 pytestmark = pytest.mark.gpu
+NIGHTLY_HOOKS = [pytest.param(hook, marks=pytest.mark.nightly) for hook in ("bfloat16", "float16", "powersgd")]
 
 
 @pytest.fixture(autouse=True)
@@ -15,8 +16,7 @@ def jobs_in_working_directory(tmp_path, monkeypatch):
     write_jobs(tmp_path)
 
 
-@pytest.mark.in_ci("*powersgd*1*")
-@pytest.mark.parametrize("hook", ["bfloat16", "float16", "{name: powersgd, rank: 1}", "{name: powersgd, rank: 3}"])
+@pytest.mark.parametrize("hook", ["{name: powersgd, rank: 1}", *NIGHTLY_HOOKS])
 def test_a_hook_resumes_bitwise_and_gives_the_weights_of_cpus(hook):
     Path("wide.py").write_text(LOOP)
     settings = f"exchange.compress={hook}", "loop.name=wide:loop"
