@@ -50,8 +50,8 @@ class Train(Config):
             with fixed input shapes, but results are no longer bitwise reproducible.
         profile: steps to record with the PyTorch profiler, into profile/ in the run directory; null: no profiling.
         grad_accum_steps: gradient accumulation: the number of micro-batches per optimizer step.
-        sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers,
-            which is the default for a `loop` with `epochs`.
+        sampling: `independent`: every worker draws from the whole set; `sharded`: each epoch is split among workers;
+            `distributed`: a `loop` gets the batches of a `DistributedSampler`, which is its default with `epochs`.
         shard: number of FSDP2 processes per worker, for models that do not fit on one GPU. Results differ only through
             batch normalization, dropout and rounding.
         replicate: number of DDP processes per worker; the group exchanges one copy of the weights with other workers.
@@ -84,7 +84,7 @@ class Train(Config):
     cudnn_benchmark: bool = False
     profile: ProfileOptions | None = None
     grad_accum_steps: int = Field(default=1, ge=1)
-    sampling: Literal["independent", "sharded"] = "independent"
+    sampling: Literal["independent", "sharded", "distributed"] = "independent"
     shard: int = Field(default=1, ge=1)
     replicate: int = Field(default=1, ge=1)
     find_unused_parameters: bool = False
@@ -209,6 +209,10 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _check_keys_of_loop(self) -> Self:
         if self.loop is None:
+            if self.train.sampling == "distributed":
+                raise InvalidKeyError(
+                    ("train", "sampling"), "got distributed, expected it only with `loop`; use sharded"
+                )
             return self
         for key, advice in _DONE_BY_LOOP.items():
             section_name, name = key.split(".")
@@ -226,7 +230,7 @@ class RunConfig(Config):
                 " the backward pass itself; use fully_sync, or `gosgd run`",
             )
         if self.train.epochs is not None and "sampling" not in self.train.model_fields_set:
-            object.__setattr__(self, "train", self.train.model_copy(update={"sampling": "sharded"}))
+            object.__setattr__(self, "train", self.train.model_copy(update={"sampling": "distributed"}))
         return self
 
     def require_built_in_trainer(self) -> None:

@@ -153,6 +153,8 @@ def own_data(worker, kind, stop_at=None):
         batches = (batch for _ in itertools.count() for batch in DataLoader(regression(64), 4))
     if kind == "global_rng":
         batches = ([torch.randn(4, size).double() for size in (3, 1)] for _ in itertools.count())
+    if kind == "fixed_loader":
+        batches = worker.batches(DataLoader(regression(64), 4, shuffle=True))
     if kind == "stream_by_rank":
         batches = worker.batches(Rows(regression(64, worker.global_rank)), batch_size=4)
     if kind == "late_world_size":

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,7 +21,6 @@ from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.replication import Replication
-from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
@@ -30,22 +29,19 @@ from gosgd.regularizers import Regularizer
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.warm_start import WarmStart
-from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
+from gosgd.trainers.config import get_method_options, get_method_traits
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.local_step.regularizer_setup import exchanged_modules
 from gosgd.trainers.local_step.train_step import rebuild_from_checkpoints
-from gosgd.trainers.loop.batch_checks import BatchSizing
-from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.checks import LoopChecks
 from gosgd.trainers.loop.collective_watch import CollectiveWatch
+from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.evaluator import LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
-from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
 from gosgd.trainers.replicated_trainer import build_replication
-from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import create_clock
 from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
@@ -58,28 +54,6 @@ _LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its
 
 class LoopStopped(BaseException):
     """Leaves the user's function after a stop signal, because the code after its loop expects a trained model."""
-
-
-@dataclasses.dataclass(frozen=True)
-class LoopContext:
-    """What exists before `attach`. `cleanup` is closed when the user's function ends."""
-
-    run: RunConfig
-    directory: RunDirectory
-    job: Job
-    device: torch.device
-    resume: bool
-    abort: Callable[[UserError], None]
-    batches: list[LoopBatches] = dataclasses.field(default_factory=list)
-    cleanup: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
-
-    @cached_property
-    def progress(self) -> LoopProgress:
-        return LoopProgress(self.run.train, self.batches)
-
-    @cached_property
-    def sizing(self) -> BatchSizing:
-        return BatchSizing(self.job.workers, self.run.train.replicate)
 
 
 def _combine(modules: Any, device: torch.device) -> nn.Module:
@@ -235,23 +209,15 @@ class AttachedLoop:
         self._optimizers.settings = repr((progress.total_steps, sorted(run.loop.options().items())))
         if self._optimizers.epoch_schedulers:
             self._optimizers.steps_per_epoch = progress.steps_per_epoch
+            self._optimizers.settings += f" in epochs of {progress.steps_per_epoch}"
 
     def _start(self) -> Iterator[int]:
         """Seed this process, and return the positions of its steps."""
         context, run = self._context, self._context.run
         self._fix_duration()
         self._find_untrained()
-        self._checks = LoopChecks(
-            run,
-            context.job,
-            self.exchange,
-            self._flat,
-            self._replication.shard if self._replication else Shard(),
-            self.state,
-            context.batches,
-            context.progress,
-            context.sizing,
-        )
+        shard = Shard() if self._replication is None else self._replication.shard
+        self._checks = LoopChecks(context, self.exchange, self._flat, shard, self.state)
         if run.train.sampling != "independent" and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
         generation = 0 if self.exchange is None else find_sampler_id(context.directory, self.exchange).generation
@@ -279,6 +245,8 @@ class AttachedLoop:
         )
         if self.state.epoch_steps and self._evaluate and not run.run.eval_every:
             run = run.model_copy(update={"run": run.run.model_copy(update={"eval_every": self.state.epoch_steps})})
+            if context.job.local_rank == 0:
+                context.directory.update_env_file(eval_every=run.run.eval_every)
         options, writers = worker_options(run, context.directory), ShardWriters(Shard(), None)
         self.services = WorkerServices(
             options, context.directory, self.exchange, self.state, evaluator, writers, context.resume
@@ -339,9 +307,10 @@ class AttachedLoop:
         if self._watch is not None and not self._has_own_collectives and self._watch.count_own_collectives():
             self._report_own_collectives()
         if self.state.iterations == 1 and self.exchange is not None and context.job.local_rank == 0:
+            is_counted = context.batches and (progress.uses_epochs or context.run.train.sampling == "distributed")
             context.directory.update_env_file(
                 samples_per_step=self.state.samples_per_step,
-                steps_per_epoch=context.batches[0].steps_per_epoch if context.batches else None,
+                steps_per_epoch=context.batches[0].steps_per_epoch if is_counted else None,
                 reads_world_size=context.sizing.reads_world_size,
             )
         if self.gradient_sync is None:

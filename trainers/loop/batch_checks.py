@@ -30,26 +30,26 @@ class BatchSizing:
 
     def __init__(self, workers: int, replicas: int) -> None:
         self._workers, self._replicas = workers, replicas
-        self._reads: dict[str, None] = {}  # ordered by the latest read
-        self._guesses: list[tuple[bool, set[str]]] = []
+        self._reads: list[str] = []
+        self._guesses: list[tuple[bool, int, bool]] = []
 
     def note_read(self, name: str) -> None:
-        self._reads.pop(name, None)
-        self._reads[name] = None
+        if name not in self._reads:
+            self._reads.append(name)
 
     @property
     def reads_world_size(self) -> bool:
         return "world_size" in self._reads
 
-    def guess_per_process(self) -> bool:
-        is_per_process = [*self._reads][-1:] == ["world_size"]
-        self._guesses.append((is_per_process, set(self._reads)))
+    def guess_per_process(self, is_loader: bool) -> bool:
+        is_per_process = self._reads[-1:] == ["world_size"]
+        self._guesses.append((is_per_process, len(self._reads), is_loader))
         return is_per_process
 
     def check_guesses(self) -> None:
-        """Warn if the loop had read both sizes before `batches`, or has read `world_size` only afterwards."""
-        for is_per_process, earlier_reads in self._guesses if self._replicas > 1 and self.reads_world_size else ():
-            if len(earlier_reads) != 1:
+        """Warn unless the loop had read exactly one size before `batches`, or shows no sign of a DDP script."""
+        for is_per_process, earlier_reads, is_loader in self._guesses if self._replicas > 1 else ():
+            if earlier_reads != 1 and (self.reads_world_size or is_loader):
                 _log.warning(
                     "worker.batches takes batch_size as that of each %s, so the global batch is %d times batch_size;"
                     " pass per_process=True or False to say which the loop means",
@@ -66,11 +66,13 @@ class BatchSizing:
             )
 
 
-def agree_on_epoch(job: Job, batches: LoopBatches) -> int | None:
+def agree_on_epoch(job: Job, batches: LoopBatches, needs_all: bool) -> int | None:
     """Return the workers' mean steps per epoch. With their own lengths, they would end at different steps."""
     if batches.steps_per_epoch is None:
         return None
     lengths = [length for length in gather(job, "epoch", batches.steps_per_epoch) if length is not None]
+    if needs_all and len(lengths) < job.workers:
+        raise TimeoutError(f"{job.workers - len(lengths)} of {job.workers} workers have not loaded their data in time")
     mean = round(fmean(lengths))
     if min(lengths) < max(lengths) and not batches.is_partitioned:
         _log.warning(

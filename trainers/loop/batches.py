@@ -7,7 +7,7 @@ import copy
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, cast
 
@@ -69,11 +69,9 @@ class LoopBatches(Iterator[Any]):
 
     Args:
         index: how many such iterators the loop has created before. Each has its own sample order.
-        in_epochs: whether the job has `train.epochs`.
 
     Attributes:
         batch_size: of the worker.
-        steps_per_epoch: the steps in which all workers together draw the data once; None without a length.
         position: resumes a loader that controls its own order; None for the others.
         drawn_early: whether the loop has taken a batch before its first step.
     """
@@ -86,7 +84,6 @@ class LoopBatches(Iterator[Any]):
         index: int,
         device: torch.device,
         shard: Shard,
-        in_epochs: bool = False,
     ) -> None:
         self.options, self._device, self._shard = options, device, shard
         self.samples = self.drawn_in_step = 0
@@ -100,39 +97,35 @@ class LoopBatches(Iterator[Any]):
         if self.batch_size % shard.count:
             raise UserError(f"got batch_size {self.batch_size}, expected a multiple of train.replicate = {shard.count}")
         self.position: LoaderPosition | None = None
+        self._readers = spec.world_size  # who share the data
         self._samples_per_pass: int | None = None  # of the worker, if its last batch may be smaller
-        if self.is_partitioned:
+        self._is_distributed = spec.sampling == "distributed" and not self.is_partitioned
+        if self.is_partitioned or self._is_distributed:
             spec = spec._replace(sampling="independent")
         order_spec = spec._replace(seed=spec.seed + (index << 31))
-        batches_per_epoch: int | None
-        if has_standard_sampler(loader):
+        # A `RandomSampler` with `num_samples` defines a shorter epoch.
+        if has_standard_sampler(loader) and (has_whole_sampler(loader) or not self._is_distributed):
             if data is loader and options.shuffle is None and sequential_size(loader) is not None:
                 _log.warning(
                     "worker.batches shuffles this DataLoader, although it has shuffle=False; to keep its order, call"
                     " worker.batches(loader, shuffle=False), or else give it shuffle=True"
                 )
             self._source = self._select_samples(spec)
-            self._is_distributed = options.shuffle is False or (in_epochs and spec.sampling == "sharded")
-            batches_per_epoch = self._open_samples(order_spec)
+            self._is_distributed |= options.shuffle is False
+            self._open_samples(order_spec)
         else:
-            batches_per_epoch = self._open_loader(order_spec, in_epochs)
-        self.steps_per_epoch = (
-            None if batches_per_epoch is None else max(1, batches_per_epoch // options.batches_per_step)
-        )
+            self._open_loader(order_spec)
         self._step_limit = max(_MANY_BATCHES, self.stream.state_dict()["steps_per_epoch"] or _MANY_BATCHES**2)
 
-    def _open_samples(self, spec: SamplerSpec) -> int:
-        """Replace the loader's sampler, and return the worker's batches in an epoch of the job."""
+    def _open_samples(self, spec: SamplerSpec) -> None:
+        """Replace the loader's sampler."""
         order = self._order(spec)
         self.stream = Batches(self._read_samples, spec, order.steps, self.batch_size)
         if isinstance(order, DistributedOrder):
             self._samples_per_pass = order.samples * self._shard.count
-        if isinstance(self.options.partition, OwnConfig) or (self._is_distributed and not self.is_partitioned):
-            return order.steps
-        return self._whole_size // (spec.world_size * self.batch_size)
 
-    def _open_loader(self, spec: SamplerSpec, in_epochs: bool) -> int | None:
-        """Keep the loader's own order, and return the worker's batches in an epoch of the job."""
+    def _open_loader(self, spec: SamplerSpec) -> None:
+        """Keep the loader's own order."""
         options, loader = self.options, self.loader
         if options.train_samples or options.shuffle is not None or not isinstance(options.partition, OwnConfig | None):
             raise UserError(
@@ -143,27 +136,37 @@ class LoopBatches(Iterator[Any]):
         if options.per_process:
             spec = spec._replace(rank=process, world_size=spec.world_size * self._shard.count)
         should_shard = options.shard and not self.is_partitioned
-        self.splits_stream = should_shard and spec.world_size > 1 and isinstance(loader.dataset, IterableDataset)
+        self._readers = spec.world_size if should_shard else 1
+        self.splits_stream = self._readers > 1 and isinstance(loader.dataset, IterableDataset)
         self.position = LoaderPosition(loader, [process, spec.world_size, self._shard.count, self.batch_size])
         self.stream = loader_batches(
             loader,
             max(1, self.batch_size // (self._shard.count if options.per_process else 1)),
-            spec._replace(sampling="independent") if in_epochs else spec,
+            spec,
             should_shard,
             loader.pin_memory and supports_pinned_memory(self._device),
             iter if options.per_process else self._split,
             self.position,
         )
-        length = self.stream.state_dict()["steps_per_epoch"]
-        if length is None or not should_shard or spec.world_size == 1 or not _draws_whole_set(loader):
-            return length
-        if in_epochs:
+        has_length = self.stream.state_dict()["steps_per_epoch"] is not None
+        if self._is_distributed and has_length and self._readers > 1 and _draws_whole_set(loader):
             _log.warning(
                 "the sampler of this %s draws from the whole data set in every process, so their samples overlap in an"
                 " epoch; for disjoint ones, use DistributedSampler(data, worker.world_size, worker.global_rank)",
                 type(loader).__name__,
             )
-        return length // spec.world_size
+
+    @cached_property
+    def steps_per_epoch(self) -> int | None:
+        """The steps in which all workers together draw the data once; None without a length."""
+        batches = self.stream.state_dict()["steps_per_epoch"]
+        if batches is None:
+            return None
+        if self.position is not None:
+            batches //= self._readers if self._readers > 1 and _draws_whole_set(self.loader) else 1
+        elif not isinstance(self.options.partition, OwnConfig) and (self.is_partitioned or not self._is_distributed):
+            batches = self._whole_size // (self._readers * self.batch_size)
+        return max(1, batches // self.options.batches_per_step)
 
     def start(self, generation: int) -> None:
         """Call this before the first step. Each restart of a worker has its own sample order."""
@@ -269,6 +272,11 @@ def sampler_of(loader: DataLoader[Any]) -> Any:
     return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
 
 
+def has_whole_sampler(loader: Any) -> bool:
+    """Return whether a loader with a standard sampler yields each sample in every pass."""
+    return len(sampler_of(loader)) == len(loader.dataset)
+
+
 def _draws_whole_set(loader: Any) -> bool:
     """Return whether a sampler yields as many samples as its data set has, unlike one that splits them by rank."""
     if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
@@ -276,7 +284,8 @@ def _draws_whole_set(loader: Any) -> bool:
     if isinstance(sampler := sampler_of(loader), Sized):
         return len(sampler) >= len(loader.dataset)
     with preserve_rng_state():  # batches of varying size, of which the last may be dropped
-        sizes = list(map(len, islice(copy.copy(loader.batch_sampler), len(loader))))
+        batch_sampler = copy.deepcopy(loader.batch_sampler, {id(loader.dataset): loader.dataset})  # with its own RNG
+        sizes = list(map(len, islice(batch_sampler, len(loader))))
     return sum(sizes) + max(sizes) > len(loader.dataset)
 
 

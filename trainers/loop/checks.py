@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
-from torch.utils.data import DataLoader
+from torch.optim.lr_scheduler import CyclicLR
+from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.config import RunConfig
-from gosgd.trainers.loop.batch_checks import BatchSizing, GradientComparison, warn_of_own_data_loader
-from gosgd.trainers.loop.batches import LoopBatches
+from gosgd.trainers.loop.batch_checks import GradientComparison, warn_of_own_data_loader
+from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.learning_rate_checks import CollapseWatch, RateComparison, learning_rates
-from gosgd.trainers.loop.progress import LoopProgress
 from gosgd.trainers.loop.state import LoopTrainingState
 
 _log = logging.getLogger("gosgd")
+_RESUMES_DATA = DataLoader, IterableDataset, Sampler
 
 
 class LoopChecks:
@@ -27,24 +26,22 @@ class LoopChecks:
 
     def __init__(
         self,
-        run: RunConfig,
-        job: Job,
+        context: LoopContext,
         exchange: Exchange | None,
         flat: FlatParameters,
         shard: Shard,
         state: LoopTrainingState,
-        batches: Sequence[LoopBatches],
-        progress: LoopProgress,
-        sizing: BatchSizing,
     ) -> None:
-        self._exchange, self._state, self._batches = exchange, state, batches
-        self._progress, self._sizing = progress, sizing
+        run, job = context.run, context.job
+        self._exchange, self._state, self._batches = exchange, state, context.batches
+        self._progress, self._sizing = context.progress, context.sizing
         self.gradients = GradientComparison(flat.parameters, job, shard)
         self._collapse = CollapseWatch(state.steps)
+        self._decaying = [one.optimizer for one in state.optimizers.step_schedulers if not isinstance(one, CyclicLR)]
         self._rates: RateComparison | None = None
         if exchange is not None and job.workers > 1:
             self._rates = RateComparison(exchange.job, state.optimizers.all, state.steps)
-        sizing.check_guesses()
+        self._sizing.check_guesses()
         if flat.untrained and ":" in str(getattr(run.exchange, "rule", "")):
             _log.warning(
                 "exchange.rule also acts on %s, which no optimizer trains; if the rule has an outer optimizer, it must"
@@ -65,9 +62,8 @@ class LoopChecks:
             self._check_batches_per_step()
         if self._rates is not None:
             self._rates.end_iteration(position)
-        if self._collapse.is_active and state.optimizers.step_schedulers:
-            scheduled = [scheduler.optimizer for scheduler in state.optimizers.step_schedulers]
-            self._collapse.observe(position, max(learning_rates(scheduled)))
+        if self._collapse.is_active and self._decaying:
+            self._collapse.observe(position, max(learning_rates(self._decaying)))
 
     def end(self) -> None:
         if self._rates is not None:
@@ -79,16 +75,13 @@ class LoopChecks:
             self._sizing.check_own_loader()
         if not state.is_restored:
             if state.objects and (exchange.me.generation or exchange.me.rank >= exchange.job.workers):
-                _log.warning(
-                    "worker %d has no checkpoint, so its `state` starts afresh; set run.checkpoint_every lower",
-                    exchange.me.rank,
-                )
+                _log.warning("worker %d has no checkpoint of its own, so its `state` starts afresh", exchange.me.rank)
         elif any(batches.drawn_early for batches in self._batches):
             _log.warning(
                 "a batch that was drawn before worker.steps() is the job's first one, also after this resume; if the"
                 " loop trains on it, a sample is repeated and another skipped, so call next(batches) inside the loop"
             )
-        elif not self._batches and not any(isinstance(one, DataLoader) for one in state.objects.values()):
+        elif not self._batches and not any(isinstance(one, _RESUMES_DATA) for one in state.objects.values()):
             warn_of_own_data_loader()
 
     def _check_batches_per_step(self) -> None:

@@ -19,7 +19,7 @@ from gosgd.trainers.data.custom.custom_dataloader import (
     sequential_size,
 )
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.loop.batches import BatchOptions, as_loader, sampler_of, to_device
+from gosgd.trainers.loop.batches import BatchOptions, as_loader, has_whole_sampler, sampler_of, to_device
 from gosgd.utils.errors import UserError
 
 
@@ -55,7 +55,8 @@ class EvalData:
         source = self._source
         loader = copy_loader(source, pin_memory=source.pin_memory and supports_pinned_memory(self.device))
         loader.collate_fn = partial(_collate_with_size, loader.collate_fn, source.batch_sampler is not None)
-        if has_standard_sampler(source):  # the means do not depend on the order, and only a fixed one can be split
+        # The means do not depend on the order, and only a fixed one can be split.
+        if has_standard_sampler(source) and has_whole_sampler(source):
             batches: Any = source.batch_sampler
             in_order = SequentialSampler(range(len(batches.sampler)))
             vars(loader)["batch_sampler"] = BatchSampler(in_order, batches.batch_size, batches.drop_last)

@@ -18,6 +18,7 @@ from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.regularizers import Regularizer
+from gosgd.trainers.data.custom.loader_position import LoaderPosition
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
 from gosgd.trainers.loop.batches import LoopBatches
 from gosgd.trainers.loop.optimizers import LoopOptimizers
@@ -41,6 +42,16 @@ def as_scalar(origin: str, name: str, value: Any) -> Tensor | float:
         return float(np.asarray(value).item())
     got = f"the shape {list(value.shape)}" if hasattr(value, "shape") else type(value).__name__
     raise UserError(f"{origin}: got {got} for {name!r}, expected one number, such as a mean")
+
+
+def _loader_state(position: LoaderPosition | None) -> Any:
+    if position is None:
+        return None
+    try:
+        to_tree(state := encode(position.state_dict()))
+    except UserError:  # the loader's state has types that a checkpoint cannot store
+        return position.replay_state()
+    return state
 
 
 class LoopTrainingState(TrainingState):
@@ -140,7 +151,7 @@ class LoopTrainingState(TrainingState):
     def _process_state(self) -> dict[str, Any]:
         return super()._process_state() | {
             "state": {name: encode(value.state_dict()) for name, value in self._own_objects().items()},
-            "loaders": [encode(batches.position and batches.position.state_dict()) for batches in self._batches],
+            "loaders": [_loader_state(batches.position) for batches in self._batches],
             "unlogged_metrics": (self.averaged_steps, self._plain_sums()),
         }
 
@@ -181,9 +192,10 @@ class LoopTrainingState(TrainingState):
         restore_rng()
 
     def _continue_from(self, state: dict[str, Any], own: bool) -> None:
-        """Let a worker with other weights continue. `state` may depend on the optimizers, as a scheduler does."""
-        if self.objects:
-            self.load_state_dict(state, own=own)
+        """Let a worker with other weights continue, with fresh moments but the options that `state` may have set."""
+        if self.objects or own:
+            options = [saved | {"state": {}} for saved in state["optimizer"]["states"]]
+            self.load_state_dict(state | {"optimizer": state["optimizer"] | {"states": options}}, own=own)
             self.averaged_steps, self._sums = 0, {}
         else:
             self._load_positions(state)

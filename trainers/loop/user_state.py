@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_any, tree_map, tree_map_only
+from torch.utils._pytree import tree_any, tree_map
 
 from gosgd.utils.errors import UserError
 
@@ -26,32 +26,53 @@ class Generator(NamedTuple):
 
 
 class _Container(NamedTuple):
-    """A dict or list. It and the containers in it are restored in place, because the loop holds references to them."""
+    """A dict or list. It and its contents are restored in place, because the loop may hold references to them."""
 
     values: Any
     device: torch.device
 
     def state_dict(self) -> Any:
-        return tree_map_only(Tensor, lambda tensor: tensor if tensor.is_cpu else {_ON_DEVICE: tensor}, self.values)
+        return _plain(self.values)
 
     def load_state_dict(self, state: Any) -> None:
-        _assign(self.values, _replace_tagged(state, _ON_DEVICE, lambda tensor: tensor.to(self.device)))
+        _assign(self.values, _replace_tagged(state, _ON_DEVICE, lambda tensor: tensor.to(self.device)), set())
 
 
-def _assign(target: Any, saved: Any) -> Any:
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):  # such as a defaultdict
+        return {key: _plain(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    return {_ON_DEVICE: value} if isinstance(value, Tensor) and not value.is_cpu else value
+
+
+def _assign(target: Any, saved: Any, seen: set[int]) -> Any:
+    """Return `target` with the contents of `saved`, or else `saved`. An initial value may occur in several places."""
+    if id(target) in seen:
+        return saved
+    seen.add(id(target))
     if isinstance(target, dict) and isinstance(saved, dict):
-        saved = {key: _assign(target.get(key), value) for key, value in saved.items()}
+        has_default = isinstance(target, defaultdict) and target.default_factory is not None
+        current = {key: target[key] for key in saved if has_default or key in target}
         target.clear()
-        dict.update(target, saved)  # `Counter.update` would add
+        for key, value in saved.items():
+            target[key] = _assign(current.get(key), value, seen)
     elif isinstance(target, list) and isinstance(saved, list):
-        target[:] = [*map(_assign, target, saved), *saved[len(target) :]]
+        target[:] = [*(_assign(*pair, seen) for pair in zip(target, saved, strict=False)), *saved[len(target) :]]
+    elif isinstance(target, Tensor | np.ndarray) and _layout(target) == _layout(saved):
+        with torch.no_grad():
+            target[...] = saved
     else:
         return saved
     return target
 
 
+def _layout(value: Any) -> list[Any]:
+    return [getattr(value, name, None) for name in ("shape", "dtype", "device")]
+
+
 def is_stateful(value: Any) -> bool:
-    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict") and not isinstance(value, type)
 
 
 def as_stateful(name: str, value: Any, device: torch.device) -> Any:

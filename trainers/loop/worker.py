@@ -6,23 +6,26 @@ import contextlib
 import logging
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader
 
 from gosgd.configs.user_code_location import calling_line, raised_in_user_code
 from gosgd.configs.user_components import import_object
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.trainers.config import RunConfig
+from gosgd.trainers.config import RunConfig, get_method_traits
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.device_and_threads import choose_device
-from gosgd.trainers.loop.attached import AttachedLoop, LoopContext, LoopStopped
+from gosgd.trainers.loop.attached import AttachedLoop, LoopStopped
 from gosgd.trainers.loop.batch_checks import agree_on_epoch
 from gosgd.trainers.loop.batches import BatchOptions, LoopBatches
+from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.user_state import as_stateful
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
@@ -53,7 +56,7 @@ class Worker:
         self._context = context
         self._loop: AttachedLoop | None = None
 
-    @property
+    @cached_property
     def rank(self) -> int:
         """This worker's rank. The processes of `train.replicate` share it."""
         self._has_read_rank = True
@@ -64,7 +67,7 @@ class Worker:
         """This process's rank among `world_size`, as under torchrun."""
         return self.rank * self._shard.count + self._shard.index
 
-    @property
+    @cached_property
     def workers(self) -> int:
         """The initial number of workers."""
         self._context.sizing.note_read("workers")
@@ -76,7 +79,7 @@ class Worker:
         self._context.sizing.note_read("world_size")
         return self._context.job.workers * self._shard.count
 
-    @property
+    @cached_property
     def total_steps(self) -> int:
         """The length of the learning rate schedule. With `train.epochs`, it is known after `batches`."""
         return self._context.progress.total_steps
@@ -117,18 +120,16 @@ class Worker:
             raise UserError("got worker.batches() after worker.steps(), expected it before; the iterator never ends")
         run, job, created = self._context.run, self._context.job, self._context.batches
         if options.get("per_process") is None:
-            options["per_process"] = self._context.sizing.guess_per_process()
-        spec, in_epochs = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling), bool(run.train.epochs)
-        batches = LoopBatches(
-            dataset, BatchOptions.of(**options), spec, len(created), self.device, self._shard, in_epochs
-        )
+            options["per_process"] = self._context.sizing.guess_per_process(isinstance(dataset, DataLoader))
+        spec = SamplerSpec(job.rank, job.workers, run.seed, 0, run.train.sampling)
+        batches = LoopBatches(dataset, BatchOptions.of(**options), spec, len(created), self.device, self._shard)
         if batches.splits_stream and self._has_read_rank and "shard" not in options:
             _log.warning(
                 "worker.batches gives each worker only its share of this stream; if the stream depends on the rank, it"
                 " loses the other samples, so pass shard=False, and otherwise shard=True"
             )
-        if in_epochs and not created and not job.elastic:
-            batches.steps_per_epoch = agree_on_epoch(job, batches)
+        if run.train.epochs and not created and not job.elastic:
+            batches.steps_per_epoch = agree_on_epoch(job, batches, get_method_traits(run).steps_together)
         created.append(batches)
         return batches
 

@@ -50,6 +50,11 @@ def _server_state(state: dict[str, Any]) -> dict[str, Any]:
     return {name: exchange_state[name] for name in _SERVER_STATE_KEYS} if "version" in exchange_state else {}
 
 
+def _copy_trainer_state(state: dict[str, Any]) -> dict[str, Any]:
+    """Copy tensors out of the memory-mapped file, which may be deleted. The optimizer state is copied when loaded."""
+    return {name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state.items()}
+
+
 class WorkerCheckpoints:
     """Saves and restores one worker's weights, optimizer, regularizers, data position and RNG state."""
 
@@ -220,7 +225,7 @@ class WorkerCheckpoints:
         if self.personal is not None:
             self.personal.restore(checkpoint)
         if checkpoint is not None and self._trainer.has_user_state:
-            self._trainer.load_after_restart(copy.deepcopy(checkpoint[1]["local"]))
+            self._trainer.load_after_restart(_copy_trainer_state(checkpoint[1]["local"]))
 
     def _recover_own_step(self, checkpoint: Checkpoint, step_scale: float) -> int | None:
         """Return the step count of a worker that has loaded a peer's checkpoint, or None to resume at the global step.
@@ -262,10 +267,7 @@ class WorkerCheckpoints:
         exchange = self._exchange
         trainer = self._trainer
         exchange.flat.load_part(state["vector"])
-        # Copy tensors out of the memory-mapped file, which may be deleted. The optimizer state is copied when loaded.
-        trainer_state = {
-            name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()
-        }
+        trainer_state = _copy_trainer_state(state["local"])
         if not exchange.coordination.takes_state_of(metadata.worker):
             trainer.load_data_position(trainer_state)
             if "model" in state:

@@ -1,6 +1,8 @@
 """The batches, schedulers and state of a user's loop, in one process."""
 
 import copy
+import random
+from collections import OrderedDict, defaultdict
 from contextlib import closing
 from itertools import islice
 
@@ -56,6 +58,31 @@ def test_two_iterators_have_their_own_order_within_the_same_shard():
     )
     assert first != second
     assert sorted(first) == sorted(second)
+
+
+def test_late_workers_and_further_iterators_have_their_own_distributed_order():
+    def first(rank, index):
+        spec = SamplerSpec(rank, 2, 0, sampling="distributed")
+        return tuple(take(LoopBatches(range(100), BatchOptions(), spec, index, CPU, Shard()), 1))
+
+    assert len({first(0, 0), first(2, 0), first(0, 1), first(0, 2)}) == 4
+
+
+class Buckets:
+    def __init__(self):
+        self.rng = random.Random(0)
+
+    def __len__(self):
+        return 10
+
+    def __iter__(self):
+        return (self.rng.sample(range(40), 4) for _ in range(10))
+
+
+def test_counting_the_epoch_of_a_batch_sampler_leaves_its_order():
+    iterator = batches(DataLoader(range(40), batch_sampler=Buckets()))
+    assert iterator.steps_per_epoch == 5
+    assert take(iterator, 1) == next(iter(Buckets()))
 
 
 def test_workers_split_a_stream():
@@ -164,12 +191,14 @@ def test_a_generator_can_be_state(make, draw):
 
 
 def test_dicts_and_lists_are_restored_in_place():
-    history = []
-    resumed = {"best": np.inf, "history": history, "obsolete": 1}
-    saved = {"best": 0.5, "history": [torch.ones(1), 2]}
+    history, center, zero = [], torch.zeros(1), torch.zeros(1)
+    resumed = OrderedDict(best=np.inf, history=history, center=center, pair=[zero, zero], obsolete=1)
+    resumed["curves"] = defaultdict(list)
+    saved = {"best": 0.5, "history": [torch.ones(1), 2], "center": torch.ones(1), "pair": list(torch.eye(2)[:, :1])}
+    saved["curves"] = defaultdict(list, loss=[1.0])
     state_with(resumed).load_state_dict(from_tree(*to_tree(state_with(saved).state_dict())))
-    assert resumed == saved
-    assert resumed["history"] is history
+    assert list(resumed.items()) == list(saved.items())
+    assert (resumed["history"] is history, center.item(), resumed["curves"]["new"]) == (True, 1, [])
     with pytest.raises(UserError, match="keep a single value in a dict"):
         state_with(0.5)
 

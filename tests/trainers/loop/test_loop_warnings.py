@@ -17,6 +17,7 @@ CASES = {
     "undivided": ("own_data", REPLICATED, "the global batch is 4 times the loop's batch size"),
     "late_world_size": ("own_data", REPLICATED, "pass per_process=True or False"),
     "stream_by_rank": ("own_data", [], "so pass shard=False"),
+    "fixed_loader": ("own_data", REPLICATED, "the global batch is 2 times batch_size"),
     "divided": ("own_data", REPLICATED, None),
     "global_rng": ("own_data", [], None),
     "same_loader": ("own_data", [], "the workers compute identical gradients"),

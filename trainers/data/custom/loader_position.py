@@ -42,6 +42,10 @@ class LoaderPosition:
             return self._saved
         return self._pass if self._stateful is None else {"reader": self._reader, "state": self._stateful.state_dict()}
 
+    def replay_state(self) -> dict[str, Any]:
+        """Return a state that makes a resume replay the pass, even if the loader has `state_dict`."""
+        return self._pass or {}
+
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._saved, self._pass, self._stateful = state, None, None  # which also ends a stateful loader's workers
 
@@ -59,13 +63,13 @@ class LoaderPosition:
         has_stateful_stream = isinstance(loader.dataset, StatefulShardedDataset) and not loader.num_workers
         self._stateful = loader if hasattr(loader, "state_dict") else loader.dataset if has_stateful_stream else None
         self._pass = {"reader": self._reader, "rng": get_rng_states(_CPU), "digest": None}
-        if saved and (saved["reader"] != self._reader or ("state" in saved) != (self._stateful is not None)):
+        if saved and (saved["reader"] != self._reader or ("state" in saved and self._stateful is None)):
             if self._is_stream or "state" in saved:
                 self._warn("it was saved by another process, or with another loader, batch size or number of workers")
             saved = {}
         if "state" in saved:
             self._stateful.load_state_dict(saved["state"])
-            return read(loader), position
+            return self._with_digests(read(loader)), position
         if not saved:
             return self._with_digests(read(loader)), 0
         self._pass["rng"] = saved["rng"]

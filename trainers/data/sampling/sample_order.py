@@ -12,7 +12,7 @@ import torch
 from gosgd.trainers.data.sampling.stratified_split import index_within_class
 from gosgd.utils.errors import UserError
 
-Sampling = Literal["independent", "sharded"]
+Sampling = Literal["independent", "sharded", "distributed"]
 
 # Ids that are mixed into the seed, so that shuffling, augmentation and so on get independent random streams.
 _SHARED_ORDER_KEY, _LOCAL_ORDER_KEY, _AUGMENTATION_KEY, _LOADING_KEY, _BALANCE_KEY, _CHUNK_ORDER_KEY = range(6)
@@ -145,10 +145,15 @@ class DistributedOrder(SampleOrder):
 
     def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         spec = self._spec
-        generator = torch.Generator("cpu").manual_seed(spec.seed + epoch + (spec.incarnation << 20))
-        order = torch.randperm(self.size, generator=generator, device="cpu") if self._shuffle else range(self.size)
-        padded = np.resize(np.asarray(order), self.samples * spec.world_size)
-        return padded[spec.rank % spec.world_size :: spec.world_size].copy()
+        own = np.arange(spec.rank % spec.world_size, self.samples * spec.world_size, spec.world_size) % self.size
+        if not self._shuffle:
+            return own
+        if spec.started_late:  # it must repeat neither another worker's batches nor its own first ones
+            return self._worker_rng(_LOCAL_ORDER_KEY, epoch).permutation(self.size)[own]
+        if spec.seed >= 2**32:  # torch would ignore the higher bits
+            return self._shared_permutation(epoch)[own]
+        generator = torch.Generator("cpu").manual_seed(spec.seed + epoch)
+        return torch.randperm(self.size, generator=generator, device="cpu").numpy()[own]
 
 
 def interleave_classes(
