@@ -101,3 +101,9 @@ def test_eval_data_gives_the_metrics_of_a_plain_evaluation(method, workers):
 def test_epochs_need_a_data_set(capfd):
     assert main(["train", "loop.yaml", "run.dir=run", "loop={name: 'loops:gan'}", EPOCHS]) == 2
     assert "expected `batches = worker.batches(data)`" in capfd.readouterr().err
+
+
+def test_a_resume_with_another_epoch_length_replays_the_epoch_schedulers():
+    train_script("in_epochs", "run.workers=1", stop_at=10)  # without the smaller last batch, an epoch has five steps
+    (lines,) = train_script("in_epochs", "run.workers=1", "train.sampling=distributed", "--resume", "auto", stop_at=10)
+    assert [(line["epoch"], line["lr"]) for line in lines[10:13]] == [(2, 0.025), (1, 0.05), (2, 0.025)]
