@@ -28,7 +28,7 @@ from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.atomic_files import to_json
 
 _TIME_TOLERANCE = 0.05
-"""A row is trained again with other steps if its time misses the budget by this fraction, and by more than a step."""
+"""A row is trained again with other steps if its time misses the budget by this fraction."""
 _MAX_CORRECTIONS = 2
 _NARROW_RANGE = 1.35
 """The ratio of two budgets at which bisection ends. That of a doubling gets there in one or two bisections."""
@@ -91,8 +91,9 @@ def compare(
         "text": folder.verdict,
     }
     write_text(folder.path / "verdict.json", to_json(verdict, indent=1) + "\n")
+    print(format_rows([*results, *longer]), "", *folder.verdict, "", sep="\n", flush=True)
     update_comparison(folder.path)
-    print(format_rows([*results, *longer]), "", *folder.verdict, "", folder.path / "report.html", sep="\n")
+    print(folder.path / "report.html")
     return FAILED if any(result.outcome.has_failed for result in (*results, *longer)) else DONE
 
 

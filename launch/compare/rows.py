@@ -26,8 +26,11 @@ DDP, DDP_BF16, POWERSGD = "DDP", "DDP bf16", "DDP PowerSGD"
 ONE_WORKER, NO_COMMUNICATION, THIS_JOB = "one worker", "no communication", "this job"
 _ROWS = (DDP, DDP_BF16, POWERSGD, "GoSGD", "PerSyn", "async_diloco", ONE_WORKER, NO_COMMUNICATION, THIS_JOB)
 _RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64)
-_KEPT_STEPS = 0.8
-"""PowerSGD gets the highest rank that leaves it this share of the steps of rank 1."""
+_KEPT_STEPS = 2 / 3
+"""PowerSGD gets the highest rank that leaves it this share of the steps of rank 1.
+
+In the recipe `slow_cluster`, that rank ends with a lower loss than half or twice the rank in the same time.
+"""
 _POINTS_PER_CURVE = 10
 _MAX_SAMPLED_STEPS = 2000
 

@@ -14,7 +14,7 @@ NODES = {"run.workers": 2, "train.replicate": 4, "data.batch_size": 16, "simulat
 
 
 def planner(*overrides, layout=None):
-    job = load("slow_cluster", ["simulate.jitter=0", "simulate.latency=0", *overrides], RunConfig)
+    job = load("slow_cluster", ["train.steps=200", "simulate.jitter=0", "simulate.latency=0", *overrides], RunConfig)
     return Planner(job, FlatParameters(torch.nn.Linear(256, 256, bias=False, device="meta")), layout or {}, 1)
 
 
