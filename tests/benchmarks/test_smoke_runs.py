@@ -14,6 +14,7 @@ from benchmarks.progress import __main__ as progress
 from benchmarks.scripts import diagnosis_cost, hangs, overhead
 from benchmarks.scripts.public import __main__ as public
 from benchmarks.scripts.recovery import __main__ as recovery
+from benchmarks.simulation import verdict
 from benchmarks.speed import checkpoint, corpora, gossip_cost, hosts, peer_rules, scaling, tables
 
 pytestmark = [pytest.mark.slow, pytest.mark.nightly]
@@ -152,3 +153,11 @@ def test_a_table_is_read_by_gosgd_and_by_pandas(quick, results):
 def test_the_cost_per_byte_is_printed(quick, capsys):
     scaling.main(quick)
     assert scaling.table() in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("started")
+def test_the_winner_of_a_comparison_and_its_baseline_train_on_hosts(quick, results):
+    if reason := network_namespaces.why_none():
+        pytest.skip(reason)
+    verdict.main(quick)
+    assert [run["row"] for run in results()["runs"]] == [results()["verdict"][key] for key in ("best", "baseline")]
