@@ -234,7 +234,8 @@ def read_sweep_runs(planned: Sequence[PlannedRun]) -> list[RunData]:
         run = RunData(name, {})
         with contextlib.suppress(UserError, OSError):
             run = _read_run(entry.path, name)
-        runs.append(replace(run, config=flatten(entry.config), planned=entry))
+        interval = {"run.eval_every": run.environment["eval_every"]} if run.environment.get("eval_every") else {}
+        runs.append(replace(run, config=flatten(entry.config) | interval, planned=entry))
     return runs
 
 
@@ -276,6 +277,8 @@ def _read_run(path: Path, name: str) -> RunData:
     config = flatten(directory.read_config())
     workers = directory.read_worker_metrics()
     environment = {"samples_per_step": 1} | directory.read_environment()
+    if environment.get("eval_every"):  # a loop with `train.epochs` evaluates once per epoch by default
+        config["run.eval_every"] = environment["eval_every"]
     if format_version == 1:
         _upgrade_version_1(config, environment, workers)
     run = RunData(

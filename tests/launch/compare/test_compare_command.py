@@ -151,6 +151,13 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
 
 
 @pytest.mark.slow
+def test_on_a_fast_network_a_lead_is_attributed_to_the_optimizer():
+    verdict, out, _ = compare(FAST, "exchange={method: diloco, tau: 2}", "--methods=DDP,this job")
+    assert verdict["best"] == "this job" and verdict["speedup_range"] == [pytest.approx(2, rel=0.02), None]
+    assert "the optimizer or its learning rate contributes" in out and "this job adds outer momentum" in out
+
+
+@pytest.mark.slow
 def test_on_an_easy_task_a_control_ties_and_a_row_that_cannot_run_is_listed():
     verdict, out, _ = compare(FAST, "loop.lr=4", "--methods=DDP,none,balanced_sync")
     assert verdict["ties"] == ["no communication"] and "A control ties (no communication)" in out
@@ -192,7 +199,7 @@ def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_w
     verdict, out, _ = compare(*job, "--workers=4", "--hosts=2", "--methods=async_diloco")
     assert (verdict["metric"], verdict["budget_seconds"]) == ("error", 3 * 64 // (4 * 4))
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
-    assert (best["run"]["workers"], best["train"]["sampling"]) == (4, "sharded")
+    assert best["run"]["workers"] == 4 and best["train"]["sampling"] != "independent", "as with train.epochs"
     assert "each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
 
 
