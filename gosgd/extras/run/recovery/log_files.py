@@ -187,6 +187,8 @@ class LogFiles:
             log.files = [weakref.ref(log.stream)]
         wrap("python", builtins, "open")(self._open)
         patch("python", io, open=builtins.open)
+        if sys.version_info < (3, 11):  # its pathlib has kept the original io.open
+            Path._accessor.open = builtins.open
         wrap("python", threading, "excepthook")(self._show_error_of_thread)
 
     def _show_error_of_thread(self, original: Function, failure: threading.ExceptHookArgs) -> None:
