@@ -111,7 +111,9 @@ def set_up(row, model, example):
 
 
 def autocast(row):
-    return torch.autocast("cpu", torch.bfloat16, enabled=row["precision"] == "autocast")
+    # torch 2.10 caches the weights that a pass under no_grad has cast, so that later passes give them no gradients.
+    cache = torch.__version__ >= "2.13"
+    return torch.autocast("cpu", torch.bfloat16, enabled=row["precision"] == "autocast", cache_enabled=cache)
 
 
 def check(row):
