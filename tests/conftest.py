@@ -81,9 +81,12 @@ def pytest_sessionstart(session):
     if session.config.option.collectonly:
         return
     importlib.import_module("support.remote_objects")  # lists what the server imports
+    capture = session.config.pluginmanager.getplugin("capturemanager")
+    capture.resume_global_capture()  # gosgd's own pools use the server too, and would inherit the terminal
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join([str(HERE.parent), str(HERE)]), prepend=os.pathsep)
         forkserver.ensure_running()
+    capture.suspend_global_capture()
     # Later calls would use waitpid, which fails in a fork of this process.
     forkserver.ensure_running = forkserver._forkserver.ensure_running = lambda: None
 

@@ -190,7 +190,7 @@ def redirect_output(descriptors: Sequence[int]) -> None:
 def in_new_process(make: Callable[..., Any], *arguments: Any, **environment: str) -> Handle:
     """Create an object in a new process; keywords are added to its environment.
 
-    It writes to this process's output, which pytest captures. That of the fork server is the terminal.
+    It writes to this process's output, so that pytest shows its messages with the failure of this test.
     """
     near, far = CONTEXT.Pipe()
     target = (far, make, arguments, {**os.environ, **environment}, [Descriptor(1), Descriptor(2)])
