@@ -10,11 +10,14 @@ from __future__ import annotations
 import contextlib
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from multiprocessing.process import BaseProcess
 
-from gosgd.utils.stop_signals import STOP_SIGNALS
+from gosgd.utils.stop_signals import STOP_SIGNALS, handle_stop_signals
+
+_PROCESS_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"})
 
 
 @contextlib.contextmanager
@@ -26,8 +29,8 @@ def protect_loader_workers() -> Iterator[None]:
         is_loader = sys._getframe(1).f_globals.get("__name__", "").endswith("dataloader")  # also that of torchdata
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         try:
-            if not is_loader:  # it is blocked at first too, because it may start the fork server that loaders use
-                vars(process)["run"] = partial(_run_with_mask, process.run, mask)
+            # Other processes are blocked at first too, because they may start the fork server that loaders use.
+            vars(process)["run"] = partial(_run_loader if is_loader else _run_with_mask, process.run, mask)
             start(process)
         finally:
             vars(process).pop("run", None)
@@ -38,6 +41,17 @@ def protect_loader_workers() -> Iterator[None]:
         yield
     finally:
         BaseProcess.start = start  # type: ignore[method-assign]
+
+
+def _run_loader(run: Callable[[], None], mask: Iterable[int]) -> None:
+    def unblock_before_new_process(event: str, arguments: object) -> None:
+        """A program such as ffmpeg would inherit the mask, and the data set could not terminate it."""
+        if event in _PROCESS_EVENTS and threading.current_thread() is threading.main_thread():
+            handle_stop_signals(lambda *_: None)  # torch has installed its handler by now
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    sys.addaudithook(unblock_before_new_process)
+    run()
 
 
 def _run_with_mask(run: Callable[[], None], mask: Iterable[int]) -> None:

@@ -4,6 +4,7 @@ import itertools
 import multiprocessing
 import os
 import signal
+import subprocess
 import time
 from pathlib import Path
 
@@ -72,6 +73,28 @@ def own_loaders(worker, context="fork", persistent=False):
 
     batches = (batch for _ in itertools.count() for batch in training)
     train(worker, evaluate, batches, lambda step: time.sleep(0.02))
+
+
+def terminate_a_program(samples):
+    with subprocess.Popen(["sleep", "30"]) as program:
+        program.terminate()
+    os.kill(os.getpid(), signal.SIGTERM)  # which the loader's process must still survive
+    return program.returncode
+
+
+def loader_with_programs(worker):
+    assert [*DataLoader(range(2), num_workers=1, collate_fn=terminate_a_program)] == [-signal.SIGTERM] * 2
+    train(worker, lambda model: {"loss": 1.0})
+
+
+def signal_in_evaluate(worker):
+    def evaluate(model):
+        if worker.rank == 0:
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(3600)
+        return {"loss": 1.0}
+
+    train(worker, evaluate)
 
 
 def own_pool(worker, context):

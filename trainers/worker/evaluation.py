@@ -75,7 +75,7 @@ class ConsensusEvaluation:
         )
         self.local_results = LocalModelResults(directory, exchange) if evaluator.evaluates_local_models else None
         self.log = ConsensusLog(options, directory, exchange, evaluator, self._sent_bytes)
-        self._has_final_local_record = False
+        self._has_begun_final_local = False
         self._pending_eval_step: int | None = None
         self._evaluates_at_start = False
         self._initial_weights: Tensor | None = None
@@ -149,10 +149,11 @@ class ConsensusEvaluation:
             step: global step under which the result is logged.
             is_final: whether training is complete. If so, the whole test set is used, and later calls return {}.
         """
-        if self.local_results is None or self._has_final_local_record:
+        if self.local_results is None or self._has_begun_final_local:
             return {}
         if self._shard.any(self._exchange.status.state == State.JOINING):  # a joining worker has no trained weights yet
             return {}
+        self._has_begun_final_local = is_final  # even if it is cancelled: the peers would not join a second attempt
         self._evaluator.step = step
         max_samples = None if is_final else self._options.run.eval_samples
         with self._exchange.coordination.evaluating():
@@ -164,7 +165,6 @@ class ConsensusEvaluation:
         record |= {"eval_step": step, "eval_count": sums.terms}
         if is_final:
             record |= {"eval_final": True, "job": self._directory.job_number()}
-            self._has_final_local_record = True
             self.local_results.publish(record)
         return record
 

@@ -67,6 +67,16 @@ def test_other_child_processes_still_receive_signals(context, monkeypatch):
     train("run", f"loop={{name: 'cluster_loops:own_pool', context: {context}}}", "run.workers=1")
 
 
+def test_a_data_set_can_terminate_the_programs_that_it_starts():
+    train("run", "loop.name=cluster_loops:loader_with_programs", "run.workers=1")
+
+
+def test_a_signal_during_the_last_local_evaluation_loses_no_step():
+    options = "exchange={method: persyn, tau: 4, timeout_s: 60}", "run.eval_local=true", "run.grace_s=12"
+    train("run", "loop.name=cluster_loops:signal_in_evaluate", *options)
+    assert len([*Path("run/checkpoints").glob("worker-*/step-000000014.safetensors")]) == 2
+
+
 CAUSES = {
     "disk": "steps 6 to [89] of worker 1 are lost: its checkpoint could not be written",
     "error": "steps 6 to 7 of worker 1 are lost: it raised RuntimeError: no batch",
