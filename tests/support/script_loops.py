@@ -237,6 +237,13 @@ def with_ema(worker):
             parameter.data.add_(0.01 * (1 + worker.rank))
 
 
+def sampled_evaluation(worker):
+    model, optimizer = linear()
+    model = worker.attach(model, optimizer, evaluate=lambda model: {"sample": torch.rand(())})
+    for _ in worker.steps():
+        update(model, optimizer, [torch.randn(4, size).double() for size in (3, 1)])
+
+
 def two_layers():
     return nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1)).double()
 

@@ -20,6 +20,7 @@ from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
 from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.state import as_scalar
 from gosgd.trainers.run_files.run_summary import RunSummary
+from gosgd.trainers.torch_settings.rng_state import temporary_seed
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
 from gosgd.utils.errors import UserError
 
@@ -73,6 +74,7 @@ class LoopEvaluator(Evaluator):
         self._run, self._model, self._modules, self._data = run, model, modules, data
         self._evaluate = evaluate or (lambda *_: {})
         self.has_partition = has_partition
+        self._device = exchange.flat.vector.device
         self._has_warned = False
         self.sharding: ShardedEvaluation | None = None
         if data is not None:
@@ -92,7 +94,8 @@ class LoopEvaluator(Evaluator):
     def measure(self, batches: Iterator[tuple[Any, int]]) -> MetricSums:
         totals: dict[str, Any] = {}  # on the device, so that no batch waits for the previous one
         samples = 0
-        with eval_mode(self._modules):
+        # Scores are comparable only on the same random samples, whichever worker evaluates, and whenever.
+        with eval_mode(self._modules), temporary_seed(0, self._device):
             for batch, size in batches:
                 means = self._evaluate(self.step) if self._data is None else self._evaluate(self.step, batch)
                 _check_names(means, totals if samples else means)

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from support.loop_jobs import train_script, weights
+from support.loop_jobs import column, train_script, weights
 from support.script_loops import two_layers
 
 import gosgd
@@ -63,6 +63,12 @@ def test_a_module_that_no_optimizer_trains_is_only_averaged(exchange):
     train_script("with_ema", f"exchange={exchange}", "train.steps=80", "simulate.step_time=1")
     for layer in range(3):
         assert weights("run")[f"0.{layer}.weight"].mean().item() == pytest.approx(80 * 0.015, rel=0.05)
+
+
+def test_every_evaluation_draws_the_same_random_samples():
+    train_script("sampled_evaluation", "exchange.method=none", "run.eval_every=5")
+    first, *others = column("run/metrics.jsonl", "test_sample")
+    assert others == [first, first]
 
 
 def test_compiled_submodules_leave_no_trace_in_the_names():
