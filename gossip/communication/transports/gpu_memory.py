@@ -131,11 +131,16 @@ class GpuSlots(SlotStorage):
         self._write_handle(self._file(self._worker_id, self.count), handle)
         self.count += 1
 
+    def open(self, member: WorkerId, index: int) -> Tensor:
+        if (member, index) not in self._slots:  # the peer has allocated buffers since it was discovered
+            self.map_all(member)
+        return super().open(member, index)
+
     def map_all(self, worker_id: WorkerId) -> None:
         """Map all of a peer's buffers now, because a mapping survives the peer's exit but an IPC handle does not."""
         for path in self._members.directory.path.glob(f"{worker_id.rank}-{worker_id.generation}.{self.suffix}-*"):
             with contextlib.suppress(OSError):  # the peer may have just exited
-                self.open(worker_id, int(path.name.rpartition("-")[2]))
+                super().open(worker_id, int(path.name.rpartition("-")[2]))
 
     def _write_handle(self, path: Path, handle: bytes) -> None:
         write_atomically(path, lambda temp_path: temp_path.write_text(handle.hex()), flush=False)

@@ -86,8 +86,10 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.spare_numel = elements
 
     def reserve(self) -> None:
-        if self._storage.count or self.postpones_slots:
-            return
+        if not (self._storage.count or self.postpones_slots):
+            self._allocate_first_slots()
+
+    def _allocate_first_slots(self) -> None:
         if self._gpu is not None:
             self._reserve_gpu_slots(self._gpu)
         while self._storage.count < self.spec.slots and self._storage is self._host_slots:
@@ -185,8 +187,8 @@ class SharedMemory(JobMembers, Transport):
 
     def grow(self) -> None:
         if self.postpones_slots:
-            self.postpones_slots = False
-            self.reserve()
+            self._allocate_first_slots()
+            self.postpones_slots = False  # only now may the network thread add buffers
             return
         self._add_slots(self._storage, self.slots() + 1, f"all {self.slots()} message buffers hold unread messages")
 
@@ -196,7 +198,8 @@ class SharedMemory(JobMembers, Transport):
             self._start_allocation(storage, count, reason, planned)
 
     def _start_allocation(self, storage: SlotStorage, count: int, reason: str, planned: bool) -> None:
-        if storage in self._full_storages or (self._allocator_thread is not None and self._allocator_thread.is_alive()):
+        is_allocating = self._allocator_thread is not None and self._allocator_thread.is_alive()
+        if storage in self._full_storages or is_allocating or self.postpones_slots:
             return
 
         def allocate_slots() -> None:

@@ -326,3 +326,15 @@ def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(director
     assert [message_id.block for message_id in merged] == [0]
     assert receiver.masses == [TOTAL_MASS // 4 + TOTAL_MASS // 8] * 2
     there.close()
+
+
+def test_postponed_buffers_are_on_the_gpu_and_a_peer_maps_them_all_with_the_first_message(directory):
+    here, there = enter(directory, 0, slots=4), enter(directory, 1)
+    here.postpones_slots = True
+    started(here, there)
+    here._add_slots(here._storage, 6, "a worker joins on another host")
+    assert here._allocator_thread is None
+    here.grow()
+    assert here.in_gpu_memory and here.slots() == 4
+    there.slot(here.me, here.slot_word(0, False, there.me))
+    assert there._gpu._ipc.mapped == 4, "a handle is useless once its owner has died"
