@@ -38,6 +38,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--methods", nargs="+", default=[], metavar="NAME", help="the rows to train, or other built-in methods"
     )
+    parser.add_argument(
+        "--ignore-changed-files", action="store_true", help="reuse finished runs even if your code or data has changed"
+    )
     cluster_options.add_cluster_options(parser)
 
 
@@ -63,4 +66,4 @@ def run(args: Namespace) -> int:
             raise UserError("got one worker, expected several; add --workers 8, or set run.workers")
         cluster = {"simulate": simulate.model_dump(exclude_defaults=True), "run.workers": workers}
         job = with_values(job, cluster | {"name": job.config.name})
-        return compare(job, args.out, methods, args.seeds, args.tune, fork_server)
+        return compare(job, args.out, methods, args.seeds, args.tune, args.ignore_changed_files, fork_server)

@@ -12,13 +12,13 @@ from gosgd.configs.loader import LoadedConfig, with_values
 from gosgd.launch.compare.probe import Probe, probe
 from gosgd.launch.compare.results import Result, find_winner, speedup_range
 from gosgd.launch.compare.rows import Row, select_rows
-from gosgd.launch.compare.study import Grid, Study
+from gosgd.launch.compare.study import DIVERGED, Grid, Study, check_own_files
 from gosgd.launch.compare.verdict import format_rows, verdict_lines
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.sweep.comparison import update_comparison
-from gosgd.launch.sweep.folder import SweepFolder
+from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.sweep.progress import work_of
 from gosgd.launch.sweep.runs import write_text
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
@@ -42,13 +42,15 @@ def compare(
     methods: Sequence[str],
     seeds: int,
     tune: Sequence[str],
+    ignore_changed_files: bool,
     fork_server: ForkServer,
 ) -> int:
     """Compare the methods on a job with a `simulate` section, and return the exit code."""
     selected, grid = select_rows(methods), Grid.parse(tune, job)
     check_settings(with_values(job, {"exchange": {"method": "none"}}))
     folder = SweepFolder(out or _default_directory(job.config.name))
-    folder.target, folder.verdict, folder.ignore_changed_files = None, [], False
+    folder.target, folder.verdict, folder.ignore_changed_files = None, [], ignore_changed_files
+    check_own_files(folder.path)
     machine = Machine.detect()
     study = Study(job, folder, Scheduler(fork_server, machine), len(machine.gpus), seeds, grid)
     folder.create()
@@ -76,7 +78,7 @@ def compare(
     behind = sorted((result for result in longer if result.cost > winner.cost), key=lambda result: result.cost)
     ahead = sorted((result for result in longer if result.cost <= winner.cost), key=lambda result: result.seconds or 0)
     study.run([result.name for result in (*results, *behind[:1], *ahead[:1]) if result.outcome.runs])
-    write_text(folder.path / "best.yaml", folder.launchable_job(winner.outcome.entries[0], "best"))
+    write_text(folder.path / "best.yaml", _best_job(folder, winner.outcome.entries[0], planner.job.config))
     low_and_high = speedup_range(winner, [*baselines, *longer]) if baselines and not winner.row.is_baseline else None
     verdict = {
         "best": winner.name,
@@ -100,6 +102,15 @@ def compare(
 def _default_directory(name: str) -> Path:
     path = Path("runs", name)  # the job itself may have been trained there
     return Path("runs", f"{name}-compare") if (path / RESOLVED_CONFIG_FILE).exists() else path
+
+
+def _best_job(folder: SweepFolder, entry: SweepEntry, job: RunConfig) -> str:
+    """Return the winning run as YAML, with the job's own intervals, unless evaluations select its best model."""
+    intervals = {"run.log_every": job.run.log_every} | (
+        {} if job.train.monitor else {"run.eval_every": job.run.eval_every}
+    )
+    combination = replace(entry.combination, loaded=with_values(entry.combination.loaded, intervals))
+    return folder.launchable_job(entry._replace(combination=combination), "best")
 
 
 def _record(result: Result) -> dict[str, Any]:
@@ -149,7 +160,9 @@ class _Stages:
             previous, result = result, self._attempt(baseline, factor)
             if result.cost <= winner.cost:
                 high = factor
-            elif result.outcome.problem or (result is previous and result.row.steps == result.row.max_steps):
+            elif result.outcome.problem not in ("", DIVERGED) or (
+                result is previous and result.row.steps == result.row.max_steps
+            ):
                 return factor, high
             else:
                 low = factor

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, dump_settings, with_values
@@ -24,9 +25,20 @@ from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError, one_line
 
 _HEADER = "# gosgd compare overwrites this file. To change the study, edit a copy and run it with gosgd sweep.\n"
+DIVERGED = "diverged"
 _TRIAL_SEED_OFFSET = 100  # beyond the seeds of the final runs
 _MAX_EXTENSIONS = 6
 _SET_BY_COMPARE = ("exchange", "simulate", "run", "train.steps", "train.epochs", "train.replicate")
+
+
+def check_own_files(path: Path) -> None:
+    """Raise `UserError` if a comparison would overwrite files that no comparison has written."""
+    study = path / "study.yaml"
+    if study.is_file() and study.read_bytes().startswith(_HEADER.encode()):
+        return
+    for name in ("study.yaml", "best.yaml", "verdict.json"):
+        if (path / name).exists():
+            raise UserError(f"--out: got {path}, which has its own {name}; expected a new directory")
 
 
 class Grid(NamedTuple):
@@ -102,7 +114,7 @@ class Study:
             elif failed:
                 outcomes[name] = Outcome(problem=f"failed: {one_line(failed.reason())}", has_failed=True)
             elif any(entry.run.state() is State.DIVERGED for entry in own):
-                outcomes[name] = Outcome(problem="diverged")
+                outcomes[name] = Outcome(problem=DIVERGED)
             else:
                 outcomes[name] = Outcome([run for run in runs if run.variant == name], own)
         return {name: outcomes[name] for name in variants}

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from gosgd.configs.loader import dump_value, flatten
+from gosgd.configs.user_components import import_callable, signature
 from gosgd.launch.compare.probe import Probe, global_batch
 from gosgd.launch.compare.results import Result, speedup_range
 from gosgd.launch.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_WORKER
@@ -20,7 +21,8 @@ from gosgd.utils.byte_sizes import size
 
 _AS_MANY_STEPS = 0.9
 _OTHER_SCHEDULE = 0.3
-"""Schedules differ if their last learning rates, as fractions of the highest, are this far apart."""
+"""Schedules differ if their learning rates, as fractions of the highest, are this far apart."""
+_MIN_RATES = 7
 
 
 def format_rows(results: Sequence[Result]) -> str:
@@ -75,6 +77,7 @@ def verdict_lines(
     if differences := [
         *optimizer_notes(group_runs([one for result in trained for one in result.outcome.runs])),
         *_differences(trained),
+        *_schedule_notes([*trained, *longer]),
         *probe.notes,
     ]:
         yield f"Note that {'; '.join(differences)}."
@@ -83,6 +86,10 @@ def verdict_lines(
     if planner.simulate.model_bytes:
         timed = f"The trained model has {own_size}, and is timed as {size(planner.simulate.model_bytes)}."
     yield f"{timed} Compression, start-up and the final average take no simulated time."
+    for row in (result.row for result in trained if result.row.note):
+        wider = ", although a wider model needs a smaller share" if planner.simulate.model_bytes else ""
+        share = row.note.replace(", which the means include", f", which cost it {format_seconds(row.warmup_s)} s")
+        yield f"{share}{wider}."
     yield from _next_steps(probe, trained)
     path = shlex.quote(str(job_file))
     if winner.row.method in (ONE_WORKER, NO_COMMUNICATION):
@@ -104,7 +111,9 @@ def _answer(winner: Result, tied: Sequence[Result], baselines: Sequence[Result])
         return f"{text} No DDP row has a result, so there is no speed-up."
     low, high, first = speedup_range(winner, baselines)
     if first is None:
-        return f"{text} No baseline gets there in twice the job's steps, so DDP needs over {low:.1f} times as long."
+        is_exhausted = any(one.score is not None and one.row.steps == one.row.max_steps for one in baselines)
+        limit = "in twice the job's steps" if is_exhausted else "in the runs that have a result"
+        return f"{text} No baseline gets there {limit}, so DDP needs over {low:.1f} times as long."
     return f"{text} The best baseline, {first.row.method}, needs {low:.1f} to {high:.1f} times as long for that."
 
 
@@ -115,17 +124,26 @@ def _differences(results: Sequence[Result]) -> Iterator[str]:
         yield f"the global batch is {usual}, but {join_with_and(others)}"
     if merged := [result.name for result in results if "train.replicate" in result.row.settings]:
         yield f"each node is one worker for {join_with_and(merged)}"
-    ends = {}
-    for result in results:
-        rates = [line["learning_rate"] for line in result.outcome.runs[0].workers[0] if line.get("learning_rate")]
-        if len(rates) > 2:
-            ends[result.name] = rates[-1] / max(rates)
-    if ends and max(ends.values()) - min(ends.values()) > _OTHER_SCHEDULE:
-        high, low = max(ends, key=ends.__getitem__), min(ends, key=ends.__getitem__)
-        yield (
-            f"the schedule does not follow total_steps: the learning rate ends at {ends[high]:.0%} of its peak for"
-            f" {high}, and at {ends[low]:.0%} for {low}"
-        )
+    if results[0].metric.is_monitored and not results[0].outcome.runs[0].tuning.values:
+        yield "without --tune, each row's best checkpoint is selected on the data that scores it"
+
+
+def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
+    for progress, when in ((1.0, "at the end"), (0.5, "halfway")):
+        shares = {}
+        for result in results:
+            lines = result.outcome.runs[0].workers[0] if result.outcome.runs else []
+            rates = {line["job_step"]: line["learning_rate"] for line in lines if line.get("learning_rate")}
+            if len(rates) >= _MIN_RATES:
+                _, step = min((abs(step - progress * result.row.steps), step) for step in rates)
+                shares[result.name] = rates[step] / max(rates.values())
+        if shares and max(shares.values()) - min(shares.values()) > _OTHER_SCHEDULE:
+            high, low = max(shares, key=shares.__getitem__), min(shares, key=shares.__getitem__)
+            yield (
+                f"the schedule does not follow total_steps: {when}, the learning rate is {shares[high]:.0%} of its peak"
+                f" for {high} and {shares[low]:.0%} for {low} (derive it from worker.total_steps)"
+            )
+            return
 
 
 def _next_steps(probe: Probe, results: Sequence[Result]) -> Iterator[str]:
@@ -136,10 +154,14 @@ def _next_steps(probe: Probe, results: Sequence[Result]) -> Iterator[str]:
         options = {f"loop.{key}": value for key, value in run.loop.options().items()} if run.loop else {}
         options["optimizer.lr"] = getattr(run.optimizer, "lr", None)
         rates = [
-            (key, lr) for key, lr in options.items() if key.endswith(("lr", "learning_rate")) and isinstance(lr, float)
+            (key, lr)
+            for key, lr in options.items()
+            if key.endswith((".lr", ".max_lr", ".learning_rate")) and isinstance(lr, float)
         ]
         grids = (f"{key}={lr / 2:g},{lr:g},{2 * lr:g}" for key, lr in rates)
         missing["learning rate not tuned"] = f"--tune {next(grids, 'KEY=a,b,c')}"
+        if run.loop and "held_out" not in signature(import_callable("loop", run.loop.path)).parameters:
+            missing["learning rate not tuned"] += ' (first give the loop an argument held_out: "validation" or "test")'
     if missing:
         yield f"{', '.join(missing).capitalize()}: add {' '.join(missing.values())}"
     if edges := [result.name for result in results if result.outcome.runs[0].tuning.edges]:

@@ -138,7 +138,8 @@ def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     verdict, out, _ = compare(FAST, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
     assert "so use DDP." in out and "control" not in out
-    assert "simulate" not in yaml.safe_load(Path("runs/job/best.yaml").read_text())
+    best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
+    assert "simulate" not in best and (best["run"]["eval_every"], best["run"]["log_every"]) == (0, 50)
 
     assert forked(["train", "runs/job/best.yaml"]) == 0
     under_torchrun("runs/job/best.yaml", "run.dir=torchrun")
@@ -207,6 +208,18 @@ def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_w
 def test_a_job_without_a_known_metric_is_told_what_to_add():
     _, _, err = compare("loop.metric=reward", code=2)
     assert "[reward], expected loss or accuracy" in err and "train.monitor" in err
+
+
+def test_a_study_of_the_user_is_not_overwritten():
+    Path("study.yaml").write_text("base: digits")
+    assert "has its own study.yaml" in compare("--out=.", code=2)[2]
+    assert Path("study.yaml").read_text() == "base: digits"
+
+
+@pytest.mark.slow
+def test_the_verdict_states_how_powersgd_is_timed():
+    _, out, _ = compare("--methods=DDP PowerSGD")
+    assert "uncompressed steps, which cost it " in out and "not the same rank, although a wider model" in out
 
 
 @pytest.mark.parametrize(
