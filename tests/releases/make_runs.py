@@ -44,6 +44,8 @@ TWO_CARDS = "{step_time: 1, bandwidth: 1kB/s, links_per_node: 2}"
 PERSONAL = ["data.partition={name: classes, per_worker: 5}", "exchange.local=['head.*']"]
 WORST = "{metric: loss, mode: max}"
 """Selects an early model, which differs from the final one and stays selected after a resume."""
+POWERSGD = "{method: fully_sync, compress: {name: powersgd, rank: 1}}"
+IN_EPOCHS = [*COMMON, "train.steps=null", "train.epochs=5", f"exchange={POWERSGD}"]
 RUNS = {
     "gosgd": ["digits", *TRACED, "exchange.rho=0.5", "regularizers=[{name: shade, weight: 0.001}]"],
     "gosgd_events": ["digits", *DIGITS, ADAM, "exchange.rho=0.5", "exchange.trace=events"],
@@ -88,6 +90,8 @@ RUNS = {
     "loop": ["loop.yaml", *COMMON],
     "loop_stopped": ["stateful_loop.yaml", *COMMON, "loop.stop_at=3"],
     "loop_undisturbed": ["stateful_loop.yaml", *COMMON],
+    "loop_in_epochs_stopped": ["stateful_loop.yaml", *IN_EPOCHS, "loop.stop_at=3"],
+    "loop_in_epochs_undisturbed": ["stateful_loop.yaml", *IN_EPOCHS],
     "choco": ["digits", *DIGITS, "exchange={method: matrix, schedule: ring, rule: 'gosgd:ChocoSign'}"],
     "personal": ["digits_persyn", *DIGITS, "exchange.tau=5", *PERSONAL],
     "personal_events": ["digits", *DIGITS, "exchange={method: gosgd, rho: 1, trace: events}", *PERSONAL, EQUAL_STEPS],

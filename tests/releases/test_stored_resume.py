@@ -209,11 +209,12 @@ def test_a_loop_opens_from_its_checkpoints_and_resumes_from_step_8_to_its_final_
 
 
 @pytest.mark.slow
-def test_a_stopped_loop_resumes_its_batches_scheduler_and_state_and_ends_like_an_undisturbed_one():
-    run = copy_of("1bba1c5/loop_stopped")
+@pytest.mark.parametrize("name", ["1bba1c5/loop", "directory_12/loop_in_epochs"])
+def test_a_stopped_loop_resumes_its_batches_scheduler_and_state_and_ends_like_an_undisturbed_one(name):
+    run = copy_of(f"{name}_stopped")
     assert newest_checkpoint(run, 0).stem == "step-000000004"
     assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
-    undisturbed = load_file(STORED / "1bba1c5/loop_undisturbed/final/model.safetensors")
+    undisturbed = load_file(STORED / f"{name}_undisturbed/final/model.safetensors")
     torch.testing.assert_close(load_file(run / "final/model.safetensors"), undisturbed)
 
 
