@@ -55,7 +55,11 @@ def compare(
     study = Study(job, folder, Scheduler(fork_server, machine), len(machine.gpus), seeds, grid)
     folder.create()
     print_message("trying the job")
-    found = probe(replace(study, folder=SweepFolder(folder.path / ".probe"), seeds=1, grid=Grid({}), variants={}))
+    found = probe(
+        replace(
+            study, folder=SweepFolder(folder.path / ".probe"), seeds=1, grid=Grid({}), variants={}, later_work=math.inf
+        )
+    )
     planner = found.planner
     study.job = planner.job
     for name in ("best.yaml", "verdict.json"):  # an interrupted comparison must not leave those of an earlier one

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -74,17 +75,14 @@ def verdict_lines(
     for result in (*results, *longer):
         if result.score is None:
             yield f"{result.name} {result.outcome.problem or 'has no finite score'}"
-    if differences := [
-        *optimizer_notes(group_runs([one for result in trained for one in result.outcome.runs])),
-        *_differences(trained),
-        *_schedule_notes([*trained, *longer]),
-        *probe.notes,
-    ]:
-        yield f"Note that {'; '.join(differences)}."
+    groups = group_runs([one for result in trained for one in result.outcome.runs])
+    for note in (*_schedule_notes([*trained, *longer]), *optimizer_notes(groups), *_differences(trained), *probe.notes):
+        yield f"{note[0].upper()}{note[1:]}."
     own_size = size(planner.flat.vector.nbytes)
     timed = f"Transfers are timed for the trained model's {own_size}; if it stands for a larger one, add --model-size."
     if planner.simulate.model_bytes:
         timed = f"The trained model has {own_size}, and is timed as {size(planner.simulate.model_bytes)}."
+        timed += " best.yaml has the same model and steps."
     yield f"{timed} Compression, start-up and the final average take no simulated time."
     for row in (result.row for result in trained if result.row.note):
         wider = ", although a wider model needs a smaller share" if planner.simulate.model_bytes else ""
@@ -110,11 +108,13 @@ def _answer(winner: Result, tied: Sequence[Result], baselines: Sequence[Result])
     if not baselines:
         return f"{text} No DDP row has a result, so there is no speed-up."
     low, high, first = speedup_range(winner, baselines)
+    low, high = math.floor(10 * low + 1e-9) / 10, high and math.ceil(10 * high - 1e-9) / 10  # round outwards
     if first is None:
         is_exhausted = any(one.score is not None and one.row.steps == one.row.max_steps for one in baselines)
         limit = "in twice the job's steps" if is_exhausted else "in the runs that have a result"
         return f"{text} No baseline gets there {limit}, so DDP needs over {low:.1f} times as long."
-    return f"{text} The best baseline, {first.row.method}, needs {low:.1f} to {high:.1f} times as long for that."
+    text += f" The best baseline, {first.row.method}, needs {low:.1f} to {high:.1f} times as long for that."
+    return text if low > 1 else f"{text} So a speed-up is not established."
 
 
 def _differences(results: Sequence[Result]) -> Iterator[str]:

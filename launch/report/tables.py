@@ -217,6 +217,8 @@ def overview_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the page's first table: a header row, and the quality, time and bytes of each configuration."""
     quality_columns = [*task_columns(groups, 2), *_best_model_columns(groups, only_monitored=True)]
     columns = [*quality_columns, *_target_columns(groups), *_time_columns(groups), _BYTES_COLUMN]
+    if (planned := groups[0].runs[0].planned) and planned.verdict:  # its rows differ in their steps, not their time
+        columns.insert(0, _JOB_SIZE_COLUMNS[1])
     rows = [["", "runs", *(column.title.removeprefix(f"{CONSENSUS_MODEL}: ") for column in columns)]]
     for group in groups:
         rows.append([_row_label(group), _format_run_count(group), *(_format_mean_std(group, col) for col in columns)])

@@ -92,7 +92,7 @@ class SweepProgress:
             self._bar.set_description_str(text)
 
     def _remaining_time(self, done_work: float) -> list[str]:
-        if not 0 < done_work < self._total_work:
+        if not 0 < done_work < self._total_work < math.inf:
             return []
         seconds = (time.monotonic() - self._start_time) * (self._total_work / done_work - 1)
         return [f"about {seconds / 3600:.1f} h left" if seconds > 7200 else f"about {math.ceil(seconds / 60)} min left"]

@@ -173,7 +173,7 @@ def test_a_custom_rule_gets_the_steps_that_fit_and_a_fixed_schedule_is_named():
     rows = by_name(verdict)
     assert (rows["this job"]["steps"], rows["this job"]["simulated_seconds"]) == (8, pytest.approx(40))
     assert rows["one worker"]["steps"] == 20, "it computes the batches of both workers"
-    assert "the schedule does not follow total_steps" in out and "No DDP row has a result" in out
+    assert "The schedule does not follow total_steps" in out and "No DDP row has a result" in out
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_a_loop_with_epochs_and_its_own_metric_keeps_its_global_batch_on_nodes_w
     assert (verdict["metric"], verdict["budget_seconds"]) == ("error", 3 * 64 // (4 * 4))
     best = yaml.safe_load(Path("runs/job/best.yaml").read_text())
     assert best["run"]["workers"] == 4 and best["train"]["sampling"] != "independent", "as with train.epochs"
-    assert "each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
+    assert "Each GPU is a worker" in out and "async_diloco orthogonalizes" in out and "--gpus-per-node 2" in out
 
 
 @pytest.mark.slow
