@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch.distributed as dist
@@ -63,6 +63,21 @@ def data_parallel(
     return ddp
 
 
+def _replace_forward(model: Any, new: Callable[..., Any]) -> None:
+    """`new` may decorate the DDP wrapper's `forward`, which calls the model again and must then reach the old one."""
+    old = model.forward
+
+    def forward(*inputs: Any, **options: Any) -> Any:
+        model.forward = old
+        try:
+            return new(*inputs, **options)
+        finally:
+            model.forward = forward
+
+    # A method of the model cannot call the wrapper, and a deep copy must bind it again.
+    model.forward = new if getattr(new, "__self__", None) is model else forward
+
+
 class TransparentDDP(DistributedDataParallel):
     """DDP with its model's attributes, for a training loop that also runs without DDP under other methods."""
 
@@ -84,13 +99,15 @@ class TransparentDDP(DistributedDataParallel):
         return getattr(self._bare, name) if self._belongs_to_model(name) else super().__getattr__(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
-        if self._belongs_to_model(name):
+        if name == "forward":
+            _replace_forward(self._bare, value)
+        elif self._belongs_to_model(name):
             setattr(self._bare, name, value)
         else:
             super().__setattr__(name, value)
 
     def _belongs_to_model(self, name: str) -> bool:
-        # What is read from the wrapper must be written to it, or `model.forward = wrap(model.forward)` would recurse.
+        # What is read from the wrapper must be written to it, or a decorated method would call itself.
         is_own = name == "module" or name in vars(self) or hasattr(type(self), name)
         return not is_own and hasattr(vars(self).get("_bare"), name)
 

@@ -30,3 +30,10 @@ def test_forward_can_be_decorated(wrapper):
     expected = 2 * wrapper(inputs)
     wrapper.forward = lambda inputs: 2 * forward(inputs)
     assert torch.equal(wrapper(inputs), expected)
+
+
+def test_a_replaced_forward_still_runs_inside_ddp(wrapper):
+    wrapper.forward = lambda inputs: wrapper.weight @ inputs + wrapper.bias
+    wrapper.require_forward_param_sync = False  # DDP's own forward sets it
+    wrapper(torch.ones(2)).sum().backward()
+    assert wrapper.require_forward_param_sync
