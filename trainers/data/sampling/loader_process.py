@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import time
+import warnings
 from collections.abc import Callable
 from functools import partial
 from types import FrameType
@@ -68,4 +70,7 @@ def call_in_loader_process(function: Callable[[], Any], worker_init_fn: Callable
 
 
 def _call(function: Callable[[], Any]) -> Any:
+    # Each of these short-lived processes would repeat a data set's warnings, which the training loaders show once.
+    logging.disable(logging.WARNING)
+    warnings.simplefilter("ignore")
     return function()
