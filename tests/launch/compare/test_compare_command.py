@@ -210,6 +210,15 @@ def test_a_job_without_a_known_metric_is_told_what_to_add():
     assert "[reward], expected loss or accuracy" in err and "train.monitor" in err
 
 
+@pytest.mark.slow
+def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_ignored():
+    words = "loop.horizon=10", "loop.divides=true", "--methods=one worker,none"
+    verdict, out, _ = compare(*words)
+    assert "does not follow total_steps: halfway" in out
+    Path("regression.py").write_text(LOOP.replace("torch.randn(16, 16)", "2 * torch.randn(16, 16)"))
+    assert compare(*words, "--ignore-changed-files")[0]["rows"] == verdict["rows"]
+
+
 def test_a_study_of_the_user_is_not_overwritten():
     Path("study.yaml").write_text("base: digits")
     assert "has its own study.yaml" in compare("--out=.", code=2)[2]
