@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.loader import LoadedConfig, with_values
-from gosgd.launch.compare.probe import Probe, probe
+from gosgd.launch.compare.probe import JobProbe, probe
 from gosgd.launch.compare.results import Result, find_winner, speedup_range
 from gosgd.launch.compare.rows import Row, select_rows
 from gosgd.launch.compare.study import DIVERGED, Grid, Study, check_own_files
@@ -132,7 +132,7 @@ def _record(result: Result) -> dict[str, Any]:
 class _Stages:
     """Trains rows within their budgets, and collects the `longer` runs of the DDP rows."""
 
-    def __init__(self, study: Study, found: Probe) -> None:
+    def __init__(self, study: Study, found: JobProbe) -> None:
         self._study, self._planner, self._metric = study, found.planner, found.metric
         self._runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
         study.later_work = _LONGER_JOBS * self._runs_per_row * work_of(study.job.config)

@@ -26,7 +26,7 @@ _STEPS = 20
 _MERGED = "one worker per node"
 
 
-class Probe(NamedTuple):
+class JobProbe(NamedTuple):
     """The planner of a job's rows, their metric, its value before training, and the assumptions that were needed."""
 
     planner: Planner
@@ -35,7 +35,7 @@ class Probe(NamedTuple):
     notes: list[str]
 
 
-def probe(study: Study) -> Probe:
+def probe(study: Study) -> JobProbe:
     """Try the study's job without communication, in each layout that a row may use."""
     job, run = study.job, study.job.config
     assert run.simulate is not None
@@ -86,7 +86,7 @@ def probe(study: Study) -> Probe:
         notes.append(f"the loop reads world_size, so {ONE_WORKER} is timed as if it took over all {slowdown} batches")
     planner = Planner(job, _read_shapes(main.entries[0].run.directory), layout, slowdown)
     first = next((line for line in result.evaluations if not line["step"]), {})
-    return Probe(planner, metric, first.get(f"test_{metric.name}"), notes)
+    return JobProbe(planner, metric, first.get(f"test_{metric.name}"), notes)
 
 
 def global_batch(outcome: Outcome) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from gosgd.configs.loader import dump_value, flatten
 from gosgd.configs.user_components import import_callable, signature
-from gosgd.launch.compare.probe import Probe, global_batch
+from gosgd.launch.compare.probe import JobProbe, global_batch
 from gosgd.launch.compare.results import Result, speedup_range
 from gosgd.launch.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_WORKER
 from gosgd.launch.output import metric_format, number, table
@@ -49,7 +49,7 @@ def _score(result: Result) -> str:
 
 
 def verdict_lines(
-    probe: Probe,
+    probe: JobProbe,
     results: Sequence[Result],
     longer: Sequence[Result],
     winner: Result,
@@ -146,7 +146,7 @@ def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
             return
 
 
-def _next_steps(probe: Probe, results: Sequence[Result]) -> Iterator[str]:
+def _next_steps(probe: JobProbe, results: Sequence[Result]) -> Iterator[str]:
     """Yield the options that would make the comparison more reliable."""
     run, first = probe.planner.job.config, results[0].outcome.runs
     missing = {"one seed": "--seeds 3"} if len(first) == 1 else {}
