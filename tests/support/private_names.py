@@ -15,7 +15,7 @@ _PACKAGES = ("gosgd", "configs", "gossip", "launch", "regularizers", "trainers")
 _PRIVATE = re.compile(r"_[A-Za-z]\w*")
 _PATHS = re.compile(r"[\w.: ]*")
 _OTHER_LIBRARIES = """
-    _ActionsContainer _ExperimentWriter _FitLoop _LoggerConnector _PrefetchDataFetcher _SignalConnector
+    _accessor _ActionsContainer _ExperimentWriter _FitLoop _LoggerConnector _PrefetchDataFetcher _SignalConnector
     _TrainingEpochLoop _actions _api _asdict _auto_class _batches_that_stepped _broadcast_sigterm_tensor
     _check_log_dir_exists _core _current_frames _every_n_train_steps _fields _finalize_training _forward_redirection
     _get_next_version _get_num_items_in_batch _get_output_dir _get_subactions _getframe _globalstep_last_logged
