@@ -27,7 +27,8 @@ def enable_hook_guards() -> None:
     if config.skip_nnmodule_hook_guards:
         config.skip_nnmodule_hook_guards = False
         config._config["skip_nnmodule_hook_guards"].default = False  # the assignment above is local to this thread
-        torch.compiler.reset()  # code that is already compiled lacks these guards
+        # Compiled code lacks these guards. On a GPU, the public reset also imports Inductor and drops its CUDA graphs.
+        torch._dynamo.reset_code_caches()
 
 
 @assume_constant_result  # in torch 2.10, a traced `is_exporting()` is also true under `torch.compile`

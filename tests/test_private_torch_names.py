@@ -68,7 +68,8 @@ REQUIRED = {
         torch._C._FunctionBase _raw_saved_tensors
         torch _C _C.DisableTorchFunction""",
     "compiled code must notice the hooks of regularizers, in every thread": """
-        torch._dynamo.config skip_nnmodule_hook_guards _config""",
+        torch._dynamo.config skip_nnmodule_hook_guards _config
+        torch._dynamo reset_code_caches""",
     "the compiler is preloaded, its processes are limited, and its wrapper is left out of names": """
         torch _dynamo _inductor.config.compile_threads
         torch._dynamo.OptimizedModule _orig_mod""",
