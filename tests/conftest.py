@@ -91,6 +91,12 @@ def pytest_sessionstart(session):
     forkserver.ensure_running = forkserver._forkserver.ensure_running = lambda: None
 
 
+def pytest_sessionfinish(session, exitstatus):
+    """pytest prints what the fork server's pools have written, which is of interest only after a failure."""
+    if exitstatus == pytest.ExitCode.OK:
+        session.config.pluginmanager.getplugin("capturemanager").read_global_capture()
+
+
 def pytest_collection_finish(session):
     """Import what the jobs of the tests need, before `--processes` forks this process."""
     if session.config.option.collectonly:
