@@ -194,7 +194,7 @@ def test_slurm_array_task_checkpoints_at_time_limit_and_requeues_only_itself(job
         until(lambda: list(job.glob("out/seed-1/checkpoints/*/step-*")) or task.poll() is not None)
         (job / "very_slowly").touch()
         task.send_signal(signal.SIGUSR2)
-    assert (task.returncode, (job / "asked").read_text()) == (os.EX_TEMPFAIL, "requeue 7_1\n")
+    assert (task.returncode, (job / "asked").read_text()) == (os.EX_TEMPFAIL, "show config\nrequeue 7_1\n")
 
     for name in ("slowly", "very_slowly"):
         (job / name).unlink()

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from support.loop_jobs import column, train_script, weights
+from support.loop_jobs import SIMULATED, column, train_script, weights
 from support.script_loops import two_layers
 
 import gosgd
@@ -66,7 +66,7 @@ def test_a_module_that_no_optimizer_trains_is_only_averaged(exchange):
 
 
 def test_every_evaluation_draws_the_same_random_samples():
-    train_script("sampled_evaluation", "exchange.method=none", "run.eval_every=5")
+    train_script("sampled_evaluation", "exchange.method=none", "run.eval_every=5", SIMULATED)
     first, *others = column("run/metrics.jsonl", "test_sample")
     assert others == [first, first]
 
