@@ -135,7 +135,8 @@ def _schedule_notes(results: Sequence[Result]) -> Iterator[str]:
             lines = result.outcome.runs[0].workers[0] if result.outcome.runs else []
             rates = {line["job_step"]: line["learning_rate"] for line in lines if line.get("learning_rate")}
             if len(rates) >= _MIN_RATES:
-                _, step = min((abs(step - progress * result.row.steps), step) for step in rates)
+                # A line has the rate of the step that it follows, which matters in a row of few steps.
+                _, step = min((abs(step - 1 - progress * result.row.steps), step) for step in rates)
                 shares[result.name] = rates[step] / max(rates.values())
         if shares and max(shares.values()) - min(shares.values()) > _OTHER_SCHEDULE:
             high, low = max(shares, key=shares.__getitem__), min(shares, key=shares.__getitem__)
