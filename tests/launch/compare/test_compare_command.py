@@ -221,7 +221,7 @@ def test_schedules_that_differ_only_halfway_are_named_and_a_changed_file_can_be_
 
 @pytest.mark.slow
 def test_a_schedule_that_follows_total_steps_is_not_blamed_in_a_row_of_few_steps():
-    verdict, out, _ = compare("train.steps=400", "--bandwidth=75Mbit/s", "--methods=DDP,one worker")
+    verdict, out, _ = compare("train.steps=400", "run.log_every=1", "--bandwidth=75Mbit/s", "--methods=DDP,one worker")
     assert by_name(verdict)["DDP"]["steps"] == 7
     assert "total_steps" not in out
 
