@@ -25,7 +25,8 @@ def noted(name):
 def train(worker, evaluate, batches=None, before_step=lambda step: None):
     model = torch.nn.Linear(1, 1).to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    batches = batches or (torch.randn(2) for _ in itertools.count())
+    size = 8 // worker.world_size
+    batches = batches or (torch.randn(size) for _ in itertools.count())
     # The workers meet here, so that a short exchange.timeout_s need not cover their start.
     note(f"started-{worker.rank}")
     while not all(noted(f"started-{rank}") for rank in range(worker.workers)):

@@ -86,7 +86,7 @@ def test_a_straggler_neither_doubles_nor_drops_an_event(method, capfd):
 
 
 @pytest.mark.in_ci("fully_sync-3", "gosgd-2")
-@pytest.mark.parametrize(("method", "workers"), [("fully_sync", 3), ("diloco", 2), ("gosgd", 2), ("persyn", 1)])
+@pytest.mark.parametrize(("method", "workers"), [("fully_sync", 3), ("diloco", 2), ("gosgd", 2), ("none", 1)])
 def test_eval_data_gives_the_metrics_of_a_plain_evaluation(method, workers):
     arguments = [EPOCHS, f"exchange.method={method}", f"run.workers={workers}", "simulate.step_time=1"]
     train_script("in_epochs", *arguments, run="plain")
