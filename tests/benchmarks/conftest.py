@@ -1,4 +1,4 @@
-"""Fixtures: the commands of a benchmark are forks of the fork server instead of new interpreters."""
+"""Fixtures that start a benchmark's commands from the fork server, which is faster than new interpreters."""
 
 import contextlib
 import subprocess
@@ -16,7 +16,7 @@ from benchmarks.scripts import jobs, launchers
 
 @pytest.fixture
 def started(monkeypatch):
-    """List of the started commands. Each has the form `[ip netns exec NAME] python -m gosgd ARGUMENTS`."""
+    """Fork every `[ip netns exec NAME] python -m gosgd ARGUMENTS` command, and yield the list of started commands."""
     found = []
     with contextlib.ExitStack() as stack:
 
@@ -34,7 +34,7 @@ def started(monkeypatch):
 
 @pytest.fixture
 def forked_launchers(monkeypatch):
-    """Lets the benchmarks of scripts start `python -m torch.distributed.run` and `python -m gosgd` as forks."""
+    """Make the script benchmarks start `python -m torch.distributed.run` and `python -m gosgd` from the fork server."""
     with contextlib.ExitStack() as stack:
 
         def start(command, cwd, env, stdout=None, **_):

@@ -87,7 +87,8 @@ def test_the_recovery_from_a_stop_waits_for_the_time_limit(tmp_path, capsys):
     recovery_time.main(["--quick", "--json", str(tmp_path / "out.json")])
     (row,) = written(tmp_path / "out.json")["results"]
     assert row["SIGKILL"][0]["recovery_s"] > 0
-    assert row["SIGSTOP"][0]["recovery_s"] > row["limit_s"] / 2  # the last heartbeat comes before the signal
+    # The timeout counts from the last heartbeat, which precedes the signal.
+    assert row["SIGSTOP"][0]["recovery_s"] > row["limit_s"] / 2
     assert "SIGSTOP, median" in capsys.readouterr().out
 
 
@@ -105,7 +106,7 @@ def test_stopped_workers_lose_no_mass_and_come_back(tmp_path, capsys, monkeypatc
     take_snapshots, phases = stopped_workers.take_snapshots, itertools.cycle(stopped_workers.PHASES)
 
     def until_progress(view, workers, seconds, ledger):
-        """Prolong a phase until all workers that can have made 10 steps, and gossip has merged a message."""
+        """Extend a phase until each unblocked worker has taken 10 steps and, with gossip, a message was merged."""
         is_stopped, is_gossip = next(phases) == "stopped", ledger
         running = range(workers if not is_stopped else workers - 1 if is_gossip else 0)
         taken = take_snapshots(view, workers, seconds, ledger)
@@ -157,7 +158,7 @@ def test_a_failing_run_is_told_with_what_it_said(tmp_path):
 
 
 def test_curves_stop_the_clock_while_everybody_waits_for_an_evaluation(tmp_path):
-    # A line every 2 steps of 1 s; an evaluation takes 3 s, and no line follows the last one.
+    # Metrics are logged every 2 steps of 1 s each. An evaluation takes 3 s, and nothing is logged after the last one.
     logs = [(2, 102.0), (4, 104.0), (6, 109.0), (8, 111.0)]
     (tmp_path / "workers" / "0").mkdir(parents=True)
     with (tmp_path / "workers" / "0" / "metrics.jsonl").open("w") as file:
@@ -196,7 +197,7 @@ def test_a_benchmark_under_ctrl_c_leaves_no_process_and_no_shared_memory():
     try:
         assert process.stderr is not None and process.stderr.readline().startswith("round 1")
         assert set(shared.iterdir()) > before
-        os.killpg(process.pid, signal.SIGINT)  # as a terminal does
+        os.killpg(process.pid, signal.SIGINT)  # Ctrl-C in a terminal signals the whole process group
         assert process.wait() == 128 + signal.SIGINT
         assert process.stderr.read().count("Traceback") == 0
         until(lambda: in_session(process.pid) == [])
@@ -209,7 +210,7 @@ def test_a_benchmark_under_ctrl_c_leaves_no_process_and_no_shared_memory():
 
 
 def in_session(leader: int) -> list[str]:
-    """Running processes of a session."""
+    """Return the PIDs of the running processes in the session of `leader`."""
     found = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:

@@ -1,4 +1,4 @@
-"""The consensus benchmark runs at a small size and reports its results; the figures are not checked."""
+"""The consensus benchmark runs at a small size and reports its results; the measured values are not checked."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The commands that earlier releases documented still work, or say what has replaced them."""
+"""Benchmark commands documented by earlier releases still work, or report their replacement."""
 
 import argparse
 import importlib
@@ -16,7 +16,7 @@ from benchmarks.speed import slow_worker
 
 ROOT = Path(__file__).parents[2]
 
-# What followed `python -m benchmarks.` in the manuals of the releases, and the command that runs today.
+# Maps the arguments of `python -m benchmarks.` in earlier manuals to the benchmark that they run now.
 COMMANDS = {
     "exchange --models 7m --workers 2": "speed.exchange",
     "exchange --models gpt2 --workers 2 --gossip-only --rounds 2 --steps 10": "speed.exchange",
@@ -45,7 +45,7 @@ COMMANDS = {
 
 
 class Parsed(Exception):  # noqa: N818 (it is no error)
-    """Ends a benchmark after it has read its options, because the measurement takes minutes or hours."""
+    """Raised to end a benchmark once it has parsed its options, because the measurement takes minutes or hours."""
 
 
 @pytest.mark.filterwarnings("ignore:.*found in sys.modules:RuntimeWarning")  # Other tests import the benchmarks.

@@ -1,4 +1,4 @@
-"""The benchmark of evaluations runs."""
+"""Smoke test of the evaluation benchmark."""
 
 import json
 

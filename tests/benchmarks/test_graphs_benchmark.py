@@ -1,4 +1,4 @@
-"""The benchmark of exchanges on graphs runs."""
+"""Smoke test of the benchmark that compares communication topologies."""
 
 import json
 

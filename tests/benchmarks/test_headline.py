@@ -24,7 +24,7 @@ def test_gosgd_and_batches_that_are_divided_by_hand_train_the_same_model(tmp_pat
 
 
 def falling_loss(trial):
-    """DiLoCo is best with its last setting and the lowest rate, and then needs 1.65 times the steps."""
+    """Return a synthetic outcome. DiLoCo is best at its last setting and lowest learning rate, at 1.65x the steps."""
     worth, best_rate = trial.steps * trial.workers, 0.004
     if trial.engine == "diloco":
         worth, best_rate = worth / (1.65 if trial.options == DILOCO[-1] else 3), 0.002

@@ -1,4 +1,4 @@
-"""The benchmarks between hosts run at a small size; the table of `speed.scaling` is current."""
+"""The multi-host benchmarks run at a small size, and the table of `speed.scaling` is up to date."""
 
 import json
 
@@ -36,7 +36,7 @@ def test_the_healthy_workers_are_measured_after_every_visit_of_a_host(tmp_path):
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
 def test_the_time_of_a_join_is_divided_into_start_and_weights(tmp_path):
-    """The hosts of this test are new interpreters, as in the benchmarks."""
+    """Start the hosts as new interpreters, as the benchmark does, instead of forking them."""
     join_time.main(["--quick", "--json", str(tmp_path / "out.json")])
     (join,) = json.loads((tmp_path / "out.json").read_text())["results"]["joins"]
     assert 0 < join["start_s"] < join["first_step_s"]

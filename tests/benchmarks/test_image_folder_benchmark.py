@@ -1,4 +1,4 @@
-"""The benchmark of large folders of images runs."""
+"""Smoke test of the benchmark for large image folders."""
 
 import pytest
 

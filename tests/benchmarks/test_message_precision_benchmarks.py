@@ -1,4 +1,4 @@
-"""The benchmarks of rounded messages run at a small size and report their results."""
+"""The message quantization benchmarks run at a small size and report their results."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The comparison with other libraries: figures computed from step logs, and small jobs with some engines."""
+"""The comparison with other libraries: metrics computed from step logs, and small jobs with some of the libraries."""
 
 import dataclasses
 import json
@@ -107,7 +107,7 @@ def test_a_library_without_an_environment_is_skipped_with_the_reason(tmp_path):
     assert "cannot be installed" in environments.prepare(unknown, tmp_path / "file").reason
 
 
-# The workers of the benchmark, which wait for the kill at its step. The job could otherwise end before it.
+# Runs the benchmark's workers, but pauses them at the step of the kill, so that the job cannot finish before it.
 WAITING_FOR_THE_KILL = """
 import time
 from benchmarks.other_libraries import worker

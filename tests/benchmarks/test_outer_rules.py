@@ -1,4 +1,4 @@
-"""The comparison of the outer rules of `async_diloco` runs at a small size."""
+"""The benchmark that compares the outer update rules of `async_diloco` runs at a small size."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""The benchmark of overlapped exchanges runs."""
+"""Smoke test of the benchmark for overlapping communication with computation."""
 
 import json
 import subprocess

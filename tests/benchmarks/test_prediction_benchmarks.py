@@ -1,4 +1,4 @@
-"""The benchmarks of prediction and of fine-tuning with timm run."""
+"""Smoke tests of the prediction benchmark and the timm fine-tuning benchmark."""
 
 import json
 import pickle

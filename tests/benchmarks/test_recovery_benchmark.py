@@ -1,4 +1,4 @@
-"""The benchmark of a restart late in a job."""
+"""The benchmark that measures recovery from a restart late in a job."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The benchmarks of scripts time the right steps, report failures, and change public code only as they say."""
+"""The script benchmarks time the right steps, report failures, and make only the declared edits to public scripts."""
 
 import argparse
 import json
@@ -10,7 +10,7 @@ from benchmarks.scripts import __main__ as scripts
 from benchmarks.scripts import comparison, four_workers, jobs
 from benchmarks.scripts.public.source import Source
 
-# Stands for a launcher whose workers are forks that get their rank later, and which restarts rank 1.
+# A minimal launcher that forks its workers, sets RANK only after the fork, and starts rank 1 twice.
 FORKING_LAUNCHER = """
 import os, torch
 model = torch.nn.Linear(1, 1)
@@ -38,7 +38,7 @@ def test_forked_workers_sleep_by_the_sample_and_one_is_killed_once(tmp_path):
     assert job["division"] == ["batches: equal"]
     ranks = jobs.recorded_steps(tmp_path)
     assert all(step["ended"] - step["began"] >= 0.02 for steps in ranks[1] for step in steps)
-    assert job["steps_s"] == ranks[0][0][-1]["ended"] - ranks[0][0][0]["began"]  # without the late restart
+    assert job["steps_s"] == ranks[0][0][-1]["ended"] - ranks[0][0][0]["began"]  # excludes rank 1's late restart
 
 
 def test_a_job_that_is_ended_is_added_to_the_earlier_ones_without_a_loss(tmp_path):

@@ -115,7 +115,7 @@ def test_the_step_time_of_a_script_is_compared_with_torchrun(quick, results):
 
 @pytest.mark.gpu(devices=2)
 def test_the_public_script_of_trl_trains(quick, results, tmp_path):
-    """It is the only one that needs no clone of a repository."""
+    """Run the TRL script, which is the only public script that needs no cloned repository."""
     public.main([*quick, f"--sources={tmp_path}", "--cases=sft", "--launchers=gosgd", "--limit-s=600"])
     job = results()["sft"]["gosgd"]
     assert job["failure"] is None
@@ -123,7 +123,10 @@ def test_the_public_script_of_trl_trains(quick, results, tmp_path):
 
 
 def test_a_script_has_the_result_of_torchrun_after_a_failure(quick, results):
-    """The seed kills one rank. If the whole job is killed before its first checkpoint, it logs its steps again."""
+    """Use a seed that kills a single rank.
+
+    Killing the whole job before its first checkpoint would make it log the same steps twice.
+    """
     recovery.main([*quick, "--seed=2"])
     (job,) = results()
     assert job["faults"]["kill"] == 1

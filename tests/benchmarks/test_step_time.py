@@ -1,4 +1,4 @@
-"""The benchmark of step times runs both loops, alone and with averaging."""
+"""The step-time benchmark runs both training loops, with and without weight averaging."""
 
 import json
 import subprocess

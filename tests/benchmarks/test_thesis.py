@@ -1,6 +1,7 @@
-"""Recipes of the papers: all are valid, one of each form runs on synthetic data, and the pages are current.
+"""Recipes that reproduce the papers: all are valid, one of each kind runs on synthetic data, and their pages are
+current.
 
-Runs are `gosgd` processes from a fork server.
+Each run is a `gosgd` process started from the fork server.
 """
 
 import json
@@ -64,7 +65,7 @@ def test_a_recipe_runs_and_is_presented(name, tmp_path, capsys):
 
 
 def small(steps, **train):
-    """Tasks of a recipe with one run on digits."""
+    """Return the tasks of a recipe that has a single run on the digits dataset."""
     job = {
         "data": {"name": "digits", "batch_size": 8},
         "model": {"name": "mlp", "hidden": [8]},
@@ -84,7 +85,7 @@ def forks():
 
 
 def attempts(folder):
-    """The number of times that a worker 0 has been started."""
+    """Return how many times worker 0 was started, over all runs in `folder`."""
     return len(list(folder.rglob("logs/worker-0/attempt-*")))
 
 
@@ -360,7 +361,8 @@ def test_the_clock_of_an_interrupted_run_stands_still_meanwhile(tmp_path):
 
 
 def test_the_level_of_the_last_half_is_that_of_whole_periods():
-    # 20 of 40 steps: two periods of PerSyn at rho = 0.1, in which 7 times 0 to 9 updates are apart.
+    # The last 20 of 40 steps are two PerSyn periods at rho = 0.1. Within a period, the error is 7 (workers - 1) times
+    # the variance times the steps since the last average, which run from 0 to 9.
     found = consensus_figure.figure(None, repeats=20, dimension=100, steps=40, variance=4.0)
     assert found["PerSyn rho=0.1"]["level"] == pytest.approx(4 * 7 * 4.5, rel=0.02)
 

@@ -1,4 +1,4 @@
-"""The benchmark of update rules runs."""
+"""Smoke test of the update-rule benchmark."""
 
 import json
 
