@@ -1,3 +1,3 @@
-"""Fixture: worker processes."""
+"""Fixture that starts worker processes."""
 
 from support.fixtures import team  # noqa: F401

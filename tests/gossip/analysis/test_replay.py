@@ -62,7 +62,7 @@ def test_replay_matches_blockwise_run_with_worker_restart(team, tmp_path):
 def test_replay_deviates_when_a_merge_weight_is_altered(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.5}, trace=tmp_path)
     job.ask("start")
-    for worker in 20 * job.workers:  # in turn: the weight of a message between equal workers would not matter
+    for worker in 20 * job.workers:  # step in turn, so that workers differ and the merge weight matters
         worker.ask("steps", 1, 0.1)
     job.last(job.ask("close"))
     traces = read_traces(tmp_path)
@@ -100,7 +100,7 @@ def test_corrupt_trace_is_reported_with_its_file_name(tmp_path, text):
 
 
 def test_trace_with_object_dtype_is_rejected(tmp_path):
-    """Their addresses would be bytes of the file."""
+    """With an object dtype, NumPy would interpret the bytes of the file as pointers."""
     recorder = TraceRecorder(tmp_path, WorkerId(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
     recorder.end(torch.zeros(2))
     with pytest.raises(ValueError, match="got vectors of object, expected floating-point numbers"):
@@ -121,7 +121,7 @@ def test_record_rejects_exchange_that_cannot_be_replayed(monkeypatch, tmp_path):
 
 
 def test_recorder_stores_full_vector_despite_partial_writes(tmp_path):
-    """Simulates a file with more than 2 GiB."""
+    """Simulate the partial writes that occur with a vector larger than 2 GiB."""
 
     class Part(FileIO):
         def write(self, data):

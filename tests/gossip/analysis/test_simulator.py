@@ -1,4 +1,4 @@
-"""The simulator: conventions, invariants over random schedules, and cost that does not grow with M."""
+"""The consensus simulator: conventions, invariants over random schedules, and cost independent of the worker count."""
 
 import sys
 import tracemalloc
@@ -54,12 +54,12 @@ worlds = st.builds(
 
 
 def ring_matrix(step, workers):
-    """User-defined schedule: the mean with the next worker at every second step."""
+    """Return the mixing matrix of a custom topology that averages with the next worker on every second step."""
     return None if step % 2 else (np.eye(workers) + np.roll(np.eye(workers), 1, 1)) / 2
 
 
 def steps_of(simulation, updates=np.zeros_like):
-    """Make all steps, each with `updates(weights)` of the workers that make it; by default the updates are 0."""
+    """Run the simulation, yielding after each step. Active workers add `updates(weights)`, which is zero by default."""
     world = simulation.settings
     draws = np.random.default_rng(world.seed)
     repeats = np.arange(world.repeats)
@@ -74,7 +74,7 @@ def steps_of(simulation, updates=np.zeros_like):
 @given(st.sampled_from(CONFIGS), worlds)
 def test_every_method_leaves_identical_worker_weights_unchanged(config, world):
     simulation = config.simulation(world)
-    simulation.state[:, : world.workers + 1] = 1.5  # accumulators are empty
+    simulation.state[:, : world.workers + 1] = 1.5  # central and worker weights; the accumulators stay zero
     for _ in steps_of(simulation):
         np.testing.assert_allclose(simulation.weights, 1.5, atol=1e-12)
         np.testing.assert_allclose(simulation.error(), 0.0, atol=1e-12)
@@ -166,7 +166,7 @@ def test_adaptive_peers_lower_consensus_error_at_equal_message_rate(rho, deliver
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_push_sum_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
-    """A worker that is five times slower would hold five twelfths of the mass of eight."""
+    """With uniform peers, one of eight workers that is five times slower holds 5/12 of the push-sum mass."""
     steps = 800 if clock == "round" else 800 * 8
     settings = ConsensusSimConfig(8, 1, steps, clock=clock, repeats=8, slow=5)
     thesis, default = compare(
@@ -192,7 +192,7 @@ def test_peer_ranks_behaves_like_list_of_all_other_ranks(workers, data):
 def test_every_method_minimises_a_quadratic_loss(config, clock):
     generator = np.random.default_rng(1)
     curvature, optimum = np.array([0.5, 1.0, 2.0]), np.array([3.0, -1.0, 2.0])
-    # Downpour's central variable takes M times the step.
+    # Downpour sums the updates of all M workers, so it needs a smaller step size.
     step_size = 0.03 if isinstance(config, DownpourConfig) else 0.2
 
     def updates(weights):
@@ -229,7 +229,7 @@ def test_easgd_order_option_applies_elastic_update_before_or_after_gradient_step
 )
 @pytest.mark.in_ci("*-queued")
 def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, delivery):
-    """Function calls and memory of the same number of steps with 100 and with a million workers."""
+    """Compare the function calls and peak memory of the same number of steps with 100 and with a million workers."""
     calls, memory = [], []
     for workers in (100, 1_000_000):
         steps = steps_of(
@@ -247,7 +247,8 @@ def test_the_cost_of_an_event_does_not_depend_on_the_number_of_workers(config, d
         sys.setprofile(None)
         calls.append(events.total())
     assert 0 < calls[1] <= 1.2 * calls[0]
-    assert memory[1] < memory[0] + 200_000  # mail in flight; a byte a worker would be a million
+    # The margin covers messages in flight. Allocating even one byte per worker would add 1 MB.
+    assert memory[1] < memory[0] + 200_000
 
 
 def test_a_million_workers_are_simulated_in_100_mib():

@@ -37,7 +37,7 @@ EXACT_IN_ROUNDS = [EASGDConfig(alpha=0.3, tau=3, mode="async"), DownpourConfig(n
 @pytest.mark.parametrize("clock", ["round", "tick"])
 def test_simulated_mean_consensus_error_matches_theory(clock):
     configs = EXACT + (EXACT_IN_ROUNDS if clock == "round" else [])
-    # A step of each kind, early and late; the last but one and the last are in different phases of every period.
+    # Check early and late steps, with and without an exchange. The last two are in different phases of every period.
     steps = [1, 2, 3, 7, 30, 59, 60] if clock == "round" else [1, 2, 15, 60, 149, 150]
     world = ConsensusSimConfig(M, D, steps[-1], clock=clock, variance=2.0, repeats=200, seed=5)
     for config, result in zip(configs, compare(configs, world, steps), strict=True):
@@ -53,10 +53,11 @@ def messages(config, workers):
 
 
 def persyn_variance(since, clock, variance):
-    """Variance of epsilon, `since` steps after a synchronisation: 2 (M - 1) D sigma^4 s^2 under `round`.
+    """Return the variance of PerSyn's consensus error, s = `since` steps after a synchronization.
 
-    Under `tick` the workers' numbers of steps n_m are multinomial and the variance is 2 D sigma^4 E tr((P N)^2) with
-    N = diag(n), P = I - 1 1^T / M: (1 - 2/M) (s (1 - 1/M) + s^2 / M) + s^2 / M^2 for the trace.
+    With the `round` clock, it is 2 (M - 1) D sigma^4 s^2. With the `tick` clock, the workers' step counts n_m are
+    multinomial, and it is 2 D sigma^4 E tr((P N)^2) with N = diag(n) and P = I - 1 1^T / M. The expected trace is
+    (1 - 2/M) (s (1 - 1/M) + s^2 / M) + s^2 / M^2.
     """
     s = since
     trace = (M - 1) * s * s if clock == "round" else (1 - 2 / M) * (s * (1 - 1 / M) + s * s / M) + s * s / (M * M)
@@ -74,7 +75,10 @@ def test_local_sgd_matches_closed_form_variance_of_consensus_error_between_syncs
 
 
 def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
-    """V' = V1 + rho [-2 a V1 + (1 - 1/M) a^2 (M x2 + V1)] / (M - 1), V1 = V + 1 - 1/M, x2 = V/M + (1 - 1/M)^2."""
+    """Compare with the recursion for the expected consensus error V, where a is the mixing weight.
+
+    V' = V1 + rho [-2 a V1 + (1 - 1/M) a^2 (M x2 + V1)] / (M - 1), V1 = V + 1 - 1/M, x2 = V/M + (1 - 1/M)^2.
+    """
     rho, a = 0.4, 0.3
     found = expected_error.expected_error_curve(ConstantWeightConfig(rho=rho, weight=a), M, 1, 200, "tick")
     v = 0.0
@@ -85,7 +89,9 @@ def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
 
 
 def test_pairwise_gossip_error_matches_analytic_recursion():
-    """An average of two takes ||w_i - w_j||^2 / 2 off the error: V' = V1 - rho (V / (M - 1) + 1/2)."""
+    """Averaging workers i and j lowers the error V by ||w_i - w_j||^2 / 2, so V' = V + 1 - 1/M - rho (V / (M - 1) +
+    1/2).
+    """
     rho, v = 0.4, 0.0
     found = expected_error.expected_error_curve(PairwiseConfig(rho=rho), M, 1, 200, "tick")
     for step in range(200):
@@ -95,7 +101,10 @@ def test_pairwise_gossip_error_matches_analytic_recursion():
 
 @pytest.mark.parametrize("order", ["after_step", "before_gradient"])
 def test_easgd_matches_covariance_recursion_for_consensus_error(order):
-    """C <- K (C + Q) K^T, or K C K^T + Q, with K as printed and Q the workers' updates."""
+    """The covariance C of the weights becomes K (C + Q) K^T or K C K^T + Q, depending on `order`.
+
+    K is the mixing matrix, and Q is the covariance of the workers' updates.
+    """
     config = EASGDConfig(alpha=0.2, tau=2, order=order)
     k, update = communication_matrices.first_exchange(config.exchanges(M), M)[1], np.diag([0.0, *[1.0] * M])
     mean = np.eye(M) - 1 / M
@@ -112,7 +121,8 @@ def test_easgd_matches_covariance_recursion_for_consensus_error(order):
 
 
 def test_stationary_consensus_error_matches_closed_form():
-    # Disagreement shrinks by 1 - alpha where it moves: u = (1 - alpha)^2 (u + 1) in every one of M - 1 modes.
+    # An exchange shrinks the disagreement by 1 - alpha, so the stationary variance u of each of the M - 1 eigenmodes
+    # satisfies u = (1 - alpha)^2 (u + 1).
     shrunk = 0.8**2
     level = expected_error.steady_state_error(EASGDConfig(alpha=0.2, tau=1), M)
     assert level.value == pytest.approx((M - 1) * shrunk / (1 - shrunk)) and level.sem is None
@@ -126,14 +136,16 @@ def test_stationary_consensus_error_matches_closed_form():
     assert expected_error.steady_state_error(GoSGDConfig(rho=0.0), M).value == math.inf
     assert expected_error.steady_state_error(GoSGDConfig(rho=0.5), 1).value == 0.0
     assert expected_error.steady_state_error(GoSGDConfig(peers="adaptive"), 256) is None, "it would take minutes"
-    # V = V + 1 - 1/M - rho (V / (M - 1) + 1/2)
+    # The stationary error V solves V = V + 1 - 1/M - rho (V / (M - 1) + 1/2).
     assert expected_error.steady_state_error(PairwiseConfig(rho=0.4), M, "tick").value == pytest.approx(
         (M - 1) * ((1 - 1 / M) / 0.4 - 0.5)
     )
 
 
 def test_easgd_stationary_error_matches_closed_form_for_large_tau():
-    """Right after a move u = (1 - alpha)^2 (u + tau) in each of M - 1 modes, and s steps later u + s."""
+    """Each of the M - 1 eigenmodes has variance u = (1 - alpha)^2 (u + tau) after an exchange, and u + s after s more
+    steps.
+    """
     tau = 20_000
     u = 0.8**2 * tau / (1 - 0.8**2)
     level = expected_error.steady_state_error(EASGDConfig(alpha=0.2, tau=tau), M)

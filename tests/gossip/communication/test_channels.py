@@ -1,4 +1,4 @@
-"""Channels under every interleaving of their loads and stores, with a crash at every point."""
+"""Message channels work under every interleaving of their loads and stores, with a crash at every point."""
 
 import pytest
 from support.explorer import Explorer
@@ -19,7 +19,7 @@ class SlotsOfBytes(ModelTransport):
 
 
 class ExploredChannels(Channels):
-    """A fragment is stored in two halves, so that a reader could see half of an old one."""
+    """Channels that store each fragment in two halves, so that the explorer can detect a torn read."""
 
     def _write(self, slot, parts):
         data = b"".join(parts)
@@ -56,14 +56,14 @@ class ChannelExplorer(Explorer):
         return Talker(SlotsOfBytes(self.scenario, member))
 
     def _check(self, memory, crashed):
-        """Channels have no ledger. `Talker` checks every record."""
+        """Skip the mass audit, because channels carry no push-sum mass. `Talker` checks every record instead."""
 
     def _ledger(self, memory, crashed):
         return None
 
 
 def content(sender, receiver, number):
-    """With its length in front, a record takes a slot and a half."""
+    """Return a unique record that, with its length prefix, fills one and a half slots."""
     return bytes([1 + number, 1 + sender.rank, 1 + receiver.rank, 1 + receiver.generation])
 
 

@@ -10,7 +10,7 @@ from gosgd.gossip.compression.int8 import Int8Layout
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.wire_format import COMPRESSED
 
-D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
+D = 16  # number of elements in a 4 x 4 weight matrix (64 bytes)
 
 
 def test_copies_on_the_cpu_are_complete_when_the_call_returns():
@@ -24,7 +24,7 @@ def test_copies_on_the_cpu_are_complete_when_the_call_returns():
 
 
 def test_message_write_and_merge_need_no_host_device_sync():
-    """Tensors without memory have no values, so every operation that waits for a value fails."""
+    """Meta tensors have no values, so any operation that would need a host-device sync fails on them."""
     meta = torch.device("meta")
     flat = type("FlatParameters", (), {"vector": torch.empty(100_000, device=meta), "parameter_size": 90_000})()
     spec = VectorSpec(100_000, buffers=10_000, compression=Compression("modulo"), tensor_starts=(0, 1000))

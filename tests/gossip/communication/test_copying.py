@@ -14,7 +14,7 @@ from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
 
 def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:
-    """Merge a model's weights with their own rounded copy."""
+    """Merge a model's weights with a copy of them that was quantized to `dtype`."""
     flat = FlatParameters(model)
     messages, slot = WeightCopier(flat, 0), torch.empty_like(flat.vector).view(dtype)
     messages.write(slot)

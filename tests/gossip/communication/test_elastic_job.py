@@ -1,4 +1,4 @@
-"""Hosts join and leave a running job: they get its global step, and leak no resources."""
+"""Hosts join and leave a running job: they adopt its global step and leak no resources."""
 
 import gc
 from pathlib import Path
@@ -81,7 +81,7 @@ def test_restarted_worker_finds_other_hosts_after_rendezvous_store_is_lost():
 
 
 def footprint(job, worker):
-    gc.collect()  # the workers that have left were in this process, too
+    gc.collect()  # departed workers also ran in this process
     transport = worker.transport
     return {
         "open files": len([*Path("/proc/self/fd").iterdir()]),
@@ -110,7 +110,7 @@ def test_repeated_joins_and_leaves_leak_no_resources():
         before = footprint(job, first)
         for _ in range(3):
             visit()
-        # Slots may be added at any time. A leak would add at least one thing for each visit.
+        # A message buffer may be added at any time, but a leak would add at least one resource in each of the 3 visits.
         until(lambda: job.answer() or all(count < before[name] + 3 for name, count in footprint(job, first).items()))
         assert first.total_steps() == 6 * 3 * 2
 
@@ -193,7 +193,7 @@ def test_each_host_ends_with_consensus_model_and_all_push_sum_mass_accounted_for
 
 
 def test_departed_worker_sees_that_sender_reclaimed_unread_message():
-    """It may still get the final model, and then writes the ledger."""
+    """The departed worker may still receive the final model, in which case it writes the mass ledger."""
     with elastic_job(founders=1, capacity=2, rho=0.0) as job:
         (first,) = job.start("A", 0)
         (second,) = job.start("B", 1)
@@ -218,7 +218,7 @@ def test_hosts_agree_on_final_model_when_last_active_worker_fails():
         others = [*job.start("B", 1), *job.start("C", 2)]
         job.train(3)
         last.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
-        last.status.withdraw_from_chain()  # or the others would wait for it until their timeout
+        last.status.withdraw_from_chain()  # otherwise the other workers wait for it until they time out
         job.workers = [last]
         leaving = [job.begin(worker.leave) for worker in others]
         until(lambda: job.answer() or all(worker.status.gone for worker in others))

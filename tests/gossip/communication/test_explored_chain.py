@@ -1,7 +1,7 @@
-"""The final average along a chain of hosts, in every interleaving, with a crash and with timeouts at every point.
+"""The final average along a chain of hosts, under every interleaving, with a crash and timeouts at every point.
 
-The deadline after a stop signal acts as such a timeout.
-A poll that finds nothing always times out, because waiting is the same as polling later.
+The shutdown deadline after a stop signal acts like one of these timeouts. A poll that finds nothing always times out,
+because waiting is equivalent to polling later.
 """
 
 import contextlib
@@ -36,7 +36,7 @@ class Words(ModelWords):
 
 
 class Host(ModelTransport):
-    """A host with one worker. Its buffer becomes readable at each memory fence."""
+    """The transport of a host with one worker. Other hosts see its buffer as of the last memory fence."""
 
     spec, directory = VectorSpec(2), SimpleNamespace(tensors=Path())
 
@@ -85,7 +85,7 @@ class Timeout:
         pass
 
     def has_expired(self):
-        if self.status.is_in_final_average:  # giving up on a live worker splits the job, as a network partition does
+        if self.status.is_in_final_average:  # timing out on a live worker would split the job, like a network partition
             raise StillWaitingError
         self.calls += 1
         return self.calls > 1
@@ -93,7 +93,7 @@ class Timeout:
 
 class Chain(chain_average.ChainAverage):
     def _takes_part(self, worker_id):
-        """Before the commit, a detected failure acts like the timeout that follows, and only multiplies the states."""
+        """Ignore detected failures before the commit: they act like the later timeout, and only add states."""
         return not self._status.is_in_final_average or super()._takes_part(worker_id)
 
 

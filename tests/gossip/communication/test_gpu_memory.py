@@ -30,7 +30,7 @@ def directory():
 
 
 def enter(directory, rank, ipc=FileIpc, slots=2, **options):
-    """A worker that has appeared and has no slots yet."""
+    """Return the transport of a worker that is visible to its peers but has no message buffers yet."""
     spec = VectorSpec(D, slots=slots, **options)
     made = SharedMemory(directory, rank, spec, ipc=ipc and ipc(directory.path))
     made.appear()
@@ -38,7 +38,7 @@ def enter(directory, rank, ipc=FileIpc, slots=2, **options):
 
 
 def started(*members):
-    """Workers that have allocated their slots and discovered each other."""
+    """Make the workers allocate their message buffers and map each other's, and return the workers."""
     for member in members:
         member.reserve()
     for one in members:
@@ -61,14 +61,14 @@ def slot_files(directory, kind):
 
 
 def send(sender, receiver, value, slot=0, exact=False):
-    """A message as its receiver reads it."""
+    """Write a message filled with `value`, and return the receiver's view of it."""
     word = sender.slot_word(slot, exact, receiver.me)
     sender.slot(sender.me, word).fill_(value)
     return receiver.slot(sender.me, word)
 
 
 class Elsewhere:
-    """A worker in a process of its own."""
+    """A worker that runs in a separate process."""
 
     def __init__(self, path: str, rank: int) -> None:
         self.transport = enter(ShmDirectory.open(path), rank)
@@ -117,7 +117,7 @@ def write(slot, message_id):
 
 
 def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, monkeypatch):
-    """It is allocated in the background: a training step neither waits for it nor ends with an error about it."""
+    """Host buffers are allocated in the background, so a training step neither waits for them nor fails with them."""
     here, there = started(enter(directory, 0), enter(directory, 1))
     late = enter(directory, 2, ipc=None)
     queue = MessageQueue(here, TOTAL_MASS // 2, write, lambda *message: None)
@@ -167,13 +167,13 @@ def test_dead_worker_buffer_is_readable_only_if_already_mapped(directory):
 @pytest.mark.gpu
 @pytest.mark.parametrize("first", ["memory", "all"])
 def test_joining_worker_recovers_push_sum_mass_of_unreadable_message_from_dead_sender(first):
-    """Otherwise the mass would stay in flight forever."""
+    """Without the recovery, the mass of the message would stay in flight forever."""
     job = OnGpu(1, capacity=2)
     try:
         (here,), late = job.found(), job.join(1)
         here.ask("discover")
         assert here.ask("push", 1)
-        if first == "memory":  # a process that ends gives it back before its lock
+        if first == "memory":  # an exiting process releases its GPU memory before its liveness lock
             for handle in job.directory.path.glob("0-0.ipc-*"):
                 handle.unlink()
             late.ask("discover")
@@ -196,7 +196,7 @@ def test_bfloat16_message_round_trips_through_gpu_memory(directory):
 
 
 class Small(FileIpc):
-    """GPU memory with room for the pattern and `room` slots."""
+    """Fake GPU memory that fits only the test pattern of the initial check and `room` message buffers."""
 
     room = 0
 
@@ -226,7 +226,7 @@ def test_gpu_oom_stops_buffer_pool_growth_and_warns_once(directory, caplog):
 
 
 def test_gpu_memory_is_freed_when_the_last_worker_has_left(directory):
-    """Otherwise each further exchange of a process would take four vectors. No process may map freed memory."""
+    """Without this, each new exchange in a process would leak four vectors. No process may still map freed memory."""
     here, there = started(enter(directory, 0), enter(directory, 1))
     here.close()
     assert here._gpu._ipc.made == 3, "the other worker may still read a message there"
@@ -275,7 +275,7 @@ class GpuOwner:
         return float(self.mapped.sum())
 
     def look(self) -> float:
-        other = torch.zeros(1 << 24, device="cuda")  # memory that was given back would be used again
+        other = torch.zeros(1 << 24, device="cuda")  # would overwrite the mapped memory if it had been freed
         other.fill_(9.0)
         return float(self.mapped.sum())
 

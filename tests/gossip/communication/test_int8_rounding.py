@@ -10,7 +10,7 @@ from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE, Int8Layout, Int8Quan
 
 
 def received(weights, rounding=None):
-    """What a receiver without mass makes of weights [groups, group size]."""
+    """Return `weights` of shape [groups, group size] after an int8 round trip."""
     rounding = rounding or Int8Quantizer(weights.flatten(), 0)
     values, scales = torch.empty(weights.shape, dtype=torch.int8), torch.empty(len(weights), 1)
     rounding.round(weights, values, scales)
@@ -25,7 +25,7 @@ def normal(groups):
 
 def test_quantization_is_unbiased_even_for_tiny_weights():
     weights = normal(2)
-    weights[1, :32] = 1.0  # the weights of a norm, followed by biases of an eighth of a step
+    weights[1, :32] = 1.0  # normalization weights, followed by biases of 1/8 of a quantization step
     weights[1, 32:] = 0.001
     rounding, messages = Int8Quantizer(weights.flatten(), 0), 2000
     mean = torch.stack([received(weights, rounding) for _ in range(messages)]).double().mean(0)

@@ -1,4 +1,4 @@
-"""Invalid data from other processes: a clear error or a warning; no hang, no crash, no wrong mass."""
+"""Invalid data from other processes causes a clear error or warning, but no hang, crash or wrong push-sum mass."""
 
 import contextlib
 import logging
@@ -75,7 +75,7 @@ class Merged:
 
 
 def live_on(queue: MessageQueue) -> None:
-    """All operations of a member that read other members' words."""
+    """Run every queue operation that reads other workers' control blocks."""
     for step in range(3):
         queue.discover()
         for peer in [*queue.available(step), *queue.peers]:

@@ -1,4 +1,4 @@
-"""The history of a job counts every step once, in any order of merges, and does not grow."""
+"""A job's step history counts every step once, in any merge order, and stays bounded in size."""
 
 import json
 

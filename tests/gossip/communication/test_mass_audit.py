@@ -20,7 +20,7 @@ def ignore(slot, weight, step, message_id):
 
 
 class Job:
-    """Members in one thread, controlled by the test."""
+    """A job whose workers all run in one thread, driven by the test."""
 
     def __init__(self, founders: int = CAPACITY, slots: int = 2) -> None:
         self.meeting, self.founders, self.slots = Meeting(CAPACITY), founders, slots
@@ -112,7 +112,7 @@ def test_push_sum_mass_of_worker_that_died_during_startup_counts_as_lost():
 
 
 def test_survivor_replenishes_push_sum_mass_depleted_by_repeated_peer_failures():
-    """In a job of two, each death loses about half of the mass: after 62 deaths none would be left to send."""
+    """With two workers, each failure loses about half of the mass, so none would be left after 62 failures."""
     job = Job(founders=2)
     survivor = job.queues[0]
     for _ in range(150):
@@ -158,7 +158,7 @@ def test_push_sum_mass_top_up_is_capped_at_largest_peer_mass():
 
 
 class Interrupted(MemberTable):
-    """Control words that change while they are copied: `act` is called at a given read."""
+    """A view of the control blocks that calls `act` at read number `moment`, so that they change during a copy."""
 
     def __init__(self, job: Job, moment: int, act) -> None:
         self.capacity, self._job, self._left, self._act = CAPACITY, job, moment, act
@@ -197,7 +197,11 @@ def twice_around(job: Job) -> None:
 
 @pytest.mark.slow
 def test_audit_accounts_for_all_push_sum_mass_despite_concurrent_transfers():
-    """Two: details and running totals are used in turn, so the second overwrites what a word read earlier selects."""
+    """Two rounds of messages are sent during the audit.
+
+    Message details and running totals are double-buffered, so only the second round overwrites the entry that the audit
+    has already selected.
+    """
     moment, balanced = 0, 0
     while True:
         moment += 1
@@ -213,7 +217,7 @@ def test_audit_accounts_for_all_push_sum_mass_despite_concurrent_transfers():
 
 
 def test_audit_of_busy_job_succeeds_despite_many_exited_workers():
-    """Mass moves after every thousand reads; the words of the ended workers alone are more than that."""
+    """Mass is transferred every 1,000 reads, and the control blocks of the exited workers alone take more reads."""
     job = Job()
     for _ in range(30):
         job.restart(1)

@@ -1,4 +1,4 @@
-"""Memory fence: none on x86, libatomic or a clear error elsewhere."""
+"""The memory fence is a no-op on x86. Elsewhere it uses libatomic, or fails with a clear error."""
 
 import ctypes.util
 

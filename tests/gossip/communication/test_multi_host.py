@@ -40,7 +40,7 @@ pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
 @pytest.fixture
 def hosts(monkeypatch):
-    """Creates members of a job on two hosts."""
+    """Yield a function that creates the transport of a worker in a two-host job."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     with two_hosts() as enter:
         yield enter
@@ -49,13 +49,13 @@ def hosts(monkeypatch):
 def sockets():
     found = 0
     for link in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
+        with contextlib.suppress(FileNotFoundError):  # the descriptor was closed after the listing
             found += str(link.readlink()).startswith("socket:")
     return found
 
 
 def test_pending_read_from_stalled_peer_keeps_its_buffer_reserved(hosts, monkeypatch):
-    """The read cannot be cancelled: its data arrive when the sender continues."""
+    """A read cannot be cancelled, so its data still arrives in the buffer when the sender resumes."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.5)
     here, there = hosts(0), hosts(1)
     meet(here, there)
@@ -79,7 +79,7 @@ def test_pending_read_from_stalled_peer_keeps_its_buffer_reserved(hosts, monkeyp
 
 @pytest.mark.skipif(not shutil.which("ss"), reason="needs the command ss")
 def test_no_tcp_connection_carries_weights_in_both_directions(monkeypatch):
-    """Read requests would wait behind the weights that travel the other way. UCX may use TCP despite RDMA."""
+    """Read requests would queue behind weights sent in the other direction. UCX may use TCP even if RDMA exists."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.nixl.has_rdma", lambda: True)
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
@@ -108,7 +108,7 @@ def test_no_tcp_connection_carries_weights_in_both_directions(monkeypatch):
 
 
 def count_reads(member, monkeypatch):
-    """Record the number of bytes of each read that a member requests from now on."""
+    """Return a list that collects the size in bytes of each read that the worker requests from now on."""
     read, sizes = member._agent.read, []
 
     def counted(name, destination, address, size, device):
@@ -137,12 +137,15 @@ def test_stale_store_address_does_not_overwrite_newer_peer_address(hosts):
     until(lambda: remote.address.published)
     here.add_member(first)
     until(lambda: not here._network._new_addresses)
-    with stand_still(here):  # the round that has taken the address is over
+    with stand_still(here):  # ensures that the network thread has finished processing the stale address
         assert remote.address.published
 
 
 def refusing(member, monkeypatch):
-    """Let all further registrations fail, as at the limit of locked pages, but not before the returned event is set."""
+    """Make later memory registrations fail, as at the locked-memory limit.
+
+    They block until the returned event is set.
+    """
     decided = threading.Event()
 
     def refuse(*tensors):
@@ -183,7 +186,7 @@ def test_memory_registration_failure_at_startup_raises(hosts, monkeypatch):
 
 
 def test_receive_buffer_for_peer_weights_is_reused_after_peer_restarts(hosts):
-    """Otherwise each restart of a remote worker would take two more vectors."""
+    """Without reuse, each restart of a remote worker would allocate two more weight vectors."""
     here, there = hosts(0), hosts(1)
     meet(here, there)
     reader, places = Publisher(here), set()
@@ -220,7 +223,7 @@ def test_close_returns_once_peers_acknowledge_departure(hosts, monkeypatch):
 
 
 def test_started_but_unreachable_peer_is_logged(hosts, monkeypatch, caplog):
-    """Its host may be behind a firewall; here its thread for messages does not run."""
+    """Simulate a host behind a firewall by not starting the peer's network thread."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FIRST_RESPONSE_TIMEOUT_S", 0.05)
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.1)
     here, there = hosts(0), hosts(1)
@@ -239,7 +242,7 @@ def test_close_before_joining_releases_sockets(hosts):
 
 
 def test_peer_is_seen_as_exited_only_after_its_last_acknowledgement_is_visible():
-    """Otherwise the sender gives up a message that it can take back."""
+    """In the opposite order, the sender would write off the mass of a message that it can still reclaim."""
     me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
     acknowledgement, last = (
         control_block.acknowledgement_index(2, me.rank),
@@ -248,7 +251,7 @@ def test_peer_is_seen_as_exited_only_after_its_last_acknowledgement_is_visible()
     seen = set()
 
     class ObservedWords(RemoteControlBlock):
-        """Reads the words after each store, as the training thread may do."""
+        """A control block that is read after every store, as the training thread might do."""
 
         def __setitem__(self, index, value):
             super().__setitem__(index, value)
@@ -267,7 +270,7 @@ def test_persistent_network_failure_is_logged_once_and_retried_every_second(host
     progress, pauses = hosts(0)._network, []
 
     class Rounds(threading.Event):
-        """Ends the thread after four rounds and records the pauses instead of waiting."""
+        """An event that records each timeout instead of waiting, and ends the thread after four iterations."""
 
         def wait(self, timeout=None):
             pauses.append(timeout)
@@ -283,7 +286,7 @@ def test_persistent_network_failure_is_logged_once_and_retried_every_second(host
 
 
 def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatch):
-    """Otherwise eight workers there would send eight copies."""
+    """Reading from every worker would transfer eight copies from a host with eight workers."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     with contextlib.ExitStack() as stack:
         (first, second), members = [ShmDirectory.create(3, 3) for _ in range(2)], []
@@ -319,7 +322,7 @@ def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
 
 @pytest.fixture
 def one_of_two():
-    """Worker 0 of a job whose other host never appears."""
+    """Yield the `Job` of worker 0 in a two-host job whose other host never starts."""
     directory = ShmDirectory.create(2, 2)
     yield Job(0, 2, 0, directory, supervised=False, hosts=alone(0))
     assert not directory.path.exists()
@@ -339,7 +342,7 @@ def test_user_exception_propagates_and_stops_discovery_thread(one_of_two, monkey
 
 
 def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch):
-    """Its worker has read a checkpoint, whose steps the other host has counted already."""
+    """The rejoining worker loads a checkpoint whose steps the other host has already counted."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     store, ended = HashStore(), threading.Event()
     with ThreadPoolExecutor(2) as pool, contextlib.ExitStack() as stack:
@@ -368,7 +371,7 @@ def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch)
         assert joining.result(), "it has received weights"
         assert (here.job_step, again.job_step) == (30, 30)
 
-        # Then nobody is left who has met the first worker of the other host.
+        # Restart the first host too, so that no remaining worker has met the original worker of the second host.
         for _ in range(10):
             here.step()
             again.step()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
 @pytest.fixture
 def hosts(monkeypatch):
-    """Creates members on two hosts."""
+    """Yield a function that creates the transport of a worker in a two-host job."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     with two_hosts() as enter:
         yield enter
@@ -123,7 +123,7 @@ def test_workers_find_each_other_through_the_store(hosts, shared):
 
 
 def test_corrupt_address_in_store_does_not_stop_peer_discovery(hosts, monkeypatch, caplog):
-    """Any client of the store can write to it."""
+    """Any client of the rendezvous store can write a corrupt address to it."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.registrar._RECORD_TIMEOUT_S", 0.2)
     store = torch.distributed.HashStore()
     store.add("job/lives/0", 1)

@@ -1,4 +1,4 @@
-"""Between hosts, paced messages wait for their departure, and small ones need no read."""
+"""Between hosts, a paced message waits for its send time, and a small message needs no separate remote read."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""Reads between hosts: several are in flight, but not many more bytes than the link holds."""
+"""Remote reads are pipelined, but the bytes in flight stay close to the link's bandwidth-delay product."""
 
 import time
 from types import SimpleNamespace
@@ -13,9 +13,9 @@ from gosgd.gossip.communication.transports.remote import connection
 
 
 class ModelledLink:
-    """An agent on a link with an unbounded queue, in virtual time.
+    """A fake NIXL agent on a link with an unbounded queue, in simulated time.
 
-    Like NIXL over TCP, it completes a request together with those that were sent before its data arrived.
+    Like NIXL over TCP, it completes a request together with all requests that were sent before its data arrived.
     """
 
     def __init__(self, bytes_per_s, round_trip_s):

@@ -1,4 +1,4 @@
-"""Published weights: complete, labelled with their step, and readable after their owner has ended."""
+"""Published weights are complete, labelled with their step, and readable after the publishing worker has exited."""
 
 import re
 from pathlib import Path
@@ -85,7 +85,7 @@ def test_published_blocks_stay_intact_while_next_version_is_written(directory):
         assert torch.equal(found.vector, weights * step)
     first, last = publisher.newest(member.me, 0), publisher.newest(member.me, 2)
     member.words[control_block.PUBLISH_STARTED] += (
-        2  # the next first block is complete, the second one is being written
+        2  # as if block 0 of the next version were complete and block 1 were being written
     )
     assert first is not None and not first.intact()
     assert last is not None and last.intact()
@@ -94,14 +94,14 @@ def test_published_blocks_stay_intact_while_next_version_is_written(directory):
 
 
 def shared_pages() -> int:
-    """KiB of shared memory whose pages this process has loaded."""
+    """Return this process's resident shared memory in KiB."""
     found = re.search(r"RssShmem:\s*(\d+) kB", Path("/proc/self/status").read_text())
     assert found is not None
     return int(found[1])
 
 
 def test_a_reader_of_one_block_does_not_load_the_others(directory):
-    """An evaluation reads the blocks of each worker one by one: it would load all weights nine times."""
+    """An evaluation reads a worker's 8 blocks one by one, and would otherwise page in all weights nine times."""
     size = 1 << 22
     member = SharedMemory(directory, 1, VectorSpec(size, blocks=8))
     publisher = Publisher(member)

@@ -36,10 +36,10 @@ def enter(directory, rank):
 
 
 def open_files(pid, directory):
-    """Number of the job's files that a process has open."""
+    """Return how many of the job's files the process has open."""
 
     def of_the_job(link):
-        with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
+        with contextlib.suppress(FileNotFoundError):  # the descriptor was closed after the listing
             return link.readlink().is_relative_to(directory.path) and link.exists()
 
     return sum(map(bool, map(of_the_job, Path(f"/proc/{pid}/fd").iterdir())))
@@ -111,7 +111,7 @@ def test_restart_keeps_newest_complete_published_weights(directory):
 
 
 def test_active_worker_deletes_weights_published_before_its_restart(directory):
-    """Otherwise each restart of a worker takes more shared memory than the job was planned with."""
+    """If the old file stayed, each restart would use more shared memory than was planned for the job."""
     for _ in range(2):
         member = enter(directory, 1)
         member.words[control_block.STATE] = State.ACTIVE
@@ -122,7 +122,7 @@ def test_active_worker_deletes_weights_published_before_its_restart(directory):
 
 
 class Interrupted(WorkerId):
-    """A member who is compared with others just when a slot is added."""
+    """A worker ID whose comparison calls `meanwhile`, to simulate a message buffer being added at that moment."""
 
     def __eq__(self, other):
         self.meanwhile()
@@ -146,7 +146,7 @@ def test_discarding_dead_worker_buffers_is_safe_during_pool_growth(directory):
 
 
 def test_memory_fence_runs_before_worker_announces_itself_to_peers(directory, monkeypatch):
-    """This matters on processors that reorder stores."""
+    """The fence matters on CPUs that reorder stores."""
     order = []
     here = SharedMemory(directory, 0, VectorSpec(D, slots=1))
     monkeypatch.setattr(here, "_fence", lambda: order.append(here.board[0]))
@@ -198,7 +198,7 @@ class Cramped:
         resource.setrlimit(resource.RLIMIT_NOFILE, (used + more, most))
 
     def fill(self, files: int) -> int:
-        """Become a member that knows one other, then open further ones; returns the limit of open files."""
+        """Connect to one peer, open `files` more descriptors, and return the resulting soft open-file limit."""
         with contextlib.closing(enter(self.directory, 0)) as member:
             member.open(WorkerId(1, 0))
             for _ in range(files):
@@ -207,7 +207,7 @@ class Cramped:
         return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
     def foresee(self, most: int, workers: int) -> None:
-        """Check a limit of open files for a number of workers with four slots."""
+        """Set the open-file limit to `most`, and run the start-up check for `workers` workers with 4 slots each."""
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
         check_hard_limit(workers, slots=4)
 

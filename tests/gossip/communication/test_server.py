@@ -26,7 +26,7 @@ from gosgd.gossip.communication.parameter_server.server_protocol import ServerLo
 
 
 def created(folder, values: list[float], parameters: int = D, version: int = 0) -> CentralVariable:
-    """A central variable in a file of this folder."""
+    """Create a central variable that is backed by a file in `folder`."""
     start = Snapshot(torch.tensor(values), min(parameters, len(values)), version, 0)
     return CentralVariable.create(folder / "w.variable", start, ranks=3)
 
@@ -39,7 +39,7 @@ def test_easgd_update_uses_old_worker_and_central_weights_and_increments_version
 
 
 def test_uncommitted_update_leaves_central_weights_unchanged(tmp_path):
-    """A server that is killed at any time before the commit of a move leaves w~ unchanged."""
+    """If the server is killed at any time before it commits an update, the central weights are unchanged."""
     variable = created(tmp_path, [1.0, 2.0, 3.0])
     variable.flush(torch.ones(3), 0.5, rank=1, request=7)
     variable._next_vector.fill_(float("nan"))
@@ -116,12 +116,12 @@ def test_restarted_server_rejects_mismatched_model_and_keeps_serving(job, dimens
 
 
 class LimitedServer(ServerInProcess):
-    """A server whose process may not open many files."""
+    """A parameter server with a low open-file limit."""
 
     used = 0
 
     def limit(self, more: int) -> None:
-        """Allow this number of open files more than at the first call."""
+        """Set the open-file limit to `more` above the number of files that were open at the first call."""
         self.used = self.used or fill_descriptor_gaps()
         resource.setrlimit(resource.RLIMIT_NOFILE, (self.used + more, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
@@ -183,7 +183,7 @@ def test_join_raises_after_all_workers_have_left(job):
 
 def test_server_thread_count_equals_cpus_not_used_by_workers(job, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8))
-    (job.path / protocol.FINISHED_FILE).touch()  # so that it ends at once
+    (job.path / protocol.FINISHED_FILE).touch()  # makes the server exit immediately
     before = torch.get_num_threads()
     try:
         serve(str(job.path), supervised=True)
@@ -203,11 +203,11 @@ def test_newest_snapshot_is_kept_when_clock_goes_backwards(tmp_path):
     variable = created(tmp_path, [0.0])
     for request in range(1, 7):
         variable.elastic(torch.ones(1), 0.5, rank=0, request=request)
-        (tmp_path / ".version-7.safetensors.123").touch()  # of a server that was killed while writing
+        (tmp_path / ".version-7.safetensors.123").touch()  # left by a server that was killed while writing
         snapshots.write(tmp_path, variable.snapshot())
         assert not [*tmp_path.glob(".version-*")]
         for path in tmp_path.glob("*.safetensors"):
-            ahead = time.time() + 3600 - variable.version  # as of an hour ago, when the clock was an hour ahead
+            ahead = time.time() + 3600 - variable.version  # as if written before the clock was set back by an hour
             os.utime(path, (ahead, ahead))
         found = sorted(path.name for path in tmp_path.glob("*.safetensors"))
         assert found[-1] == f"version-{variable.version:012d}.safetensors"

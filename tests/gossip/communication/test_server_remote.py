@@ -55,7 +55,7 @@ class Cluster:
             self.thread.start()
 
     def worker(self, rank: int, key: bytes = KEY, generation: int = 0) -> CentralClient:
-        """The client of a worker on a host of its own."""
+        """Return the server client of a worker that runs on a separate host."""
         transport = SharedMemory(ShmDirectory.create(4, 1), rank, VectorSpec(D), generation)
         self.elsewhere.append(transport)
         address = RemoteAddress(Hosts(self.hosts.store, key, "remote", self.hosts.ranks, [rank]))
@@ -74,7 +74,7 @@ class Cluster:
         self.link.close()
         if self.server is not None:
             with self.server._lock:
-                for client in self.server._clients.values():  # nobody waits for those that were cut off before
+                for client in self.server._clients.values():  # do not wait for disconnected clients to reconnect
                     client.reconnect_by = math.inf if client.reconnect_by == math.inf else 0.0
             self.server.end()
             self.thread.join(30)
@@ -104,7 +104,9 @@ def cluster(monkeypatch):
 def test_updates_apply_exactly_once_despite_dropped_connections(cluster, move, caplog):
     count = 60
     while not all(told in caplog.text for told in ("request had been carried out", "request is sent again")):
-        chance = random.Random(3)  # of the bytes; whether a request arrives before its link is cut is up to the threads
+        # The seed fixes after how many bytes the link is cut. Whether a request arrives before the cut depends on
+        # thread timing, so repeat until both cases have occurred.
+        chance = random.Random(3)
         job = cluster(2, again=lambda chance=chance: chance.randrange(1, 4 * D * 30))
         workers = job.joined(1, 2)
         with ThreadPoolExecutor(2) as pool:
@@ -134,7 +136,7 @@ def test_update_is_not_reapplied_if_server_dies_before_replying(cluster, move, c
 
 
 def test_server_binds_all_interfaces_if_hostname_resolves_to_loopback(monkeypatch):
-    """0::1 stands for a name that /etc/hosts maps to ::1."""
+    """The address 0::1 simulates a hostname that /etc/hosts maps to ::1."""
     monkeypatch.setenv("MASTER_ADDR", "0::1")
     with listen(Hosts(HashStore(), KEY, "remote", [[0], [1]], [0])) as listener:
         assert listener.getsockname()[0] in ("::", "0.0.0.0")
@@ -143,7 +145,7 @@ def test_server_binds_all_interfaces_if_hostname_resolves_to_loopback(monkeypatc
 def test_worker_with_wrong_secret_is_rejected(cluster, caplog):
     job = cluster(2)
     stranger = job.worker(1, key=b"of another job")
-    stranger._address._address = "127.0.0.1", job.link.port  # the record with it is signed, too
+    stranger._address._address = "127.0.0.1", job.link.port  # set directly, because the address record is signed too
     with pytest.raises(ValueError, match=r"got a parameter server with another secret"):
         stranger.join(torch.zeros(D), 0)
     until(lambda: "rejected a connection without the key of this job" in caplog.text)  # logged by the server's thread
@@ -199,7 +201,7 @@ def test_slow_handshake_times_out_so_workers_can_connect(cluster, monkeypatch, c
     job = cluster(1)
     with socket.create_connection(("127.0.0.1", job.listener.getsockname()[1])) as stranger:
         assert stranger.recv(100), "the challenge"
-        stranger.sendall(b"\x00\x00\x10\x00")  # announces a long answer
+        stranger.sendall(b"\x00\x00\x10\x00")  # a length prefix for a long response that never arrives
         with socket.socket(socket.AF_UNIX) as local:
             local.connect(str(job.directory.path / protocol.SOCKET_FILE))
             assert local.recv(100), "workers of this host are not kept out"

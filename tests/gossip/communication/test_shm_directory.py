@@ -99,7 +99,7 @@ def test_lock_is_acquired_before_lock_file_becomes_visible(tmp_path, monkeypatch
 
 
 def test_lock_stays_held_when_queried_and_is_released_when_owner_dies(tmp_path):
-    """Forked children have the file open, too, but do not hold the lock."""
+    """A forked child inherits the open file, but does not hold the lock."""
     path = tmp_path / "lock"
     with reaped([in_new_process(Holder, str(path))]) as (holder,):
         holder.answer()
@@ -121,7 +121,7 @@ def test_lock_stays_held_when_queried_and_is_released_when_owner_dies(tmp_path):
 
 
 def test_kill_all_waits_for_locks_of_processes_with_threads(tmp_path):
-    """The order in which the threads of a killed process exit varies, so there are several processes."""
+    """The threads of a killed process exit in varying order, so the test repeats with several processes."""
     paths = [tmp_path / f"{index}.lock" for index in range(10)]
     with reaped([in_new_process(Holder, str(path)) for path in paths]) as holders:
         answers(holders)
@@ -174,7 +174,7 @@ def test_another_users_directory_is_never_touched(job, monkeypatch):
 
 
 def test_unallocated_shared_state_of_dead_worker_reads_as_zeros(job):
-    """The process was killed between the creation of the file and its allocation."""
+    """Simulate a process that was killed after creating its control block file, but before allocating it."""
     (job.path / "0-0.lock").touch()
     (job.path / "0-0.words").touch()
     again = SharedMemory(job, 0, VectorSpec(8, slots=1))

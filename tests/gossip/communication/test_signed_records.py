@@ -1,4 +1,4 @@
-"""Signed records in an open store: only those of the job are accepted."""
+"""Signed records in an unauthenticated store: only records signed with the job's key are accepted."""
 
 import os
 import stat

@@ -1,4 +1,4 @@
-"""The digests that save a transfer, and the budget that keeps snapshot downloads off a busy link."""
+"""Saving bandwidth on slow links: digests that avoid a transfer, and the time budget for snapshot downloads."""
 
 import pytest
 import torch

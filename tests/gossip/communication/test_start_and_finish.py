@@ -1,4 +1,4 @@
-"""What crosses the network when a job on several hosts starts, evaluates and finishes. Workers are threads."""
+"""Network traffic when a multi-host job starts, evaluates and finishes. The workers are threads."""
 
 import contextlib
 import io
@@ -38,7 +38,7 @@ THREE_HOSTS = (0,), (1,), (2,)
 
 @pytest.fixture
 def downloads(monkeypatch):
-    """Returns the number of model copies that each worker has downloaded since the last call."""
+    """Return a function that reports how many model copies each worker has downloaded since its last call."""
     read, sizes = Agent.read, []
 
     def counted(agent, name, destination, address, size, device):
@@ -56,7 +56,7 @@ def downloads(monkeypatch):
 
 @pytest.fixture
 def build(monkeypatch):
-    """Builds the workers of a job from the ranks of each host. They all have the same weights."""
+    """Yield a function that builds a job's workers, with identical weights, from the list of ranks on each host."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     with contextlib.ExitStack() as stack:
@@ -116,7 +116,7 @@ def test_the_others_start_if_the_host_of_worker_0_fails_first(build, monkeypatch
     for worker in workers:
         worker.transport.appear()
     until(lambda: all(worker.transport.generations() == [1, 1, 1] for worker in workers))
-    monkeypatch.setattr(first.transport._network, "_send_final_state", lambda: None)  # nobody reports a failed host
+    monkeypatch.setattr(first.transport._network, "_send_final_state", lambda: None)  # a failed host sends no notice
     first.transport._network.stop()
     monkeypatch.setattr(network_thread, "SILENCE_S", 3.0)
     monkeypatch.setattr(multi_host, "ABSENCE_TIMEOUT_S", 3.0)
@@ -317,7 +317,8 @@ def test_the_last_updates_of_async_diloco_show_their_progress(build, monkeypatch
     monkeypatch.setattr(transfer_progress, "_PROGRESS_INTERVAL_S", 0.0)
     with contextlib.redirect_stderr(io.StringIO()) as output, ThreadPoolExecutor(2) as pool:
         outcomes = pool.map(close, early)
-        # One of two peers reads 26 kB of updates. The number of control records depends on the timing.
+        # One of the two peers reads 26 kB of updates. The total varies, as timing affects the number of control
+        # records.
         until(lambda: re.search(r"the last updates: \d\d\S* kB of \d\d\S* kB, [\d:]+ left", output.getvalue()))
         assert [close(late), *outcomes] == [False, True, False]
 
@@ -344,14 +345,14 @@ def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, 
         until(lambda: here.transport.published_step(there.me) == step)
 
     def evaluate(step, bytes_per_s):
-        publish(step)  # first, or a faster link would fetch the skipped snapshot
+        publish(step)  # before setting the bandwidth, or a faster link would fetch the previously skipped snapshot
         here.publishing.budget.record_probe(bytes_per_s, 1.0)
         here.publishing.plan_downloads(step)
         until(lambda: here.all_published(step))
         return here.consensus().steps
 
     assert evaluate(10, bytes_per_s=1e9) == [10, 10]
-    publish(15)  # a checkpoint
+    publish(15)  # published for a checkpoint, not an evaluation
     assert evaluate(20, bytes_per_s=100) == [20]
     assert here.publishing.lacks_workers()
     assert evaluate(30, bytes_per_s=1e9) == [30, 30]

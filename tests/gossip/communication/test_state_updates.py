@@ -1,4 +1,4 @@
-"""Status updates omit what the peer has confirmed, and may still be lost, duplicated or reordered."""
+"""Status updates omit what the peer has acknowledged, and tolerate loss, duplication and reordering."""
 
 import random
 

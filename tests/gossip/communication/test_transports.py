@@ -17,7 +17,7 @@ ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
 
 @pytest.fixture(params=[Threads, Processes, ON_GPU], ids=lambda kind: kind.kind)
 def cluster(request):
-    """Creates jobs and ends their members after the test."""
+    """Yield a function that creates jobs, and shut down their workers after the test."""
     made: list[Cluster] = []
 
     def make(founders: int, **options) -> Cluster:
@@ -30,7 +30,7 @@ def cluster(request):
 
 
 def deliver_all(members):
-    """Run all members until no message is in flight and dead members are removed."""
+    """Poll all workers until no message is in flight and all failed workers have been removed."""
     for _ in range(3):
         for member in members:
             member.ask("discover")
@@ -261,7 +261,7 @@ def test_message_sent_before_receiver_restart_returns_to_sender(cluster):
 
 @pytest.mark.slow
 def test_push_sum_mass_is_recovered_from_sender_that_died_before_being_discovered(cluster):
-    """A member can be stopped for longer than the lifetime of several members on another rank."""
+    """A worker can be suspended for so long that another rank restarts several times without it noticing."""
     job = cluster(3)
     here, _, other = job.found()
     job.kill(1)
@@ -274,7 +274,7 @@ def test_push_sum_mass_is_recovered_from_sender_that_died_before_being_discovere
     job.kill(1)
     last = job.join(1)
     deliver_all([here, other, last])
-    # Device memory is released with its owner: the mass is recovered as usual, but the weights are lost.
+    # GPU memory is freed when the sender exits, so the mass is recovered as usual, but the weights are lost.
     assert here.ask("read_messages") == ([(1, 1)] if job.kind in ("in_process", "shared_memory") else [])
     ledger = job.ledger()
     assert ledger.balanced

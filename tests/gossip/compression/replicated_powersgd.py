@@ -1,4 +1,4 @@
-"""Under torchrun, two workers of two ranks return to a saved state of PowerSGD, and must repeat their steps bitwise."""
+"""torchrun script: two workers of two ranks each restore a PowerSGD state, and must repeat their steps bitwise."""
 
 import copy
 

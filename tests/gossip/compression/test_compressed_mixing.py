@@ -1,4 +1,4 @@
-"""`exchange.compress` in the synchronous methods: the mean, the error feedback, the bytes and what is rejected."""
+"""`exchange.compress` in the synchronous methods: averaging, error feedback, bytes sent and rejected options."""
 
 import numpy as np
 import pytest
@@ -59,7 +59,7 @@ def test_error_feedback_delivers_the_whole_update(team, compress):
     workers = team("persyn", 3, options, worker=StreamedWorker)
     expected = workers.ask("weights")[0] + np.mean(workers.ask("drift", 4, 0.01), 0)
     workers.ask("drift", 80, 0.0)
-    assert rms(workers.ask("weights") - expected) < (1e-3 if compress == "sign" else 1e-4)  # of 0.012
+    assert rms(workers.ask("weights") - expected) < (1e-3 if compress == "sign" else 1e-4)  # the update's RMS is 0.012
 
 
 @pytest.mark.slow

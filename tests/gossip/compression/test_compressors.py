@@ -1,4 +1,4 @@
-"""The contract of all compressors, and the arithmetic of `modulo`."""
+"""Contract tests for all compressors, and the arithmetic of the `modulo` compressor."""
 
 import copy
 from typing import NamedTuple
@@ -15,7 +15,7 @@ from gosgd.gossip.compression.message_format import PackedTensors
 
 
 class RotatedSign(gosgd.Compressor):
-    """The format of async_diloco, which lays out its packets itself."""
+    """Wraps the quantizer of `async_diloco`, which has its own packet layout, as a `Compressor`."""
 
     def encode(self, vector):
         values = torch.nn.functional.pad(vector.float(), (0, -len(vector) % 512)).view(-1, 8, 64)
@@ -31,8 +31,8 @@ class RotatedSign(gosgd.Compressor):
 
 class Row(NamedTuple):
     option: object
-    bits: float  # per value, with scales and indices
-    error: float  # RMS, for standard normal values and a receiver at a distance of 0.01
+    bits: float  # bits per value, including scales and indices
+    error: float  # RMS error for standard normal values, when the receiver's values differ by 0.01
 
 
 ROWS = {
@@ -52,7 +52,7 @@ each_row = pytest.mark.parametrize("row", ROWS.values(), ids=ROWS)
 
 
 def bound(option, vector, sizes=None, **workspace):
-    """Return a compressor that has last seen `vector`."""
+    """Return a compressor that is bound to `vector` and uses it as its reference, if it needs one."""
     compressor = Compression(option).create()
     compressor.bind(vector, Placement(0, sizes or (len(vector),), vector.dtype), Workspace(vector, **workspace))
     if isinstance(compressor, modulo.Modulo):

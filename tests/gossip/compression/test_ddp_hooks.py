@@ -34,7 +34,7 @@ def two_buckets():
 
 
 class Gated(nn.Module):
-    """It has a scalar parameter, and a matrix without gradient while the gate is closed."""
+    """A model with a scalar parameter, and a weight matrix whose gradient is zero while `gate` is 0."""
 
     def __init__(self):
         super().__init__()
@@ -70,7 +70,7 @@ class Compressing(Worker):
         return self.exchange.stats()["sent_bytes"]
 
     def plain_ddp(self, steps):
-        """Return the weights, and the bytes that the hook has passed to `all_reduce`."""
+        """Train with unmodified DDP, and return the weights and the bytes that the hook passed to `all_reduce`."""
         options = self.exchange.options.compress
         if options["name"] == "powersgd":
             ddp = nn.parallel.DistributedDataParallel(two_buckets(), bucket_cap_mb=1000)
@@ -80,7 +80,8 @@ class Compressing(Worker):
         else:
             ddp, state = nn.parallel.DistributedDataParallel(two_buckets()), None
             hook = getattr(default_hooks, {"bfloat16": "bf16", "float16": "fp16"}[options["name"]] + "_compress_hook")
-        ddp.register_comm_hook(state, lambda state, bucket: hook(state, bucket))  # DDP rejects bf16's name on CPUs
+        # Wrapped in a lambda, because DDP rejects the bf16 hook by name on CPUs.
+        ddp.register_comm_hook(state, lambda state, bucket: hook(state, bucket))
         with mock.patch.object(dist, "all_reduce", wraps=dist.all_reduce) as calls:
             weights = train(ddp, self.rank, steps)
         return weights, sum(call.args[0].nbytes for call in calls.call_args_list)
@@ -122,7 +123,7 @@ def test_weights_and_bytes_are_those_of_plain_ddp_and_a_resume_is_bitwise(hook, 
 
 @pytest.mark.slow
 def test_resumes_after_every_step_do_not_disturb_powersgd(compressing, tmp_path):
-    """DDP then never has its final buckets, so the first Q is drawn in another order."""
+    """With a resume after every step, DDP never rebuilds its buckets, so the initial Q is drawn in another order."""
     for step in range(4):
         job = compressing("powersgd", 2)
         if step:

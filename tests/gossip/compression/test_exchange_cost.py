@@ -1,4 +1,4 @@
-"""A compressed exchange takes few kernel launches and rounds, and simulated time and `explain` know each round."""
+"""A compressed exchange needs few kernel launches and rounds, and the simulator and `explain` count every round."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ from gosgd.gossip.schedules.compressed_mixing import CompressionContext, choose_
 
 
 class CountingLink(TorchDispatchMode):
-    """Takes the place of the network for meta tensors, and counts the operations after the first transfer."""
+    """A fake network for meta tensors, which counts the torch operations that follow the first transfer."""
 
     def __init__(self):
         super().__init__()

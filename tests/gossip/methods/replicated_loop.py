@@ -18,7 +18,7 @@ held_out = torch.randn(1000, 20, generator=torch.Generator().manual_seed(5))
 
 
 class Narrow(nn.Linear):
-    """A layer in bfloat16, which the vector mirrors."""
+    """A bfloat16 layer, of which the flat vector holds a copy instead of a view."""
 
     def forward(self, x):
         return super().forward(x.bfloat16()).float()
@@ -32,7 +32,8 @@ def new_model(plain=False):
 
 
 def new_optimizer(model):
-    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.01)  # its state has the weights
+    # With weight decay, the momentum buffers depend on the weights.
+    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.01)
 
 
 def loss_of(model, inputs):
@@ -54,10 +55,10 @@ def assert_equal_in_group(model, optimizer):
 
 
 def train(method, steps, diverge_at=None, steps_together=0, **options):
-    """In the first `steps_together` steps no worker runs ahead, so that each of them receives messages."""
+    """Train with `method`. The first `steps_together` steps run in lockstep, so that every worker receives messages."""
     model = new_model()
     with torch.no_grad():
-        model[0].weight.mul_(1 + rank // 2)  # the exchange has to give both workers the same weights
+        model[0].weight.mul_(1 + rank // 2)  # the exchange must synchronize these different initial weights
     wrapped = DistributedDataParallel(model, process_group=group)
     optimizer = new_optimizer(model)
     with gosgd.attach(model, optimizer, method=method, process_group=group, **options) as exchange:
@@ -78,7 +79,7 @@ def train(method, steps, diverge_at=None, steps_together=0, **options):
 
 
 def distance_to_one_process(method, **options):
-    """Train with plain SGD, for which an average of the weights after each step equals one of the gradients."""
+    """Return the distance to single-process training. With plain SGD, averaging weights equals averaging gradients."""
     model, reference = new_model(plain=True), new_model(plain=True)
     optimizer, reference_optimizer = (torch.optim.SGD(one.parameters(), lr=0.1) for one in (model, reference))
     exchange = gosgd.build(method, model, process_group=group, **options)

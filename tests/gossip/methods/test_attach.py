@@ -215,7 +215,7 @@ def test_closing_one_of_two_exchanges_keeps_process_group_alive(script):
     with Command(Path.cwd(), options, environment(), torchrun) as job:
         out, error = job.communicate()
     assert job.returncode == 0, error
-    printed = re.findall(r"\d\.\d+|group left \w+", out)  # gloo prints there too in torch 2.10
+    printed = re.findall(r"\d\.\d+|group left \w+", out)  # in torch 2.10, gloo also prints to stdout
     assert sorted(printed) == ["0.5", "0.5", "group left True", "group left True"]
 
 

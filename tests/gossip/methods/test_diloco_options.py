@@ -1,4 +1,4 @@
-"""How the method `diloco` fits in with overrides, the registry and `explain`."""
+"""How the `diloco` method works with configuration overrides, the method registry and `explain`."""
 
 from typing import Literal
 

@@ -1,4 +1,4 @@
-"""Contract of the exchange methods on real processes, for each row of support.methods."""
+"""Contract tests for the exchange methods on real processes, one for each entry of `support.methods`."""
 
 import signal
 
@@ -46,7 +46,7 @@ def test_exchange_leaves_identical_weights_unchanged(team, method, workers):
     job.ask("steps", 40, 0.0)
     after = [*job.vectors()]
     after.append(job.last(job.ask("close")).ask("vector"))
-    for vector in after:  # a sum of three divided by three may round
+    for vector in after:  # averaging three equal values can introduce a rounding error
         np.testing.assert_allclose(vector, before[0], rtol=0 if workers == 2 else 1e-6, atol=0)
 
 
@@ -75,7 +75,7 @@ def test_consensus_is_reached_without_local_steps(team, method):
     job.ask("start")
     job.ask("perturb")
     before, masses = job.vectors(), job.ask("mass")
-    mixed = np.s_[:, :163] if method == "p2p" else np.s_[:]  # a rule does not see the padding after the parameters
+    mixed = np.s_[:, :163] if method == "p2p" else np.s_[:]  # Update rules do not mix the padding after the parameters.
     if method == "persyn":
         job.ask("steps", 3, 0.0)
     else:
@@ -97,7 +97,7 @@ def test_close_leaves_averaged_model_on_exactly_one_worker(team, method):
     last = job.last(job.ask("close"))
     weights = [mass / TOTAL_MASS for mass in masses] if any(masses) else None
     mean = np.average(before, 0, weights)
-    if method == "async_diloco":  # its last packets have two bits
+    if method == "async_diloco":  # its final updates are quantized to 2 bits
         assert np.linalg.norm(last.ask("vector") - mean) < 0.45 * np.linalg.norm(mean - common)
     else:
         np.testing.assert_allclose(last.ask("vector"), mean, rtol=1e-5, atol=1e-6)
@@ -137,7 +137,7 @@ def test_every_worker_can_read_published_weights_of_all_peers(team, method):
 
 
 def local_sgd(workers: int, steps: int, lr: float, average_after) -> list[nn.Module]:
-    """Reference in one process: M models trained on the data of the workers, averaged if `average_after(step)`."""
+    """Return the reference models of local SGD, trained in one process and averaged whenever `average_after(step)`."""
     models = [make_model("mlp") for _ in range(workers)]
     optimizers = [torch.optim.SGD(model.parameters(), lr) for model in models]
     for step in range(steps):
@@ -183,7 +183,7 @@ def test_a_restarted_gossip_worker_gets_weights_and_step_count_from_its_peers(te
     job.workers[1].kill()
     job.workers[1] = job.run(1)
     job.workers[1].answer()
-    job.workers[1].begin("start", 15)  # from a checkpoint of its predecessor
+    job.workers[1].begin("start", 15)  # as if resumed from this rank's checkpoint at step 15
     until(lambda: job.workers[0].ask("steps", 1, 0.0) and job.workers[1].answered())
     assert job.workers[1].answer() is True
     assert np.array_equal(*job.vectors())
@@ -228,7 +228,7 @@ def test_job_resumes_from_newest_published_weights_after_all_workers_die(team):
     job.workers = [job.run(rank) for rank in (0, 1)]
     for worker in job.workers:
         worker.answer()
-    assert job.workers[0].ask("start") is False  # before worker 1, which does not step
+    assert job.workers[0].ask("start") is False  # starts before worker 1, which takes no steps
     assert np.array_equal(job.workers[0].ask("vector"), newest)
     assert job.workers[0].ask("progress", 16) == 0.5, "later steps are lost"
     job.workers[1].begin("start")
@@ -258,7 +258,7 @@ def test_recovery_picks_most_recently_published_weights_not_highest_step(team):
 
 
 def test_suspended_joining_worker_does_not_block_job_recovery(team):
-    """Worker 2 has the only weights and dies; worker 0, which should continue, is stopped."""
+    """Worker 2 fails while it has the only weights, and worker 0, which should restart training, is suspended."""
     job = team("gosgd", 3, worker=Impatient)
     job.ask("start")
     job.ask("steps", 3, 0.1)
@@ -327,7 +327,7 @@ def test_fully_sync_step_raises_if_model_is_not_wrapped_for_gradient_averaging(t
 
 
 class Skipping(nn.Module):
-    """Model with a layer that no step uses."""
+    """A model with an unused layer."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -14,7 +14,7 @@ def team():
     teams: list[Team] = []
 
     def make(method: str, workers: int, **options) -> Team:
-        """Job whose last worker has a different model and is not started yet."""
+        """Return a job whose last worker has a different model and has not started yet."""
         teams.append(Team(method, workers, options, absent=[workers - 1]))
         teams[-1].make = partial(make_worker, method, options, {"kind": "batch_norm", "wrap": method != "fully_sync"})
         return teams[-1]

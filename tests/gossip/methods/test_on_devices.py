@@ -72,7 +72,7 @@ def test_quantized_messages_in_gpu_buffers_reach_consensus(team, compress):
 
 @pytest.mark.parametrize("name", METHODS)
 def test_every_method_on_gpu_matches_cpu_trace_replay(team, tmp_path, name):
-    """The replay runs on the CPU, so this also compares both devices."""
+    """The replay runs on the CPU, so this also compares GPU results with CPU results."""
     job = team(name, 3, METHODS[name], kind="batch_norm", spread=1.0, trace=tmp_path, worker=GpuWorker)
     job.ask("start")
     job.ask("steps", 20, 0.1)

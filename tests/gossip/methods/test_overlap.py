@@ -1,4 +1,4 @@
-"""`overlap_steps` on real workers equals a float64 loop, runs in the background, and survives checkpoints."""
+"""`overlap_steps` on real workers matches a float64 reference, runs in the background, and survives checkpointing."""
 
 import copy
 
@@ -36,7 +36,7 @@ CASES = {
 
 
 def reference(case, steps, update=lambda step, w: -LR * CURVATURE * (w - CENTERS), dimension=D):
-    """Return the de-biased weights after each step, and their final mean. The last column of x is the mass."""
+    """Return the de-biased weights after each step, and their final mean. The last column of x is the push-sum mass."""
     _, options, matrix_of = CASES[case]
     x, corrections, history = np.hstack([np.zeros((M, dimension)), np.ones((M, 1))]), {}, []
     for step in range(1, steps + 1):
@@ -50,7 +50,7 @@ def reference(case, steps, update=lambda step, w: -LR * CURVATURE * (w - CENTERS
 
 
 class Quadratic:
-    """Its vector has four buckets, of which one holds both parameters and buffers."""
+    """A worker that minimizes a quadratic. Its flat vector has four buckets, one with both parameters and buffers."""
 
     def __init__(self, method, rank, options, device="cpu", gpus=M):
         transfer_pipeline._BUCKET_NUMEL_LIMITS = 11, 11
@@ -92,7 +92,7 @@ class Quadratic:
 
     def save(self, folder):
         state = [copy.deepcopy(self.model.state_dict()), self.exchange.state_dict()]
-        self.descend(3)  # the state must be a copy
+        self.descend(3)  # further steps must not change the saved state
         torch.save(state, folder / str(self.rank))
 
     def wait_for_transfer(self):
@@ -132,9 +132,9 @@ def test_overlapped_exchange_matches_float64_reference_and_keeps_running_var_pos
 def test_transfer_completes_in_background_without_blocking_step(started, case):
     first, *others = started(case).workers
     tau = CASES[case][1]["tau"]
-    first.ask("descend", tau + 1)  # while the others have taken no step
+    first.ask("descend", tau + 1)  # must not block, although the other workers have not stepped
     ask_all(others, "descend", tau)
-    assert ask_all(others, "wait_for_transfer") == [True, True]  # while the first one calls nothing
+    assert ask_all(others, "wait_for_transfer") == [True, True]  # completes while the first worker is idle
 
 
 def resume(team, case, steps, files):
@@ -207,13 +207,13 @@ def test_nccl_transfers_add_no_host_synchronization(started, stand_in_log, case)
     stand_in_log.clear()
     workers.ask("steps_without_reading", 10)
     assert stand_in_log.events("nccl")
-    # Every method waits for the divergence check of an earlier step.
+    # The only host sync allowed is the one that every method needs for the divergence check of an earlier step.
     assert all(event.callers.startswith("weights/divergence") for event in stand_in_log.events("sync"))
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_simulated_and_analytic_consensus_error_match_reference_loop(case):
-    """Each update is a unit vector of its own, so the error of this one run is the expected error."""
+    """The updates are orthogonal unit vectors, so the consensus error of this single run equals the expected error."""
     method, options, _ = CASES[case]
     config, steps = gosgd.METHODS.config(method).of(**options), 150
     updates = np.eye(steps * M).reshape(steps, M, -1)

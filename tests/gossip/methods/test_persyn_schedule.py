@@ -1,4 +1,4 @@
-"""Schedule of PerSyn: exactly as many exchanges as the given rate requires."""
+"""PerSyn's synchronization schedule has exactly as many exchanges as the configured rate requires."""
 
 from decimal import Decimal
 from math import floor

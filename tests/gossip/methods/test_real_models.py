@@ -1,4 +1,4 @@
-"""Exchange of models with masks, tables and overflowing statistics in their buffers."""
+"""Exchanging models whose buffers contain attention masks, lookup tables and overflowing statistics."""
 
 import logging
 import math
@@ -48,7 +48,8 @@ def test_transformer_with_inf_causal_mask_trains_on_two_workers(team, method, op
     job = team(method, 2, options, worker=LanguageModelWorker, model=CausalTransformer)
     job.ask("start")
     positions = job.workers[0].ask("positions")
-    rounds = [job.ask("train", 5) for _ in range(20)]  # no untrained weights reach a worker in its last steps
+    # Train in short rounds, so that a lagging worker cannot send untrained weights during a peer's last steps.
+    rounds = [job.ask("train", 5) for _ in range(20)]
     for losses in np.concatenate(rounds, axis=1):
         assert losses[-1] < losses[0] / 2
     assert all(np.array_equal(found, positions) for found in job.ask("positions")), "a constant, rounded in 16 bits"

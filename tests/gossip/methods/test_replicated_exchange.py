@@ -1,4 +1,4 @@
-"""Two workers of two ranks with DDP, in a user's own loop under torchrun. The loop compares the ranks at each step."""
+"""Two workers of two DDP ranks each, in a custom training loop under torchrun that compares the ranks every step."""
 
 import json
 import re
@@ -20,7 +20,7 @@ def test_ddp_ranks_of_a_worker_stay_in_sync_and_exchange_one_weight_copy():
     ranks = sorted(map(json.loads, re.findall(r"\{.*\}", out)), key=lambda line: line["rank"])
     assert len(ranks) == 4
     for rank in ranks:
-        assert max(rank["distances"]) < 1e-5  # as one process with all batches
+        assert max(rank["distances"]) < 1e-5  # matches one process that trains on all batches
         assert "expected consecutive ones" in rank["refusals"][0]
         assert "with peers=adaptive, expected at most 1" in rank["refusals"][1]
         assert "got different gradients in the processes of a worker" in rank["refusals"][2]
@@ -34,7 +34,7 @@ def test_ddp_ranks_of_a_worker_stay_in_sync_and_exchange_one_weight_copy():
     assert (first["recoveries"], second["recoveries"]) == (0, 1)
     assert ranks[2]["async_diloco"]["recoveries"] == 1
     assert first["received"] > 5
-    # `received` counts only the first of the three blocks, which travel separately.
+    # `received` counts only the first of the three blocks, which are sent separately.
     assert first["merged_bytes"] % (first["bytes"] // 3) == 0
     assert round(first["merged_bytes"] / (first["received"] * first["bytes"])) == 1
     assert not list(root().glob("gosgd-*"))

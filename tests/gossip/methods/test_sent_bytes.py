@@ -13,7 +13,7 @@ WORKERS, STEPS = 3, 12
 
 
 def train(row):
-    """Return the bytes of the weights, and the statistics of each worker after its steps."""
+    """Return the model size in bytes, and each worker's statistics after training."""
     job = Team(name_of(row), WORKERS, OPTIONS.get(row, {}))
     try:
         job.ask("start")

@@ -15,7 +15,7 @@ from gosgd.gossip.analysis.replay import CENTER, Replay, read_traces
 from gosgd.gossip.communication_matrices import Copy, Elastic, matrix
 
 HOSTS = [False, True]
-"""Whether all workers except the first are on other hosts than the server."""
+"""Whether all workers except the first run on hosts other than the parameter server's."""
 DRIFT = np.random.default_rng(5)
 
 
@@ -34,12 +34,12 @@ def team():
 
 
 def updates(workers: int, steps: int, dimension: int) -> np.ndarray:
-    """Local updates of all workers [M, n, D]."""
+    """Return random local updates of shape [workers, steps, dimension]."""
     return DRIFT.standard_normal((workers, steps, dimension)).astype(np.float32)
 
 
 def together(job: Team, drift: np.ndarray) -> np.ndarray:
-    """Make the steps of all workers at the same time; return their weights [M, n, D]."""
+    """Run all workers' steps concurrently, and return their weights, of shape [workers, steps, dimension]."""
     for worker, its in zip(job.workers, drift, strict=True):
         worker.begin("drift", its)
     return np.stack([worker.answer() for worker in job.workers])
@@ -75,7 +75,7 @@ def test_async_easgd_matches_matrices_applied_in_request_order(team, order, host
     state = np.concatenate([job.vectors()[:1], job.vectors()])
     assert np.ptp(state, 0).max() == 0
     drift = updates(3, 6, state.shape[1])
-    for turn, rank in enumerate([0, 1, 0, 2, 2, 1]):  # two steps each, the second one with a move
+    for turn, rank in enumerate([0, 1, 0, 2, 2, 1]):  # two steps per turn; the second one exchanges with the server
         its = drift[turn % 3, 2 * (turn // 3) : 2 * (turn // 3) + 2]
         after = job.workers[rank].ask("drift", its)
         m = rank + 1
@@ -99,7 +99,7 @@ def test_downpour_matches_matrices_applied_in_request_order(team, hosts):
     job = team("downpour", 2, options={"n_fetch": 2, "n_push": 3}, hosts=hosts, spread=1.0)
     job.ask("start")
     first = job.vectors()
-    state = np.concatenate([first[:1], first, np.zeros_like(first)])  # [w~; w_1; w_2; a_1; a_2]
+    state = np.concatenate([first[:1], first, np.zeros_like(first)])  # rows: central weights, 2 workers, 2 accumulators
     fetch = [np.block([[matrix([Copy(m, 0)], 2), np.zeros((3, 2))], [np.zeros((2, 3)), np.eye(2)]]) for m in (1, 2)]
     drift, steps = updates(2, 9, first.shape[1]), [0, 0]
     for rank in [0, 1, 0, 0, 1, 1, 1, 0, 0, 0, 1, 1, 0]:
@@ -122,7 +122,7 @@ def test_downpour_matches_matrices_applied_in_request_order(team, hosts):
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_concurrent_easgd_updates_conserve_weight_sum(team, hosts):
-    """Elastic moves preserve the sum of w~ and all workers, and are atomic."""
+    """Elastic updates are atomic, and conserve the sum of the central weights and all workers' weights."""
     job = team("easgd", 3, options={"tau": 1, "alpha": 0.2, "mode": "async"}, hosts=hosts)
     job.ask("start")
     dimension = job.vectors().shape[1]
@@ -157,7 +157,7 @@ def test_downpour_applies_every_accumulated_update_exactly_once(team, hosts):
     ids=["easgd", "easgd_async", "downpour"],
 )
 def test_batch_norm_statistics_are_averaged_not_summed(team, method, options, mean, variance):
-    """Buffers start at mean 0 and variance 1; worker 0 moves first with 2 in both, then worker 1 with 4."""
+    """The running mean starts at 0 and the variance at 1. Worker 0 sends 2 for both, and then worker 1 sends 4."""
     job = team(method, 2, options=options, kind="batch_norm")
     job.ask("start")
     still = np.zeros((1, job.vectors().shape[1]), np.float32)
@@ -256,7 +256,7 @@ RECORDED = {
     "easgd_hosts": ("easgd", True, {"tau": 2, "mode": "async", "order": "before_gradient"}),
     "downpour_hosts": ("downpour", True, {"n_fetch": 2, "n_push": 3}),
 }
-"""Method, whether the workers are on several hosts, options."""
+"""Test cases as (method, whether the workers are on several hosts, options)."""
 
 
 @pytest.mark.parametrize("row", RECORDED)
@@ -293,7 +293,7 @@ def test_resumed_run_matches_trace_replay(team, tmp_path, method, options):
 @pytest.mark.parametrize("row", ["easgd_async", "downpour", "easgd_hosts", "downpour_hosts"])
 @pytest.mark.in_ci("easgd_async", "downpour_hosts")
 def test_run_with_server_and_worker_kills_matches_trace_replay(team, tmp_path, row):
-    """The server is killed twice, the second time with a worker that restarts before the server."""
+    """Kill the server twice. The second time, also kill a worker, which restarts before the server does."""
     method, hosts, options = RECORDED[row]
     job = team(method, 3, options=options, hosts=hosts, trace=tmp_path)
     job.ask("start")
@@ -322,7 +322,7 @@ def test_run_with_server_and_worker_kills_matches_trace_replay(team, tmp_path, r
 
 
 def test_replay_reports_update_missing_from_trace(team, tmp_path):
-    """A worker that is killed between its move and the record of it leaves a gap in the numbers."""
+    """A worker that is killed after a server update but before recording it leaves a gap in the update numbers."""
     job = team("easgd", 2, options={"tau": 1, "mode": "async"}, trace=tmp_path)
     job.ask("start")
     job.workers[1].ask("steps", 3, 0.1)

@@ -1,4 +1,4 @@
-"""Contract of the exchange methods in a single process outside a job."""
+"""Contract tests for the exchange methods in a single process without a launcher."""
 
 import copy
 import multiprocessing
@@ -18,7 +18,7 @@ from gosgd.gossip.communication.membership.shm_directory import root
 
 @pytest.fixture
 def alone(monkeypatch):
-    """Process outside a job."""
+    """Remove the environment variables that launchers set."""
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
 
@@ -61,7 +61,7 @@ def test_state_dict_round_trips(alone, method, tmp_path):
         exchange.step()
         other.step()
         states = other.state_dict(), exchange.state_dict()
-        if method == "p2p":  # wall-clock time
+        if method == "p2p":  # its state includes wall-clock time, which differs
             assert all(state["link"].pop("time") > 0 for state in states)
         same(*states)
     exchange.close()
@@ -88,7 +88,7 @@ def test_downpour_state_dict_preserves_unpushed_updates(alone):
 
 
 def test_state_dict_without_central_weights_restores_global_step(alone):
-    """A worker on another host than the server saves it if the server cannot be reached."""
+    """A worker on a remote host saves such a state when it cannot reach the parameter server."""
     exchange = gosgd.build("downpour", make_model("mlp"))
     exchange.load_state_dict({"job_step": 30})
     exchange.start(20)

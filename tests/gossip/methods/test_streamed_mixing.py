@@ -1,4 +1,4 @@
-"""`exchange.blocks` of `matrix` and `persyn` equals a float64 loop over a network with batch normalization."""
+"""`exchange.blocks` in `matrix` and `persyn` matches a float64 reference, for a network with batch normalization."""
 
 import copy
 import math
@@ -58,7 +58,7 @@ def local_step(model, optimizer, rank, step):
 
 
 def exchanges(options, steps):
-    """Yield the step, the elements and the matrix of each exchange of a block."""
+    """Yield the step, the element indices and the mixing matrix of each block exchange."""
     tau, blocks = options["tau"], options["blocks"]
     for index in range(steps):
         matrix = varying(index, M) if "schedule" in options else COMPLETE
@@ -87,7 +87,9 @@ def reference(options):
 
 
 class Attached:
-    """Its blocks have several buckets, and its buckets several chunks."""
+    """A worker that uses `gosgd.attach`, with limits so small that blocks span several buckets, and buckets several
+    chunks.
+    """
 
     def __init__(self, method, rank, options, device="cpu", gpus=M):
         transfer_pipeline._BUCKET_NUMEL_LIMITS = 7, 7

@@ -38,7 +38,7 @@ class FourChunks:
         return len(pipeline._in_flight) + len(pipeline._free_scratch)
 
     def answer_late(self):
-        """Act as the peer of worker 0, but send nothing before three of its chunks have arrived."""
+        """Act as the peer of worker 0, but reply only after three of its chunks have arrived."""
         group = self.exchange.side_groups.get("overlap")
         for count in (3, 1):
             for _ in range(count):

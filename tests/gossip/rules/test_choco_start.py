@@ -1,4 +1,4 @@
-"""CHOCO-SGD with public copies that start at the weights."""
+"""CHOCO-SGD with each worker's public copy initialized to its weights."""
 
 import numpy as np
 import pytest

@@ -39,7 +39,8 @@ def test_the_momentum_is_stored_only_while_it_is_used():
     mix.peers = []
     state = gosgd.DiLoCo(1, 0).init(torch.zeros(1))
     assert state.keys() == {"x"}
-    for momentum, expected in [(0, 1), (0.5, 2.5), (0.5, 4.25), (0, 5.25)]:  # as after resuming with other options
+    # Changes the momentum, as a resume with other options would.
+    for momentum, expected in [(0, 1), (0.5, 2.5), (0.5, 4.25), (0, 5.25)]:
         rule = gosgd.DiLoCo(1, momentum)
         rule.workers = 1
         assert rule.exchange(state["x"] + 1, state, mix) == expected

@@ -83,7 +83,7 @@ class Median(gosgd.UpdateRule):
         return self.merge(mix.gather(weights))
 
     def merge(self, gathered):
-        """A helper of this name is not GoSGD's hook."""
+        """Return the median. Despite its name, this helper must not be mistaken for GoSGD's `merge` hook."""
         return torch.stack(list(gathered.values())).median(0).values
 
 

@@ -1,4 +1,4 @@
-"""The autocast of a custom training loop does not reach an update rule."""
+"""A custom training loop's autocast context does not apply inside an update rule."""
 
 import torch
 

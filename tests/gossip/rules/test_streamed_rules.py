@@ -1,4 +1,4 @@
-"""Blockwise rules stream and overlap: they equal independent loops, and resume with blocks in flight."""
+"""Blockwise update rules with streaming and overlap match reference loops, and resume with blocks in flight."""
 
 import numpy as np
 import pytest
@@ -46,9 +46,9 @@ def test_both_rounds_of_several_blocks_run_in_the_background(team):
     workers = team("diloco", M, STREAMED | {"compress": "int4"}, worker=StreamedWorker)
     workers.ask("start")
     first, *others = workers.workers
-    first.ask("train", 3)  # while the others have taken no step
+    first.ask("train", 3)  # must not block, although the other workers have not stepped
     ask_all(others, "train", 3)
-    assert all(stats["sent_bytes"] for stats in ask_all(others, "stats"))  # while the first one calls nothing
+    assert all(stats["sent_bytes"] for stats in ask_all(others, "stats"))  # completes while the first worker is idle
 
 
 @pytest.mark.slow
@@ -65,7 +65,7 @@ def test_bytes_per_peer_include_an_exchange_in_flight_like_the_total(team):
 
 
 class StochasticRounding(gosgd.Compressor):
-    """It has state, and draws from the global generator."""
+    """A stateful compressor that draws from the global random number generator."""
 
     def __init__(self):
         self.scale = torch.zeros(())
@@ -130,7 +130,7 @@ def test_blocks_in_flight_survive_a_change_of_overlap_and_compressor(team, tmp_p
 
 
 class Elementwise(gosgd.UpdateRule):
-    """Plain averaging with weight decay, through every hook."""
+    """Averaging with weight decay, written so that it uses every hook of `UpdateRule`."""
 
     blockwise = True
 
@@ -199,7 +199,7 @@ def test_mistakes_in_a_rule_are_raised_in_the_training_thread(team, options, mes
 
 
 class Released(gosgd.DiLoCo):
-    """It uses the names `alpha` and `apply` for something else, and wraps `mix`."""
+    """A user's rule for an earlier release, which wraps `mix` and has its own attributes `alpha` and `apply`."""
 
     alpha = 0.5
 
@@ -244,7 +244,7 @@ def test_compressed_nccl_exchanges_neither_synchronize_the_host_nor_race(team, s
     stand_in_log.clear()
     workers.ask("train", 8, 0.0, False)
     assert stand_in_log.events("nccl")
-    # Every method waits for the divergence check of an earlier step.
+    # The only host sync allowed is the one that every method needs for the divergence check of an earlier step.
     assert not [event for event in stand_in_log.events("sync") if not event.callers.startswith("weights/divergence")]
     assert np.isfinite(workers.ask("close")).all()
     assert not stand_in_log.events("race")

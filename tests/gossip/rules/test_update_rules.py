@@ -1,4 +1,4 @@
-"""Update rules on real workers equal NumPy loops in the papers' notation, resume, and notice a disagreement."""
+"""Update rules on real workers match NumPy references in the papers' notation, resume, and detect mismatched calls."""
 
 from functools import partial
 
@@ -21,7 +21,7 @@ RING = (np.eye(M) + np.roll(np.eye(M), 1, 0) + np.roll(np.eye(M), -1, 0)) / 3
 
 
 class Quadratic:
-    """Minimizes its own quadratic in float64. Its two parameters have padding between them in the exchanged vector."""
+    """A worker that minimizes its own quadratic in float64. The flat vector has padding between its two parameters."""
 
     def __init__(self, method, rank, options, device="cpu"):
         if device != "cpu":
@@ -122,7 +122,7 @@ def diloco(steps, tau, outer_lr, outer_momentum):
 
 
 VECTOR, PADDED, BUFFER = 8 * D, 8 * 24, 8 * 8
-# The options, the weights after 12 steps, and the bytes of a worker in the last 7 of them.
+# Each case has the options, the expected weights after 12 steps, and a worker's bytes sent in the last 7 steps.
 CASES = {
     "tracking": (
         {"schedule": "ring", "rule": "gosgd:GradientTracking"},
@@ -237,7 +237,9 @@ class Disagrees(gosgd.UpdateRule):
     ids=["gradient", "shape", "fewer"],
 )
 def test_mismatched_averaging_calls_across_workers_raise(team, how, got):
-    """Only worker 1 is sure to notice: its error cancels the messages that a late peer has not yet received."""
+    """Only worker 1 is certain to raise this error, because failing cancels messages that a slow peer
+    has not received.
+    """
     job = team("matrix", 3, {"schedule": "complete", "rule": Disagrees(how)}, worker=Quadratic)
     for worker in job.workers:
         worker.begin("descend", 2)
@@ -269,9 +271,10 @@ class Profiled(Quadratic):
 
 
 def test_profile_omits_the_checks_that_outlive_a_step(team):
-    """torch writes into freed memory if an operation of gloo ends after the profiler that has recorded its start."""
+    """torch writes to freed memory if a gloo operation ends after the profiler that recorded its start has stopped."""
     schedule = partial(schedules.average_every, period=3)
     workers = team("matrix", 2, {"schedule": schedule, "rule": gosgd.FedProx(0.7)}, worker=Profiled)
     workers.ask("descend", 2)
-    assert workers.ask("profiled_step") == [{"c10d::send", "c10d::recv_", "gloo:send", "gloo:recv"}] * 2  # the exchange
+    # This step has an exchange, and the next one does not.
+    assert workers.ask("profiled_step") == [{"c10d::send", "c10d::recv_", "gloo:send", "gloo:recv"}] * 2
     assert workers.ask("profiled_step") == [set(), set()]

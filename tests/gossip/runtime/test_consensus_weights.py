@@ -1,4 +1,4 @@
-"""`consensus_weights`: the model has the consensus of all workers inside the block, and its own weights after it."""
+"""`consensus_weights` loads the workers' average weights inside the `with` block, and restores local weights after."""
 
 import logging
 import logging.handlers
@@ -19,7 +19,7 @@ class Evaluator(Worker):
         logging.getLogger("gosgd").addHandler(self.records)
 
     def inside(self):
-        """The weights in the block, the ranks that they average, and the warnings so far."""
+        """Return the weights inside `consensus_weights()`, the ranks that were averaged, and the warnings so far."""
         with torch.inference_mode(), self.exchange.consensus_weights() as ranks:
             self.exchange.answer()
             return self.vector(), ranks, [record.getMessage() for record in self.records.buffer]
@@ -29,7 +29,7 @@ class Evaluator(Worker):
 
 
 class Large(Evaluator):
-    """Worker under torchrun whose weights are not published before a request."""
+    """A worker under torchrun that publishes its weights only on request, as with a large model."""
 
     def __init__(self, *arguments, **options):
         consensus_model._REQUEST_POLL_S = 0.0

@@ -1,4 +1,4 @@
-"""Rank and job of a process, from the environment of torchrun, of the launcher or of the user, or without one."""
+"""How a process finds its rank and job from the environment set by torchrun, gosgd or the user, or without any."""
 
 import contextlib
 import ipaddress
@@ -23,7 +23,7 @@ from gosgd.gossip.runtime.job import SHM_DIR_ENV, Job
 
 @pytest.fixture
 def environment(monkeypatch):
-    """Set the given variables and remove all others of a launcher."""
+    """Return a function that sets the given environment variables and clears all other launcher variables."""
 
     def be(**variables: str) -> None:
         for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", SHM_DIR_ENV, "MASTER_ADDR", "MASTER_PORT"):
@@ -108,13 +108,13 @@ def test_hostname_resolving_to_loopback_selects_external_interface():
     of_version_6 = Path("/proc/net/if_inet6")
     for line in of_version_6.read_text().splitlines() if of_version_6.exists() else []:
         address, _, _, scope, _, name = line.split()
-        if scope == "00":  # reachable from other hosts
+        if scope == "00":  # global scope, so reachable from other hosts
             assert interface_for_address(str(ipaddress.ip_address(bytes.fromhex(address)))) == name
 
 
 @contextlib.contextmanager
 def launched(workers: int) -> Iterator[list[dict[str, str]]]:
-    """The environment of each worker of a job without the launcher of gosgd."""
+    """Yield the environment variables of each worker in a job that is started without gosgd's launcher."""
     with free_port() as port:
         where = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
         ranks = map(str, range(workers))
@@ -122,11 +122,11 @@ def launched(workers: int) -> Iterator[list[dict[str, str]]]:
 
 
 def owns(process) -> bool:
-    """Whether a process holds the owner's lock in the directory of the only job."""
+    """Return whether the process has the owner lock file of the only job directory open."""
     (lock,) = root().glob(f"{DIRECTORY_PREFIX}*/owner.lock")
 
     def leads_there(link: Path) -> bool:
-        with contextlib.suppress(FileNotFoundError):  # it was closed meanwhile
+        with contextlib.suppress(FileNotFoundError):  # the descriptor was closed after the listing
             return link.samefile(lock)
         return False
 
@@ -166,7 +166,7 @@ def test_staggered_workers_rendezvous_without_launcher(environment, method):
 
 
 def impatient(log: str, *arguments: object) -> Worker:
-    """A worker that soon writes to `log` what it waits for."""
+    """Return a worker that reports a slow rendezvous to the file `log` after only 50 ms."""
     job._SLOW_RENDEZVOUS_S = 0.05
     logging.getLogger("gosgd").addHandler(logging.FileHandler(log))
     return Worker(*arguments)

@@ -42,7 +42,7 @@ def workers():
 
 
 def publish_during_reads(monkeypatch, writer, reads):
-    """Let `writer` publish just before the blocks with these numbers are averaged, counting repetitions."""
+    """Make `writer` publish just before the block averages whose indices are in `reads`. Retries count as well."""
     average, counter = publishing.consensus_of, itertools.count()
 
     def disturbed(versions):

@@ -17,7 +17,7 @@ from gosgd.gossip.runtime.health.recovery import reported_divergence
 
 
 class Unstable(Worker):
-    """Worker with Adam whose gradients or weights a test can spoil."""
+    """A worker with Adam whose gradients or weights a test can corrupt."""
 
     def __init__(self, *arguments, **options):
         weight_request._NO_WEIGHTS_TIMEOUT_S = 0.2
@@ -28,7 +28,7 @@ class Unstable(Worker):
         logging.getLogger("gosgd").addHandler(self.records)
 
     def train(self, bad_gradient=False):
-        """Make a step, and return the text of the error if the training has diverged."""
+        """Take a step, and return the error message if training has diverged."""
         x, y = batch(self.rank, self.exchange.steps)
         self.optimizer.zero_grad()
         nn.functional.cross_entropy(self.wrapped(x), y).backward()
@@ -42,7 +42,7 @@ class Unstable(Worker):
         return None
 
     def spoil(self, value):
-        """Change one weight, which is not among those that are read after every step."""
+        """Overwrite one weight that the per-step divergence check does not sample."""
         self.model[2].weight.data[1, 1] = value
 
     def set_patience(self, seconds):
@@ -64,7 +64,7 @@ def started(team, method, workers, options):
 
 
 def served(worker, peer, *call):
-    """Call a method of a worker while a peer answers messages."""
+    """Call a method of `worker` while `peer` keeps answering messages, and return the result."""
     worker.begin(*call)
     while not worker.answered():
         peer.ask("answer_messages")
@@ -107,7 +107,7 @@ def test_weights_with_one_diverged_value_are_neither_sent_nor_published(team, va
 
 
 def test_recovery_does_not_block_on_unresponsive_peer(team):
-    """The peer may wait for it in a collective operation of the script."""
+    """Blocking could deadlock, because the peer may be waiting for this worker in one of the script's collectives."""
     job = started(team, "gosgd", 2, {"rho": 0, "blocks": 4, "slots": 2})
     good, bad = job.workers
     bad.ask("set_patience", 0.0)
@@ -165,7 +165,7 @@ def test_single_worker_allows_large_weights_but_close_raises_on_inf():
 
 
 def test_weights_whose_norm_overflows_are_never_accepted():
-    """No message with them is approved, so a peer would wait for them without end."""
+    """Messages with such weights never pass the divergence check, so a peer would wait for them forever."""
     model = make_model("mlp")
     model[0].bias.data.fill_(1e25)
     with pytest.raises(gosgd.DivergedError, match=r"'0\.bias' has exploded to 1e\+25 at step 1"):

@@ -14,7 +14,7 @@ from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
 
 @pytest.fixture
 def barriers(tmp_path):
-    """Barriers of three workers in this process."""
+    """Yield the stop barriers of three workers in this process."""
     made = [StopBarrier(FileStore(str(tmp_path / "store")), rank, 3, 100.0) for rank in range(3)]
     yield made
     for barrier in made:
@@ -23,7 +23,7 @@ def barriers(tmp_path):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_all_workers_stop_after_the_same_step(barriers, seed):
-    """Every fourth step is collective: no worker can start the next step before the others have reached it."""
+    """Every fourth step has a collective, which no worker can pass until all others have reached it."""
     generator = torch.Generator().manual_seed(seed)
     pauses = torch.rand(3, 4000, generator=generator).mul(0.004).tolist()
     asked = int(torch.randint(3, (1,), generator=generator))

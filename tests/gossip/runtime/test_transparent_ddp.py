@@ -1,4 +1,4 @@
-"""The DDP wrapper of a loop can be compiled and patched like the model that other methods return."""
+"""The DDP wrapper that `loop` returns can be compiled and patched like the unwrapped model of other methods."""
 
 import pytest
 import torch
@@ -34,6 +34,6 @@ def test_forward_can_be_decorated(wrapper):
 
 def test_a_replaced_forward_still_runs_inside_ddp(wrapper):
     wrapper.forward = lambda inputs: wrapper.weight @ inputs + wrapper.bias
-    wrapper.require_forward_param_sync = False  # DDP's own forward sets it
+    wrapper.require_forward_param_sync = False  # DDP's own `forward` sets this back to True
     wrapper(torch.ones(2)).sum().backward()
     assert wrapper.require_forward_param_sync

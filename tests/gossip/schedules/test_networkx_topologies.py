@@ -1,4 +1,4 @@
-"""Graphs of networkx as topologies. torch depends on networkx, so it is always installed."""
+"""networkx graphs as topologies. torch depends on networkx, so it is always installed."""
 
 import networkx as nx
 import numpy as np

@@ -1,4 +1,4 @@
-"""Live workers with graphs, files, functions and push-sum equal a loop in NumPy, resume, and notice a disagreement."""
+"""Real workers with graph, file, function and push-sum topologies match NumPy, resume, and detect mismatches."""
 
 import numpy as np
 import pytest
@@ -18,7 +18,7 @@ BIASED = np.random.default_rng(1).dirichlet(np.ones(M), M)
 
 
 class Descending(Worker):
-    """Minimizes sum log cosh(w - its target) in float64, with `attach`. A vector takes several chunks."""
+    """Minimizes sum(log cosh(w - target)) in float64, using `attach`. The weights are sent in several chunks."""
 
     def __init__(self, method, rank, options, device="cpu", trace=None):
         neighbour_exchange.BUFFER_BYTES = 8 * 50

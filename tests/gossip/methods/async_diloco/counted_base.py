@@ -1,4 +1,6 @@
-"""A member of `async_diloco` whose base is the set of the packets in it, so that every addition can be checked."""
+"""An `async_diloco` worker whose base (shared weights) lists the packets applied to it, so that tests
+can check them.
+"""
 
 import json
 
@@ -7,8 +9,10 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery
 
 
 class CountedMember:
-    """Attributes:
-    blocks: for each block, the names of the packets that it contains, and that of the weights it began with.
+    """Runs the real delivery protocol on packet names instead of weights.
+
+    Attributes:
+        blocks: for each block, the name of its initial weights and the names of the packets applied to it.
     """
 
     def __init__(self, transport, sizes, channels=Channels):
@@ -40,6 +44,6 @@ class CountedMember:
         self.blocks[block] = tuple(json.loads(data))
 
     def check_counts(self):
-        """The numbers that this member reports are those of the packets in its base."""
+        """Check that the packet counts which this worker reports match the packets that it has applied."""
         for names, log in zip(self.blocks, self.delivery.logs, strict=True):
             assert not log.has_block or len(names) == sum(stream.added for stream in log.streams.values())

@@ -45,7 +45,7 @@ def drift(exchange, steps, update=1.0):
 
 
 def hang(exchange, until_set):
-    """Do nothing in real time, because the timeouts of `close` use the real clock."""
+    """Block until the event is set. This waits in real time, because the timeouts of `close` use the real clock."""
     exchange.job.clock.close()
     assert until_set.wait(60)
 
@@ -92,7 +92,10 @@ def test_final_model_averages_all_updates_of_workers_with_unequal_speeds():
 )
 @pytest.mark.in_ci("*-options1-*", "*-options2-*", "*-options5-*", "*-options6-*")
 def test_sync_period_and_quantization_bits_adapt_to_bandwidth(copies_per_s, options, period, bits):
-    """Three packets of 1.03 bits per weight are 0.097 copies, and 0.135 with reports. They may take 0.9 periods."""
+    """The expected period is the shortest in which the updates use at most 90% of the link.
+
+    At 1.03 bits per weight, the packets for three peers are 0.097 model copies, or 0.135 including status reports.
+    """
 
     def train(job):
         exchange = started(job, **options)
@@ -108,7 +111,7 @@ def test_sync_period_and_quantization_bits_adapt_to_bandwidth(copies_per_s, opti
 
 @pytest.mark.slow
 def test_bytes_sent_by_many_workers_stay_close_to_estimate():
-    """On a full link the packets become ever later, and the base swings."""
+    """An underestimate would saturate the link, so packets would arrive ever later and the weights would oscillate."""
 
     def train(job):
         exchange = started(job, bits=1, period=8)
@@ -140,7 +143,7 @@ def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
 @pytest.mark.parametrize(("copy_s", "peers_are_fast"), [(40, False), (120, True)], ids=["all_links", "own_link"])
 def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch, copy_s, peers_are_fast):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
-    if peers_are_fast:  # the slots of a large model
+    if peers_are_fast:  # drop the minimum slot size, so that the slots are sized as for a large model
         monkeypatch.setattr("gosgd.gossip.methods.async_diloco.options._SMALL_SLOT_BYTES", 0)
     size = 4 * SIZE
     has_joined = threading.Event()
@@ -154,7 +157,7 @@ def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monk
         while not has_joined.is_set():
             if exchange.steps < 3.5 * copy_s:
                 drift(exchange, 1)
-            else:  # a pause in training lets any worker join, so that a failing test ends
+            else:  # pausing training lets any worker join, so that a failing test does not hang
                 pass_time(exchange)
                 exchange.answer()
         exchange.abandon()
@@ -204,7 +207,7 @@ def test_paused_worker_applies_missed_updates_or_refetches_global_weights(monkey
 
 
 def until_worker_1_asks_for_the_base(job):
-    """Return when worker 1 has given up its base after a long pause, and worker 0 has not read its request yet."""
+    """Run until worker 1 has dropped its base weights after a long pause, but worker 0 has not read its request yet."""
     exchange = started(job, period=2)
     drift(exchange, 4)
     if job.rank == 1:
@@ -316,7 +319,7 @@ def test_nan_weights_are_not_sent_and_are_reset_to_global_weights():
         exchange = started(job, period=4, outer_momentum=0.5)
         drift(exchange, 12)
         if job.rank == 1:
-            exchange.flat.vector[5::4096] = torch.nan  # not among the elements that are read after each step
+            exchange.flat.vector[5::4096] = torch.nan  # not among the elements that are checked after each step
         drift(exchange, 30)
         assert exchange.base.isfinite().all()
         return end(exchange)
@@ -416,14 +419,14 @@ def test_resumed_workers_start_from_rank_0_weights():
         ({"outer_lr": 1.0}, None, False),
         ({"outer_momentum": 0.5}, None, False),
         ({"outer_lr": 1.0, "orthogonalize": True}, None, True),
-        ({}, {"job_step": 3}, False),  # of gosgd 0.3.0
+        ({}, {"job_step": 3}, False),  # a checkpoint of gosgd 0.3.0
         ({}, {"job_step": 3, "orthogonalize": False}, False),
         ({}, {"job_step": 3, "orthogonalize": True}, True),
         ({"orthogonalize": True}, {"job_step": 3}, True),
     ],
 )
 def test_updates_are_orthogonalized_unless_options_or_checkpoint_disable_it(options, stored, orthogonal):
-    """Under the plain rule a constant update moves a matrix as far as a bias."""
+    """Without orthogonalization, a constant update changes a weight matrix by as much as a bias."""
 
     def train(job):
         model = nn.Sequential(nn.Linear(32, 32), nn.Linear(32, 32))

@@ -40,7 +40,7 @@ def bfloat16(values):
 
 
 def groups_of(values):
-    """Groups of 512; the last 80 values are one group of 64 and two of 8."""
+    """Split into quantization groups of 512 values. The last 80 values form one group of 64 and two of 8."""
     return np.split(values, [*range(512, PARAMETERS, 512), PARAMETERS - 16, PARAMETERS - 8])
 
 
@@ -65,7 +65,7 @@ def compressed(group, rotation, planes):
 
 
 def orthogonal(matrix):
-    """Muon's polynomial acts on each singular value."""
+    """Orthogonalize a matrix by applying Muon's Newton-Schulz polynomial to each singular value."""
     left, values, right = np.linalg.svd(matrix, full_matrices=False)
     norm = np.linalg.norm(values)
     values /= norm
@@ -113,7 +113,7 @@ def test_compressed_updates_match_numpy_reference(monkeypatch, device, rule, pla
         u = e + (np.where(hidden, step / {1: 0.63662, 2: 0.86795}[planes], d) if rule.orthogonalize else step)
         p = np.concatenate([compressed(group, 7 * period, planes) for group in groups_of(u)])
         sent = 4 * (base.vector.cpu().numpy() - before)
-        # A value next to 0 may get the other sign, and a scale the next number of bfloat16.
+        # Rounding may flip the sign of a value near 0, or move a scale to the adjacent bfloat16 value.
         close = [np.linalg.norm(error) < 0.01 * len(error) ** 0.5 for error in groups_of(sent - p)]
         assert np.mean(close) > (0.9 if device == "cpu" else 0.8)
         m, e = bfloat16(m), bfloat16(rule.error_feedback * (u - sent) * ~hidden)

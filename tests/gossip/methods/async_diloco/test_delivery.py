@@ -1,7 +1,7 @@
 """The `async_diloco` protocol under every interleaving of three workers, with a crash at every point.
 
-test_channels.py explores the loads and stores within a channel. Here a channel is a list to which the sender appends.
-From every state at which the programs end, the survivors go on exchanging, and must arrive at the same base.
+test_channels.py explores the loads and stores within a channel. Here, a channel is a list to which the sender appends.
+From every final state, the surviving workers continue to exchange, and must reach the same base weights.
 """
 
 import pickle
@@ -21,7 +21,7 @@ ONE_PACKET = len("0.0 packet 0")
 
 
 class Lists(ModelTransport):
-    """Without `memory`, the explorer schedules every access. With it, they happen at once."""
+    """A transport whose accesses are scheduled by the explorer, or happen immediately if `memory` is set."""
 
     memory = None
     ended = frozenset()
@@ -51,7 +51,7 @@ class ListChannels(Channels):
         if peer.unsent:
             data = b"".join(part for part, _ in peer.unsent)
             peer.unsent.clear()
-            peer.bytes_queued = 0  # the count would multiply the states to explore
+            peer.bytes_queued = 0  # tracking this count would multiply the states to explore
             self.transport.store(data, self.transport.me, peer.member, peer.fragments_sent)
             peer.fragments_sent += 1
 
@@ -77,7 +77,7 @@ class Player(CountedMember):
 
 
 def settle(players, memory, ended=frozenset()):
-    """Let the players exchange until nothing changes, with all of them known to each other."""
+    """Make all workers known to each other, and let them exchange until nothing changes."""
     for player in players:
         player.transport.memory, player.transport.ended = memory, ended
         player.transport.present = [*player.transport.present, *(one.transport.me for one in players)]
@@ -96,7 +96,7 @@ def settle(players, memory, ended=frozenset()):
 
 
 class DeliveryExplorer(Explorer):
-    """The founders have begun and have heard of each other when the search begins."""
+    """An explorer whose search starts after the initial workers have started and discovered each other."""
 
     def __init__(self, programs, founders, log_bytes=1000, **options):
         super().__init__(Scenario(programs, founders, **options), self.survivors_agree)
@@ -111,7 +111,7 @@ class DeliveryExplorer(Explorer):
         return self.players[member]
 
     def _check(self, memory, crashed):
-        """`CountedMember` checks every addition."""
+        """Skip the mass audit. `CountedMember` checks every applied packet instead."""
 
     def _ledger(self, memory, crashed):
         values = self._memories[memory]

@@ -49,14 +49,15 @@ class Members:
         return all(map(member.delivery.agrees_with, member.delivery.channels.peers))
 
     def finish(self):
-        """Heal the network, and return the base at which all arrive."""
+        """Heal all network partitions, and return the base weights on which all workers converge."""
         for rank, member in enumerate(self.living):
             self.sides[rank] = 0
             member.delivery.close()
         for _ in range(500):
             for member in self.living:
                 self.exchange(member)
-            if not any(member.delivery.complete for member in self.living):  # the method does this
+            # No worker has base weights, so restart from new ones as the method does.
+            if not any(member.delivery.complete for member in self.living):
                 self.beginnings += 1
                 self.living[0].begin(self.beginnings)
             if all(map(self.agree, self.living)):
@@ -67,7 +68,7 @@ class Members:
 
 
 def run(members, generator, events, splits):
-    """Members make packets and exchange at speeds that change. Some are stopped, cut off, or killed and restarted."""
+    """Run random events: workers send and exchange at varying speeds, and are suspended, partitioned or restarted."""
     speeds = [1.0] * RANKS
     for _ in range(events):
         (member,) = generator.choices(members.living, speeds)
@@ -83,7 +84,7 @@ def run(members, generator, events, splits):
         elif chance < 0.04 and splits:
             members.sides[rank] = generator.choice([0, 0, 1])
         elif chance > 0.9:
-            members.now += 100  # a sponsor is given up
+            members.now += 100  # times out a pending download of the base weights from a peer
 
 
 @pytest.mark.slow

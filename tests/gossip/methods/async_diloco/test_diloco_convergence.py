@@ -1,4 +1,4 @@
-"""`async_diloco` converges on quadratic problems whatever the scales of neighbouring weights, or warns."""
+"""`async_diloco` converges on quadratic problems however neighbouring weights differ in scale, or logs a warning."""
 
 import pytest
 import torch
@@ -10,9 +10,11 @@ from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 
 
 def final_error(seed, workers, steps, bandwidth=None, **options):
-    """Return the distance from the minimum over the first distance, with gradient descent on a random problem.
+    """Run gradient descent on a random quadratic, and return the final distance to the minimum relative to the initial
+    one.
 
-    The distances of the weights differ by many orders of magnitude. Some reach the minimum in one step, others in many.
+    The weights' initial distances differ by many orders of magnitude. Some weights converge in one step, others in
+    many.
     """
     generator = torch.Generator().manual_seed(seed)
     rows, columns = torch.randint(2, 60, (2,), generator=generator).tolist()

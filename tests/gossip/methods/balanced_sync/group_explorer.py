@@ -1,11 +1,11 @@
-"""Explores every interleaving of a few members of `balanced_sync`, with faults at every point.
+"""Explores every interleaving of a few `balanced_sync` workers, with faults injected at every point.
 
-The members run the real `QuorumProtocol`, `CommitTracker`, `reconcile` and `Split`, in the order of gradient_sum.py.
-One move is what a member does between two waits: a poll of its agreement, or the end of a collective operation. An
-operation can succeed on a member once all have entered it, and can fail once one of them is lost, so every subset is
-tried.
+The workers run the real `QuorumProtocol`, `CommitTracker`, `reconcile` and `Split`, in the order of gradient_sum.py.
+A *move* is what a worker does between two waits: it polls the membership agreement, or completes a collective. A
+collective can succeed on a worker once all workers have entered it, and can fail once one of them is lost, so every
+combination of outcomes is tried. A *note* is the `QuorumState` that a worker publishes.
 
-explorer.py schedules loads and stores. It has no operations of several members, and no faults that end.
+explorer.py cannot be used here: it schedules loads and stores, and has neither collectives nor transient faults.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from gosgd.gossip.methods.balanced_sync.split import Split, uncovered_ranges
 
 SAMPLES = 6
 GREET, TRANSFER, BARRIER, FIRST_SUM = range(4)
-"""Positions in a group. From `FIRST_SUM` on, sums and their commits alternate."""
+"""The sequence of collectives in a process group. From `FIRST_SUM` on, all-reduces alternate with their commits."""
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """Members and faults.
+    """The workers and faults to explore.
 
     Attributes:
-        founders: number of members at first. They have formed their group already, unless `from_start`.
-        joiner: starts at any time, unless it `joins_at_once`. With the rank of a founder it restarts that from step 0.
-        faults: each happens at most once, at any time: crash, freeze, partition, error (of one member's operation),
-            timeout (of a wait for a quorum). A frozen member wakes up, and a partition heals, at any later time.
-        late: ranks whose notes, and the notes for whom, arrive at any later time. Others arrive at once.
-        steps: after which a group makes further ones only to admit a member.
-        publishes: whether a member without a group may read the commits of others, as the ranks of a script do.
+        founders: number of initial workers. Their process group is already formed, unless `from_start` is set.
+        joiner: a worker that starts at any time, or immediately with `joins_at_once`. If it has the rank of an initial
+            worker, it is that worker's restart from step 0.
+        faults: each happens at most once, at any time: crash, freeze, partition, error (in one worker's collective) or
+            timeout (while waiting for a quorum). A frozen worker resumes, and a partition heals, at any later time.
+        late: ranks whose incoming and outgoing notes are delayed arbitrarily. All other notes arrive immediately.
+        steps: number of training steps. A group takes additional steps only to admit a worker.
+        publishes: whether a worker without a group may read other workers' commits, as ranks do under `gosgd run`.
     """
 
     founders: int
@@ -53,7 +54,7 @@ class Scenario:
 
 
 class Unique:
-    """A value with a fast hash: equal values have one object."""
+    """An interned value: equal values share one instance, which makes hashing fast."""
 
     def __init__(self, value):
         self.value = value
@@ -63,15 +64,15 @@ unique = cache(Unique)
 
 
 class Process:
-    """The state of one member. A move changes a copy.
+    """The state of one worker. A move modifies a copy.
 
     Attributes:
-        weights: the steps that they contain, each with the name of its sum.
-        gradient: its samples, each with the weights at which it was computed.
-        sum: the sum that it holds, as its step and name.
-        outcome: the sum that the reports which it holds describe.
-        position: the operation of its group in which it waits; None without a group.
-        sent: its part in that operation.
+        weights: the steps applied so far, each with the ID of its all-reduce.
+        gradient: the samples in the local gradient, each with the weights at which it was computed.
+        sum: the step and ID of the all-reduce result that the worker holds.
+        outcome: the step and ID of the all-reduce whose per-worker reports the worker holds.
+        position: the collective in which the worker waits, or None if it has no process group.
+        sent: the worker's input to that collective.
     """
 
     def __init__(self, member, has_state, notes):
@@ -101,7 +102,7 @@ class Process:
         return *(value for name, value in vars(self).items() if name != "commits"), *vars(self.commits).values()
 
     def agree(self, view, call):
-        """Call a function of the member's `QuorumProtocol`, and keep what it changes."""
+        """Apply `call` to this worker's `QuorumProtocol`, and store the protocol's new state."""
         agreement = QuorumProtocol(View((), ()), self.note.value.seat, False)
         agreement._peers, agreement.note, agreement._excluded_workers = view, self.note.value, {*self.passed_over}
         result = call(agreement)
@@ -128,7 +129,7 @@ class Process:
         self.admits = False
 
     def succeed(self, view, parts):
-        """Go on after an operation to which the members have sent these parts."""
+        """Continue after a successful collective, to which the workers contributed `parts`."""
         if self.position == GREET:
             self.greetings = parts
             source, actions, rank = self._reconciled()
@@ -207,7 +208,7 @@ class Process:
             self._compute(self.position + 1)
 
     def follow(self, view, standing, outcome):
-        """Commit the pending sum without a group, if the published standing of another member allows it."""
+        """Commit the pending all-reduce without a process group, if another worker's published state allows it."""
         if reconcile([self.commits.standing, standing])[1][0] is CatchUpAction.COMMIT:
             self._step(outcome)
 
@@ -221,7 +222,7 @@ class Process:
 
 
 class View(NamedTuple):
-    """What one member knows of the others; see `quorum.QuorumPeers`."""
+    """What one worker knows about the others; see `quorum.QuorumPeers`."""
 
     known: tuple[Unique | None, ...]
     seen: tuple[tuple[WorkerId, Liveness], ...]
@@ -238,15 +239,15 @@ class View(NamedTuple):
 
 
 class World(NamedTuple):
-    """The state of all. Members are named by their index.
+    """The global state of the search. Workers are identified by their index.
 
     Attributes:
-        processes: None before the start and after a crash.
-        known: for each member the notes of the others that have arrived.
-        posted: the last note of each member.
-        sent: parts of operations that a member has left, and that another one may still complete.
-        cut: members on one side of a partition.
-        published: standings after commits, each with its outcome. They outlive their members.
+        processes: each worker's state, or None before it starts and after it crashes.
+        known: for each worker, the notes that it has received from the others.
+        posted: each worker's latest note.
+        sent: inputs to collectives that one worker has left, but that another may still complete.
+        cut: the workers on one side of a network partition.
+        published: the commit state and outcome after each commit. They remain readable after a worker crashes.
     """
 
     processes: tuple[Process | None, ...]
@@ -261,11 +262,11 @@ class World(NamedTuple):
 
 @dataclass
 class Report:
-    """Number of states, and what has happened in some of them.
+    """The result of a search: the number of states, and what occurred in them.
 
     Attributes:
-        actions: with which members have begun in a group.
-        lasting: while a fault lasts and nobody can move: the ranks that are frozen, that are cut off, and that train.
+        actions: the catch-up actions that workers took when entering a process group.
+        lasting: the frozen, partitioned and training ranks of each state with an ongoing fault and no possible move.
     """
 
     states: int = 0
@@ -274,7 +275,7 @@ class Report:
 
 
 class GroupExplorer:
-    """Depth-first search over all schedules of a scenario. It fails if one of them is endless."""
+    """Depth-first search over all interleavings of a scenario. It fails if one of them never terminates."""
 
     def __init__(self, scenario, process=Process):
         self.scenario, self._process = scenario, process
@@ -323,13 +324,13 @@ class GroupExplorer:
     def _following(self, world):
         running = [place for place in self._places if world.processes[place] and place not in world.frozen]
         moves = [one for place in running for one in self._moves(world, place)] + [*self._arrivals(world)]
-        if not moves:  # time passes, and a member that has passed over another one considers it again
+        if not moves:  # let time pass, so that a worker reconsiders the peers that it has excluded
             waiting = [place for place in running if world.processes[place].passed_over]
             moves = [self._move(world, place, "pass_over_dissenter") for place in waiting]
         self._check(world, is_quiet=not moves)
         return moves + [*self._changes(world)] + [one for one in self._faults(world, running) if one]
 
-    # ---- members
+    # ---- worker moves
 
     def _unique(self, process):
         return self._processes.setdefault(process.key(), process)
@@ -364,7 +365,7 @@ class GroupExplorer:
         return tuple((member, liveness(other)) for other, member in enumerate(self.members))
 
     def _move(self, world, place, name, *arguments):
-        """Return the world after a move of a member, or None if that changes nothing."""
+        """Return the global state after a worker's move, or None if the move changes nothing."""
         process = world.processes[place]
         moved = self._moved(process, name, self._view(world, place), *arguments)
         return None if moved is process else self._with(world, place, moved)
@@ -381,7 +382,7 @@ class GroupExplorer:
             yield self._move(world, place, "give_up")
 
     def _parts(self, world, place):
-        """Return the parts of a member's operation, or None if one of them cannot have arrived."""
+        """Return all inputs to a worker's current collective, or None if one of them cannot have arrived."""
         process = world.processes[place]
         operation = process.quorum, process.position
         parts = {other: sent for quorum, position, other, sent in world.sent if (quorum, position) == operation}
@@ -391,7 +392,7 @@ class GroupExplorer:
         return tuple(parts[other] for other in seated)
 
     def _may_complete(self, world, process):
-        """Bound the search: after the last step, only a member that waits to join makes the group go on."""
+        """Bound the search: after the last step, the group continues only if a worker is waiting to join."""
         if process.steps < self.scenario.steps or not process.trains or (process.position - FIRST_SUM) % 2:
             return True
         seated = {place: world.processes[place] for place in self._seated(process.quorum)}
@@ -404,7 +405,7 @@ class GroupExplorer:
         return sum(sees) == len(seated)
 
     def _with(self, world, place, process):
-        """Return the world in which a member has a new state, or has crashed."""
+        """Return the global state in which one worker has a new state, or has crashed if `process` is None."""
         processes = (*world.processes[:place], process, *world.processes[place + 1 :])
         sent, posted = world.sent, world.posted
         if process and process.position is not None:
@@ -425,10 +426,10 @@ class GroupExplorer:
                 return True
         return False
 
-    # ---- notes
+    # ---- delivery of notes
 
     def _informed(self, world, late=None):
-        """Return the world in which the notes have arrived that are neither late nor cut off."""
+        """Return the global state after delivering every note that is neither delayed nor blocked by a partition."""
         late = self.scenario.late if late is None else late
 
         def known(place, other):
@@ -450,7 +451,7 @@ class GroupExplorer:
     # ---- faults
 
     def _changes(self, world):
-        """Yield the worlds in which a fault has ended, or the joiner has started."""
+        """Yield each global state in which a fault has ended or the joining worker has started."""
         for place in world.frozen:
             yield world._replace(frozen=world.frozen - {place})
         if world.cut:
@@ -482,7 +483,7 @@ class GroupExplorer:
                     yield self._move(rest, place, "lose_patience")
                     yield self._move(rest, place, "pass_over_dissenter")
 
-    # ---- properties of a world
+    # ---- invariants
 
     def _check(self, world, is_quiet):
         living = [process for process in world.processes if process]
@@ -491,7 +492,7 @@ class GroupExplorer:
         assert len(whole) <= 1, "two groups train"
         for quorum in whole:
             steps = max(process.steps for process in living if process.quorum is quorum)
-            # A member that is left behind may be the only one that has committed the last sum.
+            # A worker that was left behind may be the only one that committed the last all-reduce.
             assert all(process.steps <= steps + 1 for process in living), "a group has gone back"
         if not is_quiet:
             return

@@ -26,7 +26,9 @@ class GpuWorker:
         self.exchange.start()
 
     def train(self, steps, sample_s, reads_loss=False):
-        """Return the part of the last step, and its number of host syncs before each pass and at its end."""
+        """Return this worker's share of the last batch, and the host sync count before each micro-batch
+        and at the end.
+        """
 
         def backward(part):
             samples = part.samples.stop - part.samples.start
@@ -40,7 +42,8 @@ class GpuWorker:
         for _ in range(steps):
             syncs = []
             self.log.clear()
-            torch.cuda._sleep(2 * 10**8)  # the previous update, which must not count as this step's work
+            # Simulates the previous optimizer step, which must not count as this step's compute time.
+            torch.cuda._sleep(2 * 10**8)
             self.exchange.compute_gradient(backward, SAMPLES, largest_pass=LARGEST_PASS, smallest_pass=2)
             self.optimizer.step()
         return self.exchange.stats()["part"], [*syncs, len(self.log.events("sync"))]

@@ -20,7 +20,7 @@ from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.member import WorkerId
 
 PATIENT = {"silence_s": 300}
-"""A busy machine must not look like a frozen worker."""
+"""A long heartbeat timeout, so that a busy machine is not mistaken for an unresponsive worker."""
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def begin(workers, *call):
 
 
 def computed(workers, step):
-    """The samples of a step that the workers have computed, with repetitions."""
+    """Return the sorted indices of the samples that the workers computed in `step`, including duplicates."""
     passes = [one for worker in workers for one in worker.ask("get", "passes")]
     return sorted(sample for at, start, stop in passes if at == step for sample in range(start, stop))
 
@@ -139,7 +139,8 @@ def test_weights_match_single_process_when_worker_rejoins_during_interrupted_ste
     first.ask("plan", 3, "has stepped", "SIGKILL")
     ask_all(others, "plan", 6, "has stepped", 3)
     others[0].ask("plan", 6, "commits", "lose alone")
-    others[0].ask("plan", 6, "has formed a group", "lose")  # in the next one, the new worker is the first with the sum
+    # In the next process group, the restarted worker is the first one that holds the all-reduce result.
+    others[0].ask("plan", 6, "has formed a group", "lose")
     begin(job.workers, "train", 10)
     until(lambda: JobMembers(job.directory).status_of(WorkerId(1, 0)).step == 6)
     restarted = job.run(0)
@@ -230,7 +231,7 @@ def test_worker_hanging_in_step_is_evicted_after_timeout(team):
     hanging.ask("plan", 3, "computes", "hang")
     hanging.begin("train", 9)
     other.ask("train", 3)
-    other.ask("set_timeout", 1)  # only for this step, because a busy machine may delay any other as long
+    other.ask("set_timeout", 1)  # only for this step, because a busy machine may delay any step by 1 s
     assert_like([other.ask("train", 4)], one_process(4))
     other.ask("set_timeout", 300)
     other.ask("plan", 5, "has stepped", 2)

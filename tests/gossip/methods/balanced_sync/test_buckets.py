@@ -10,7 +10,7 @@ from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 
 
 class RecordingGroup(QuorumGroup):
-    """A group of one member that notes the tensors that it is given."""
+    """A single-worker process group that records the tensors passed to its all-reduce."""
 
     def __init__(self):
         super().__init__(rank=0, size=1, peers=None, timeout_s=1)

@@ -35,7 +35,7 @@ LASTING = [
 
 @pytest.fixture(autouse=True)
 def without_garbage_collection():
-    """An exploration keeps millions of tuples until its end, and each collection would visit all of them."""
+    """Disable garbage collection, which would repeatedly visit the millions of tuples that a search keeps alive."""
     gc.disable()
     yield
     gc.enable()
@@ -128,6 +128,6 @@ def test_model_checker_detects_broken_majority_check_during_network_partition(mo
 
 
 def test_suspended_worker_followed_by_network_partition_can_cause_split_brain():
-    """The limit that the manual names: the others have not counted it, and it cannot know."""
+    """This is a documented limit: the suspended worker cannot know that the others have excluded it."""
     with pytest.raises(AssertionError, match="two groups train"):
         explore(Scenario(2, ("freeze", "partition")))

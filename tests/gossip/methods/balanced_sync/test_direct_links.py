@@ -1,4 +1,4 @@
-"""The TCP mesh of `balanced_sync`, with clients that are not workers, such as a health check."""
+"""The TCP mesh of `balanced_sync` tolerates clients that are not workers, such as a health check."""
 
 import socket
 from concurrent.futures import ThreadPoolExecutor

@@ -89,7 +89,7 @@ def test_rewritten_nccl_group_is_bound_to_the_workers_gpu_and_does_not_connect_i
 
 
 def new_options():
-    """A build of torch for CPUs lacks the class of NCCL's options."""
+    """Return NCCL process group options, or a fake on CPU builds of torch, which lack the class."""
     if dist.is_nccl_available():
         return dist.ProcessGroupNCCL.Options()
     config = SimpleNamespace(blocking=1, cga_cluster_size=0, min_ctas=0, max_ctas=0)

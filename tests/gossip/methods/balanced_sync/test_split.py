@@ -22,7 +22,7 @@ SEEDS = range(10)
 
 
 class Job:
-    """Workers whose pass takes `cost` x (`overhead` + its samples), times noise with a relative deviation."""
+    """Simulated workers whose micro-batch takes `cost` x (`overhead` + sample count), times log-normal noise."""
 
     def __init__(self, costs, samples=256, noise=0.0, seed=0, overhead=0, largest_pass=None, smallest=1):
         self.costs, self.samples, self.noise = [*costs], samples, noise
@@ -36,7 +36,7 @@ class Job:
         return [cost * (part + self.overhead * n) for cost, part, n in zip(self.costs, parts, counts, strict=True)]
 
     def steps(self, count):
-        """Make steps, and return the parts of each."""
+        """Take `count` steps, and return the per-worker batch sizes of each step."""
         made = []
         for _ in range(count):
             parts = self.split.parts(self.samples, self.ranks, self.smallest)
@@ -46,7 +46,7 @@ class Job:
         return made
 
     def excess(self, parts):
-        """The time of a step without noise, relative to the best of all splits."""
+        """Return the noise-free step time of the split `parts`, relative to that of the optimal split."""
         sizes = range(self.samples + 1)
         ends = sorted(end for size in sizes[1:] for end in self.seconds([size] * len(parts)))
         return max(self.seconds(parts)) / ends[self.samples - 1]
@@ -77,7 +77,7 @@ def test_batch_split_adapts_to_large_speed_change(before, after, noise, steps, e
         job.costs = after
         first, *_, last = job.steps(steps + 1)
         assert job.excess(last) <= excess
-        assert job.excess(last) < job.excess(first) or noise == 0.1  # which can hide a gain of a quarter
+        assert job.excess(last) < job.excess(first) or noise == 0.1  # 10% noise can hide a 25% speed-up
 
 
 @pytest.mark.parametrize("period", [3, 20])
@@ -106,7 +106,7 @@ def test_timing_outliers_do_not_change_batch_split(costs, factor):
 @pytest.mark.parametrize("noise", [0.05, 0.1, 0.2, 0.3])
 def test_equally_fast_workers_keep_even_batch_split(noise):
     made = Job([1] * 4, noise=noise).steps(3000)
-    learning = 0 if noise == 0.05 else 20  # steps in which the noise is not known yet
+    learning = 0 if noise == 0.05 else 20  # steps needed to estimate the noise
     assert {*made[learning:]} == {(64,) * 4}
 
 
@@ -133,9 +133,9 @@ def test_batch_split_follows_gradual_speed_change_with_few_distinct_batch_sizes(
 @pytest.mark.in_ci("costs0-None-*", "costs1-64-16", "costs2-64-256")
 def test_micro_batch_overhead_does_not_make_split_oscillate(costs, largest_pass, overhead):
     job = Job(costs, noise=0.03, overhead=overhead, largest_pass=largest_pass)
-    job.steps(400)  # a high fixed cost is approached in small changes
+    job.steps(400)  # with a high fixed overhead, the split converges in small increments
     made = job.steps(200)
-    # A worker without samples is measured again with one sample, which is no swing.
+    # An idle worker is periodically timed with one sample, which does not count as oscillation.
     assert changes([parts for parts in made if 1 not in parts]) <= 4
     mean = sum(max(job.seconds(parts)) for parts in made) / len(made)
     assert mean <= 1.02 * max(job.seconds([64] * 4)) and job.excess(max(made, key=made.count)) < 1.15
@@ -149,7 +149,7 @@ def test_settled_batch_split_still_adapts_to_large_slowdown():
 
 
 def test_rebalancing_is_reverted_if_step_time_gets_worse():
-    """The seconds of each worker show nothing of the waits for each other's results."""
+    """Per-worker compute times do not include the time spent waiting for other workers' results."""
     split, made = Split("auto"), []
     for _ in range(100):
         made.append(parts := split.parts(64, [0, 1]))
@@ -245,5 +245,5 @@ def test_speed_of_rejoining_worker_is_measured_again(before, after):
 def test_delays_of_a_few_milliseconds_do_not_change_the_split_of_a_tiny_model():
     job = Job([2e-5] * 4, samples=64, overhead=30)
     job.steps(20)
-    job.costs[1] *= 4  # as if the system had run other processes
+    job.costs[1] *= 4  # as if the OS had scheduled other processes
     assert set(job.steps(5)) == {(16, 16, 16, 16)}

@@ -1,4 +1,4 @@
-"""Operations of the players of `model_transport`."""
+"""The operations from which the interleaving tests build worker programs; see `model_transport`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from support.model_transport import SHARED, Player
 
 
 def appear(player: Player) -> None:
-    """Become visible to the others."""
+    """Make the worker visible to its peers."""
     player.transport.appear()
 
 
 def meet(player: Player) -> None:
-    """Discover new members."""
+    """Discover new peers."""
     player.queue.discover()
 
 
@@ -23,17 +23,17 @@ def poll(player: Player) -> None:
 
 
 def remove_dead(player: Player) -> None:
-    """Remove dead members."""
+    """Remove failed peers."""
     player.queue.remove_dead()
 
 
 def push(rank: int, whole: bool = False) -> Callable[[Player], object]:
-    """Send half of the mass, or all of it, to the member on the rank."""
+    """Return an operation that sends half of the mass, or all of it if `whole`, to the worker with this rank."""
     return lambda player: player.push(rank, whole)
 
 
 def push_one_copy(player: Player) -> None:
-    """Send a third of the mass to each of two members, which read a block of the weights from the same slot."""
+    """Send a third of the mass to each of two peers, which read each weight block from the same shared slot."""
     step = player.messages + 1
     player.shared, copies = SHARED + step, {}
     for peer, parts in zip(player.queue.peers, (3, 2), strict=False):

@@ -1,4 +1,4 @@
-"""Adaptive peers: gain of a message, and the rate of messages."""
+"""Adaptive peer selection: the expected gain of a message, and the resulting message rate."""
 
 import random
 
@@ -32,7 +32,7 @@ def test_peer_with_least_push_sum_mass_is_preferred_at_equal_weight_drift():
 
 @pytest.mark.parametrize("rho", [0.01, 0.1, 0.4, 1.0])
 def test_mean_messages_per_step_equals_configured_rate(rho):
-    """The rule waits for a larger gain, but not for long."""
+    """The adaptive rule may delay a message until the gain is larger, but must keep the average rate."""
     generator = random.Random(1)
     adaptive, steps, sent = AdaptiveRule(rho, generator), round(2000 / rho), 0
     for _ in range(steps):

@@ -21,7 +21,7 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 class OnHost(InProcess):
-    """Member of a job in which `hosts` gives the host of each rank."""
+    """An in-process transport in which `hosts` gives the host of each rank."""
 
     hosts = ()
 
@@ -41,7 +41,7 @@ class Worker:
         self.now = 0.0
 
     def steps(self, count, step_s, message_s):
-        """Make steps with one sent and one merged message each."""
+        """Take `count` steps, each of which sends one message and merges one."""
         for _ in range(count):
             self.queue.counters.sent += 1
             self.queue.counters.received += 1

@@ -1,4 +1,4 @@
-"""A peer that stops reading costs its senders no message buffers, whereas a straggler gets those that it needs."""
+"""A peer that stops reading ties up none of its senders' message buffers, but a straggler gets the buffers it needs."""
 
 import random
 
@@ -35,7 +35,7 @@ class Job:
         self.merges[message.receiver.rank] += 1
 
     def train(self, steps, slowdown=1):
-        """Return the merged blocks by rank. Worker 0 is `slowdown` times slower, and takes no step if that is 0."""
+        """Return the number of merged blocks per rank. Worker 0 is `slowdown` times slower, or idle if that is 0."""
         self.merges = [0] * WORKERS
         for turn in range(1, steps + 1):
             for rank, (queue, policy) in enumerate(zip(self.queues, self.policies, strict=True)):

@@ -149,7 +149,7 @@ def test_adopted_and_local_tensors_of_one_parameter_group_keep_their_learning_ra
 
 
 def with_master_weights(**options):
-    """Return the moves of a bfloat16 model and its float32 master weights, and the bytes sent per second."""
+    """Return how far a bfloat16 model and its float32 master weights moved, and the bytes sent per second."""
 
     def train(job):
         model = torch.nn.ParameterList([torch.zeros(1000, dtype=torch.bfloat16)])
@@ -181,7 +181,7 @@ def test_max_bandwidth_includes_adopted_tensors():
 
 
 def own_loop(update, **options):
-    """Run a loop that calls `exchange.step()` itself, and return the move of the consensus per step."""
+    """Run a custom loop that calls `exchange.step()`, and return how far the consensus weights moved per step."""
 
     def train(job):
         model, optimizer = weight_and_optimizer()
@@ -241,7 +241,10 @@ def test_scheduler_and_state_dict_see_unscaled_learning_rate():
 @pytest.mark.parametrize(("rho", "blocks"), [(1, 1), ("auto", 8)])
 @pytest.mark.in_ci("auto-*")
 def test_effective_learning_rate_is_preserved_on_slow_link(rho, blocks):
-    """Without compensation it moves about half as far. The margin is wide, because the clock is the real one."""
+    """Without compensation, the weights move about half as far.
+
+    The tolerance is wide because the test uses real time.
+    """
     pytest.importorskip("nixl", reason="nixl is not installed")
     if reason := network_namespaces.why_none():
         pytest.skip(reason)
@@ -254,7 +257,8 @@ def test_optimizer_step_calling_super_step_counts_once():
         def step(self, closure=None):
             return super().step(closure)
 
-    model, _ = weight_and_optimizer()  # torch adds the hooks to the step of a class when it makes the first instance
+    # Creates an SGD first, because torch wraps a class's `step` with hooks at its first instance.
+    model, _ = weight_and_optimizer()
     optimizer = Subclass(model.parameters(), lr=1.0)
     with gosgd.attach(model, optimizer) as exchange:
         for _ in range(3):

@@ -41,7 +41,7 @@ def train(team, steps, update=None):
 
 
 def consensus(team):
-    """Deliver all messages, check the mass, and return the weighted mean."""
+    """Deliver all messages, check that the push-sum mass is conserved, and return the mass-weighted mean."""
     for worker in team:
         worker.queue.poll()
     assert sum(worker.mass for worker in team) == TOTAL_MASS
@@ -53,7 +53,7 @@ def spread(team):
 
 
 def with_and_without(scenario, model, bits=2, **options):
-    """Run a scenario with `modulo` and losslessly. Return how the consensus has moved, and the workers' spread."""
+    """Run a scenario with and without `modulo` compression. Return each run's consensus change and worker spread."""
     results = []
     for compress in ({"name": "modulo", "bits": bits}, None):
         with gossip_workers() as start:
@@ -66,7 +66,10 @@ def with_and_without(scenario, model, bits=2, **options):
 
 
 def assert_similar(results, part=slice(None), error=1.0, gain=0.1):
-    """The updates are pure noise, which is the worst case: two bits add almost as much noise again."""
+    """Assert that the compressed run is close to the lossless one.
+
+    The updates are pure noise, which is the worst case: 2-bit quantization adds almost as much noise again.
+    """
     (moved, apart), (exact, exact_apart) = ((vector[part] for vector in result) for result in results)
     assert moved.dot(exact) / exact.dot(exact) == pytest.approx(1, abs=gain)
     assert (moved - exact).norm() < error * exact.norm()
@@ -134,7 +137,7 @@ def test_a_suspended_worker_catches_up_without_undoing_the_training(peers, caplo
             assert not any(worker.status.range_request(0) == RangeRequest.EXACT for worker in team)
 
     (moved, apart), (exact, exact_apart) = with_and_without(scenario, tensors(2048), peers=peers, patience=2)
-    # Lossless gossip gives the stale weights their full share. Without them, the consensus would be a third further.
+    # Lossless gossip averages in the stale weights. Discarding them would move the consensus a third further.
     assert 0.9 < moved.dot(exact) / exact.dot(exact) < 1.35
     assert apart.norm() < 3 * exact_apart.norm()
 
@@ -163,7 +166,7 @@ def test_workers_that_resume_without_their_distances_meet_at_their_mean(workers,
 
 
 def test_a_checkpoint_with_other_blocks_resumes_without_shifting_the_mean(workers, caplog):
-    """Between hosts, releases up to 0.10.0 chose half as many blocks."""
+    """Releases up to 0.10.0 used half as many blocks between hosts."""
     with gossip_workers() as start:
         before = start(*[MODULO | {"blocks": 2}] * 2, model=tensors(8192), apart=False)
         train(before, 5, noise(1e-3))
@@ -284,7 +287,7 @@ def test_no_rounding_warning_during_a_warm_up(workers, caplog):
 
 
 class Half(gosgd.Compressor):
-    """It is careless with its arguments, and counts its messages."""
+    """A float16 compressor that overwrites its arguments and counts its messages."""
 
     def __init__(self):
         self.count = torch.zeros(())

@@ -53,7 +53,7 @@ def test_paused_worker_forwards_push_sum_mass_and_tracks_peer_weights(team):
         parts_of_the_way.append((paused_at - before) @ way / (way @ way))
     assert job.audit().balanced
     assert paused.ask("mass") < TOTAL_MASS // 2
-    assert np.mean(parts_of_the_way[-6:]) > 0.8  # a single one depends on the order of the last few messages
+    assert np.mean(parts_of_the_way[-6:]) > 0.8  # a single value depends on the order of the last messages
     job.last(job.ask("close"))
 
 
@@ -63,7 +63,7 @@ def test_final_model_stays_close_to_only_worker_that_kept_training(team):
     job.workers[0].begin("close")
     job.workers[1].ask("steps", 60, 0.1, 0.003)
     alone = job.workers[1].ask("vector")
-    # The final model need not differ from `alone`: after two messages have crossed, both workers have the average.
+    # The final model may equal `alone`, because two messages that cross leave both workers with the average.
     assert job.workers[1].ask("mass") < 0.9 * TOTAL_MASS, "the finished worker has kept its part in the average"
     job.workers[1].begin("close")
     last = job.last([worker.answer() for worker in job.workers])
@@ -96,7 +96,7 @@ def test_close_before_start_blocks_no_worker(team):
 def test_startup_does_not_wait_for_removed_worker(team, method):
     job = team(method, 2, {}, absent=[1], worker=Impatient)
     job.directory.abandon_rank(1)
-    if method == "gosgd":  # the successor of the only worker does not wait either
+    if method == "gosgd":  # nor does the only worker wait after a restart
         job.workers.pop().kill()
         job.workers.append(job.run(0))
         job.workers[0].answer()

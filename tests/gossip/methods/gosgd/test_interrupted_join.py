@@ -1,4 +1,4 @@
-"""A joining worker that is interrupted before its first message has no weights, and must not act as if it had."""
+"""A joining worker that is interrupted before its first message has no weights, and must not behave as if it did."""
 
 import numpy as np
 import pytest
@@ -18,7 +18,7 @@ class Interruptible(Worker):
 
 @pytest.fixture
 def job(team):
-    """Worker 0 has trained and makes no steps now. Worker 1 was restarted, and interrupted while it waited."""
+    """Return a job in which worker 0 has trained and is idle, and worker 1 was interrupted while rejoining."""
     job = team("gosgd", 2, {}, worker=Interruptible)
     job.ask("start")
     job.workers[0].ask("steps", 5, 0.1)

@@ -1,4 +1,4 @@
-"""An initial worker that starts late adds its mass to the running job."""
+"""An initial worker that starts late adds its push-sum mass to the running job."""
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, initial_masses
 
 @pytest.fixture
 def half(team):
-    """Job with two founders that has started without the second and published weights after five steps."""
+    """Return a two-worker job that started without worker 1, took five steps and published its weights."""
     job = team("gosgd", 2, {"rho": 0.5, "start_timeout_s": 0.1}, absent=[1], worker=Impatient)
     job.ask("start")
     job.ask("steps", 5, 0.1)

@@ -1,4 +1,4 @@
-"""Choice of the receiver of a message."""
+"""Peer selection: choosing the receiver of a gossip message."""
 
 import random
 from collections import Counter
@@ -49,7 +49,7 @@ def test_exponential_cycles_through_power_of_two_distances():
 
 @pytest.mark.parametrize("workers", [2, 3, 5, 8, 13])
 def test_exponential_reaches_all_ranks_in_log2_rounds(workers):
-    """After one message of every worker at each distance, information of worker 0 has reached all."""
+    """After every worker has sent one message at each power-of-two distance, worker 0's data has reached all."""
     rounds = (workers - 1).bit_length()
     informed = {0}
     for sent in range(rounds):
@@ -60,7 +60,7 @@ def test_exponential_reaches_all_ranks_in_log2_rounds(workers):
 
 
 def lowest(ranks, rank, sent, generator):
-    """A user-defined function."""
+    """Choose the lowest rank, as an example of a custom peer selection function."""
     return ranks[0]
 
 

@@ -1,4 +1,4 @@
-"""Choice of peers among real processes."""
+"""Peer selection with real worker processes."""
 
 import numpy as np
 import pytest
@@ -93,14 +93,14 @@ def test_message_rate_above_1_sends_one_buffer_to_multiple_peers_per_step(team):
 
 
 class Updating(Worker):
-    """Worker that changes its weights with an optimizer that the exchange knows."""
+    """A worker that updates its weights with optimizers that are registered with the exchange."""
 
     def update(self, moved: bool, optimizers: int) -> float | None:
-        """Add 1 to all parameters; returns the number of messages received so far.
+        """Add 1 to all parameters, and return the number of messages received so far.
 
         Args:
-            moved: whether the parameters have new memory, as in sharpness-aware minimization.
-            optimizers: number of optimizers that the exchange knows.
+            moved: whether to give the parameters new storage first, as sharpness-aware minimization does.
+            optimizers: number of optimizers to register with the exchange.
         """
         known = [torch.optim.SGD(self.model.parameters(), lr=1.0) for _ in range(optimizers)]
         for optimizer in known:
@@ -122,14 +122,14 @@ def test_pending_messages_are_merged_before_optimizer_update(team, moved):
     sender.ask("steps", 1, 0.0)
     sent, own = sender.ask("vector"), receiver.ask("vector")
     assert receiver.ask("update", moved, 1) == 1
-    parameters = own != 0  # and not the gaps between them
+    parameters = own != 0  # excludes the padding between parameters
     expected = (2 * own + sent) / 3 + 1
     np.testing.assert_allclose(receiver.ask("vector")[parameters], expected[parameters], rtol=1e-5, atol=1e-5)
     job.last(job.ask("close"))
 
 
 def test_with_several_optimizers_messages_are_merged_after_the_last_step(team):
-    """The step of the first may lie between a forward and a backward pass through weights of the second."""
+    """One optimizer may step between a forward and a backward pass that use the weights of another optimizer."""
     job = team("gosgd", 2, {"rho": 1.0}, worker=Updating)
     job.ask("start")
     sender, receiver = job.workers

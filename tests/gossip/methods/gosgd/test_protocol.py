@@ -20,7 +20,7 @@ def say(outcome: str):
 
 
 def feed(player: Player):
-    """Push to joining members, unless one seems to have a message."""
+    """Send weights to joining workers, except to those that appear to have a message already."""
     receiving.bootstrap(player.queue, player.messages + 1)
 
 
@@ -34,7 +34,7 @@ def leave(attempts: int):
 
 
 def join(polls: int):
-    """Appear with nothing and wait for the first message."""
+    """Return the program of a worker that joins without weights or mass and polls for its first message."""
     return [appear, meet, *[poll] * polls, lambda player: "fed" if player.fed else "hungry"]
 
 
@@ -43,7 +43,7 @@ def mint(player: Player):
 
 
 def begin(player: Player):
-    """Continue the job if no peer has weights."""
+    """Restart training from this joining worker if no peer has weights."""
     queue = player.queue
     joining = player.transport.words[control_block.STATE] == State.JOINING
     if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):
@@ -96,7 +96,7 @@ def test_push_sum_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
 
 @pytest.mark.slow
 def test_push_sum_mass_is_accounted_for_when_unread_message_forces_new_send_buffer():
-    """B reads late or dies while A's only slot is in use; A continues with a new slot, or skips the message."""
+    """B reads late or fails while A's only slot is in use, so A must use a new slot or skip the message."""
     mine = [meet, push(1), push(2), push(2), remove_dead, push(2)]
     programs = {A: mine, B: [meet, poll], C: [meet, poll, poll]}
     assert explore(programs, 3, crashes=1, slots=1, mortal=frozenset({B, C})).states > 1000
@@ -136,7 +136,7 @@ def test_push_sum_mass_is_accounted_for_when_restarted_worker_dies_fetching_weig
 
 @pytest.mark.slow
 def test_sender_reclaims_unread_message_after_receiver_restarts_twice_unnoticed():
-    """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
+    """While A is suspended, B and its restart run and fail, with or without reading A's message or sending one."""
     mine = [meet, push(1), meet, push(1), meet, push(1)]
     programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], WorkerId(1, 2): join(1)}
     options = {"mortal": frozenset({B, B1}), "born_later": frozenset({B1, WorkerId(1, 2)})}
@@ -223,7 +223,7 @@ def test_last_worker_holds_all_push_sum_mass_after_all_workers_leave():
 
 @pytest.mark.slow
 def test_one_worker_ends_with_all_weight_chunks_when_workers_leave_concurrently():
-    """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
+    """With one slot, handing over both blocks takes two attempts, and the other worker may start leaving in between."""
 
     def end(ends, ledger):
         assert [one.held for one in ends.values() if one.outcome == "last"] in ([], [TOTAL_MASS])
@@ -272,7 +272,7 @@ def test_worker_can_leave_when_its_newly_joined_receiver_crashes():
 
 
 def test_push_sum_mass_is_accounted_for_when_worker_runs_out_and_replenishes_it():
-    """A sends its whole mass, mints and bootstraps B's successor; any of them may die meanwhile."""
+    """A sends all its mass, creates new mass and sends weights to the restarted B. Any worker may fail meanwhile."""
 
     def end(ends, ledger):
         assert ledger.minted in (0, MASS_TOP_UP)
@@ -286,7 +286,10 @@ def test_push_sum_mass_is_accounted_for_when_worker_runs_out_and_replenishes_it(
 
 @pytest.mark.parametrize("crashes", [0, 1])
 def test_joining_workers_restart_job_after_all_weights_are_lost(crashes):
-    """A held the whole mass and died; its successor and B join. At least one begins unless it dies; both may."""
+    """A failed while holding all the mass.
+
+    Its restart and B join, and at least one restarts training unless it fails.
+    """
 
     def end(ends, ledger):
         outcomes = held_is_what_the_words_say(ends, ledger)
@@ -301,7 +304,7 @@ def test_joining_workers_restart_job_after_all_weights_are_lost(crashes):
 
 
 class AnnouncesTooEarly(MessageQueue):
-    """Broken on purpose: the announcement overtakes the payload."""
+    """Deliberately broken: announces a message before writing its payload."""
 
     def push(self, peer, shares, step, block=0):
         late, write = [], self.write
@@ -314,7 +317,7 @@ class AnnouncesTooEarly(MessageQueue):
 
 
 class ConfirmsTooEarly(MessageQueue):
-    """Broken on purpose: the slot is released before it was read."""
+    """Deliberately broken: acknowledges a message, which releases its slot, before reading it."""
 
     def _receive(self, peer, block):
         late, merge = [], self.merge
@@ -327,7 +330,7 @@ class ConfirmsTooEarly(MessageQueue):
 
 
 class AddsInPlace(MessageQueue):
-    """Broken on purpose: the running total that an acknowledgement already selects is overwritten."""
+    """Deliberately broken: overwrites the running total to which the current acknowledgement refers."""
 
     def _acknowledge(self, message_id, shares):
         self._received_counts[message_id.sender.rank] += 1
@@ -335,14 +338,14 @@ class AddsInPlace(MessageQueue):
 
 
 class TakesBackTooSoon(MessageQueue):
-    """Broken on purpose: a silent member counts as dead."""
+    """Deliberately broken: treats a peer that has not read its messages yet as failed."""
 
     def _gone(self, peer):
         return bool(peer.pending) or super()._gone(peer)
 
 
 class FreesTooSoon(MessageQueue):
-    """Broken on purpose: slots of dead members are freed with unread messages in them."""
+    """Deliberately broken: frees a failed worker's slots while they still contain unread messages."""
 
     def _free_worker_slots(self, member):
         self.transport.discard(member)
@@ -371,7 +374,7 @@ def test_model_checker_detects_injected_protocol_bugs(monkeypatch, broken, compl
 
 
 def test_push_with_zero_push_sum_mass_sends_nothing():
-    """Halving leaves the odd share with the sender, so a member with one share sends no message."""
+    """Mass is an integer and halving rounds the sent part down, so a worker with a mass of 1 has nothing to send."""
 
     def mine(player: Player):
         return player.queue.push(player.queue.peers[0], 0, 1)

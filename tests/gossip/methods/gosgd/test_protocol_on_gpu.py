@@ -69,7 +69,7 @@ def test_push_sum_mass_is_accounted_for_when_sender_dies_before_notifying_receiv
 
 
 class SaysAtOnce(CompletionQueue):
-    """Broken on purpose: an unfinished copy is announced."""
+    """Deliberately broken: announces a message before its copy has finished."""
 
     def add(self, event, callback):
         callback()
@@ -77,7 +77,7 @@ class SaysAtOnce(CompletionQueue):
 
 
 class SaysTheNewestFirst(CompletionQueue):
-    """Broken on purpose: mass is passed on before the acknowledgement for it is written."""
+    """Deliberately broken: runs callbacks newest first, so mass is forwarded before its receipt is acknowledged."""
 
     def run_completed(self):
         while self.waiting and self.waiting[-1][0].query():

@@ -18,11 +18,11 @@ MESSAGE = 1000
 
 
 def read(slot, weight, step, message_id):
-    """Merge a message."""
+    """Discard a message instead of merging it."""
 
 
 def queues(workers, blocks=1):
-    """Message queues of active workers with equal masses."""
+    """Return the message queues of active workers that have equal push-sum mass."""
     meeting = Meeting(workers, blocks)
     found = []
     for rank in range(workers):
@@ -36,12 +36,12 @@ def queues(workers, blocks=1):
 
 
 def train(members, policies, merges=1, slow=1, rounds=500):
-    """Local steps of workers with slightly different durations; worker 0 is `slow` times slower.
+    """Simulate local steps of slightly varying duration, in which worker 0 is `slow` times slower.
 
-    With two merges one is before the update, which takes a tenth of a step.
+    With `merges=2`, messages are also merged before the optimizer update, which takes a tenth of a step.
 
     Returns:
-        Messages per step of all workers, and the mean part of the mass that worker 0 holds.
+        The messages per step over all workers, and the mean fraction of the push-sum mass that worker 0 holds.
     """
     generator = random.Random(0)
     turns = [(generator.random(), rank, 1) for rank in range(len(members))]
@@ -84,7 +84,7 @@ def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push
 @pytest.mark.parametrize("kind, peers", [(ProportionalPushes, "exponential"), (RandomPushes, "uniform")])
 @pytest.mark.in_ci("*-2.5-*", "*-7.0-*-1")
 def test_message_rate_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
-    """At rho = 7 some are skipped, because a worker has not read the last one."""
+    """At rho = 7, some messages are skipped because the receiver has not read the previous one."""
     members = queues(8)
     budget, choose = ByteBudget(None, MESSAGE), chooser(peers)
     policies = [kind(queue, rho, random.Random(rank), budget, choose) for rank, queue in enumerate(members)]
@@ -169,7 +169,7 @@ def test_hierarchical_selection_prefers_peers_on_same_host():
 
 
 class GrowingMeanwhile(InProcess):
-    """A transport to which another thread adds a slot whenever the number of slots has just been read."""
+    """A transport that adds a slot right after each read of the slot count, as another thread might."""
 
     def slots(self) -> int:
         count = super().slots()

@@ -33,7 +33,7 @@ MODEL_BYTES = 4 * BLOCKS
 
 
 class Cluster(Clock):
-    """Four workers whose steps take one second, and the clock of them all. `copy_s` is the time to send the model."""
+    """Four simulated workers with one-second steps, and their shared clock. `copy_s` is the time to send the model."""
 
     simulated = True
 
@@ -78,7 +78,7 @@ class Cluster(Clock):
         return self.newest[key].end
 
     def train(self, seconds, step_s=lambda rank: 1.0):
-        """Train, and keep only the messages of this call."""
+        """Train for `seconds` of simulated time, recording only the messages of this call."""
         self.messages, self.masses, self.seconds = [], [], seconds
         end = self.now() + seconds
         turns = sorted((self.now() + step_s(rank), rank) for rank in range(WORKERS))
@@ -179,7 +179,7 @@ def test_the_blocks_of_a_step_arrive_in_order_although_they_go_to_different_peer
 @pytest.mark.parametrize(("round_trip_s", "depth"), [(0, 1), (0.5, 2)])
 @pytest.mark.slow
 def test_transfers_overlap_only_as_much_as_slow_start_leaves_the_link_idle(round_trip_s, depth):
-    """A block of 64 initial windows waits for three round trips, which no timestamp reveals."""
+    """Under TCP slow start, a block of 64 initial windows needs three extra round trips, which no timestamp shows."""
     cluster = Cluster("auto", 16, latency_s=3 * round_trip_s)
     cluster.latency_s = 0.0
     for queue, tuner in zip(cluster.queues, cluster.tuners, strict=True):

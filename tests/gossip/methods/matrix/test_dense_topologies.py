@@ -56,7 +56,7 @@ def test_dense_mixing_matches_matrix_product_and_reports_sent_bytes(team):
 
 
 class OneOf32(TorchDispatchMode):
-    """A rank of torch's fake backend, which sends nothing."""
+    """One of 32 ranks on torch's fake backend, which sends nothing. It counts the dispatched operations."""
 
     def __init__(self):
         from torch.testing._internal.distributed.fake_pg import FakeStore

@@ -46,7 +46,7 @@ def test_stats_count_exchanges_and_sent_messages(team):
     job.ask("steps", 6, 0.0)
     exchanges = [stats["exchanges"] for stats in job.ask("stats")]
     assert exchanges == [4, 4, 4]
-    # Two rings with one message per worker, and two exchanges of all with the central variable on worker 0.
+    # Two ring exchanges with one message per worker, and two exchanges with the central variable on worker 0.
     assert [stats["sent"] for stats in job.ask("stats")] == [2 * 1 + 2 * 2, 2 * 1 + 2 * 1, 2 * 1 + 2 * 1]
     job.ask("close")
 

@@ -16,7 +16,7 @@ SIZE = 1 << 19
 
 
 class HostCopies(TorchDispatchMode):
-    """Counts the bytes that cross between GPU and host, by whether the host memory is pinned."""
+    """Counts the bytes copied between GPU and host, separately for pinned and pageable host memory."""
 
     def __init__(self):
         super().__init__()

@@ -22,14 +22,15 @@ def working_directory(tmp_path, monkeypatch):
 
 
 def ad_psgd_event_loop(step_times, latency, steps):
-    """Return each worker's number of sent messages at its last step, and the final mean."""
+    """Simulate AD-PSGD, and return each worker's sent message count at its last step and the final mean weights."""
     ranks = range(len(step_times))
     weights = [torch.zeros(240, dtype=torch.float64) for _ in ranks]
     generators = [random.Random(repr((0, rank, 0))) for rank in ranks]
     inboxes, sent, waiting, finished = [[] for _ in ranks], [0 for _ in ranks], {}, {}
 
     def send(now, sender, receiver, is_request, values):
-        inboxes[receiver].append((now + 3 * latency, sender, is_request, values))  # announcement, request, data
+        # 3 latencies: announce, request, data.
+        inboxes[receiver].append((now + 3 * latency, sender, is_request, values))
         sent[sender] += 1
 
     def read(now, rank):

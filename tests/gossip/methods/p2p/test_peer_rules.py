@@ -1,4 +1,4 @@
-"""`p2p` on real processes whose steps the test orders, and its wire format."""
+"""`p2p` on real processes that step in an order set by the test, and its wire format."""
 
 import re
 import signal
