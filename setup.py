@@ -36,7 +36,7 @@ setup(
     cmdclass={"build_py": BuildWithImportHook},
     package_dir={"": "src"},
     package_data={
-        "gosgd": ["py.typed"],
+        "gosgd": ["py.typed", "moved_names.txt"],
         "gosgd.configs": ["*.yaml", "sweeps/*.yaml"],
         "gosgd.launch.cli": ["*.bash", "*.zsh", "*.fish"],
         "gosgd.launch.cluster": ["*.sh", "*.yaml"],

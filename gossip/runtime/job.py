@@ -88,7 +88,7 @@ class Job:
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # module alias from _compat.py
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # an alias in moved_names.txt
     clock: Clock = WALL_CLOCK
     collective_timeout: timedelta | None = None
 

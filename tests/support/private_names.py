@@ -114,7 +114,7 @@ def find(checkout: Path, listed: set[str]) -> dict[str, set[str]]:
     The type of an attribute's object is unknown, so every name counts that gosgd does not define and that is not in
     `NOT_TORCH`. One that gosgd defines counts if it is `listed` or an attribute of torch, except on `self`.
     """
-    files = [file for package in _PACKAGES for file in (checkout / package).rglob("*.py") if file.name != "_compat.py"]
+    files = [file for package in _PACKAGES for file in (checkout / package).rglob("*.py")]
     modules = {str(file.relative_to(checkout)): list(ast.walk(ast.parse(file.read_text()))) for file in files}
     own = {name for nodes in modules.values() for name in _definitions(nodes)}
     shared = listed | _attributes_of_torch()
