@@ -38,7 +38,7 @@ from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, cre
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
 from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.runtime.traits.flags import legacy_flags, with_flags
+from gosgd.gossip.runtime.traits.flags import LegacyTraitNames
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.loaded_weights import LoadWatch
@@ -73,13 +73,13 @@ class Methods(Registry[type["Exchange"]]):
 
     def _default_traits(self, name: str) -> MethodTraits:
         method = self.get(name)
-        return method.variant(method.Options.model_construct()).kind
+        return method.variant(method.Options.model_construct()).traits
 
 
 METHODS = Methods("exchange method", key="method")
 
 
-class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
+class Exchange(LegacyTraitNames, contextlib.AbstractContextManager["Exchange"], ABC):
     """Base class of all exchange methods. An instance handles one worker's communication with the others.
 
     A worker calls `start` once, `step` after every local step, and `close` at the end. After an error it calls
@@ -102,21 +102,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         view: read access to the job's progress and to the status of all workers.
         publishing: shares weight snapshots between workers, and averages them into the consensus model.
         tracer: records the changes of the weights for `gosgd replay`.
-        coordination: the interface through which a trainer resumes, evaluates and stops this worker.
         listener: notifies the `gosgd run` launcher when this worker starts and finishes.
     """
 
     Options: ClassVar[type[MethodConfig]]
-    kind: ClassVar[MethodTraits] = MethodTraits()
-    """Tells launchers and trainers how to start, resume, evaluate, stop and restart this method's workers."""
-    # For backward compatibility, a subclass may set these flags instead of `kind`. `__init_subclass__` syncs the two.
-    collective: ClassVar[bool] = False  # workers use torch.distributed collectives
-    rejoins: ClassVar[bool] = False  # a restarted worker can rejoin the running job
-    has_server: ClassVar[bool] = False
-    gossips: ClassVar[bool] = False  # workers exchange asynchronously, peer to peer
-    has_mass: ClassVar[bool] = False  # workers carry a push-sum weight
-    shards: ClassVar[bool] = False  # models sharded with FSDP2 are supported
-    averages_published: ClassVar[bool] = True  # the consensus model is the mean of the workers' weight snapshots
+    traits: MethodTraits = MethodTraits()
+    """Tells launchers and trainers how to start, resume, evaluate, stop and restart this method's workers. On an
+    instance, this is a copy that is bound to the worker (see `MethodTraits.of_worker`)."""
     resumes_own_weights: ClassVar[bool] = True
     """Whether each worker resumes from its own checkpoint's weights. If False, all workers use the newest weights."""
     holds_consensus = False
@@ -183,7 +175,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the exchange's checkpoint state, which excludes model weights, messages and push-sum weight."""
-        return {"job_step": self.job_step} if self.kind.rejoins else {}
+        return {"job_step": self.job_step} if self.traits.rejoins else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state from `state_dict`.
@@ -198,7 +190,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             )
 
     def save_pending_updates(self) -> dict[str, Any]:
-        """Return checkpoint entries for the updates in transit, if `kind.saves_pending_updates`."""
+        """Return checkpoint entries for the updates in transit, if `traits.saves_pending_updates`."""
         return {}
 
     def restore_pending_updates(self, state: dict[str, Any], states: Iterable[dict[str, Any]], is_own: bool) -> None:
@@ -206,7 +198,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def stats(self) -> dict[str, float | None]:
         """Return communication metrics. Counters are cumulative since `start`."""
-        return {"recoveries": self.recoveries} if self.kind.rejoins else {}
+        return {"recoveries": self.recoveries} if self.traits.rejoins else {}
 
     def count_sent_bytes(self) -> float | None:
         """Return `stats()["sent_bytes"]`. Override this if `stats` resets a statistic or waits for the device."""
@@ -299,16 +291,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     # ---- Construction
 
-    def __init_subclass__(cls, **options: Any) -> None:
-        super().__init_subclass__(**options)
-        if "kind" not in vars(cls):
-            flags = {name: getattr(cls, name) for name in legacy_flags(cls.kind)}
-            if flags == legacy_flags(cls.kind):
-                return
-            cls.kind = with_flags(cls.kind, flags)
-        for name, value in legacy_flags(cls.kind).items():
-            setattr(cls, name, value)
-
     def __init__(
         self, model: nn.Module | Sequence[nn.Module], *, job: Job | None = None, seed: int = 0, **options: Any
     ) -> None:
@@ -321,18 +303,18 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self.check_method_options(self.options, self.job.workers)
             self.flat = FlatParameters(model, self.options.local_patterns())
             self.options = self.options.for_model(self.flat.vector, self.job.clock.model_bytes, self.job.spans_hosts)
-            reserve_shared_memory(self.job, self.kind, self.options, self.flat)
+            reserve_shared_memory(self.job, self.traits, self.options, self.flat)
         except ValueError:
             self.job.abort()
             raise
         self._model, *self._other_modules = models
-        replace_weights = self._replace_weights if self.kind.rejoins else None
+        replace_weights = self._replace_weights if self.traits.rejoins else None
         self._runtime = runtime = ExchangeRuntime(
             self.job, self.flat, models, self._open_transport, replace_weights, self._trains, self.abandon
         )
         self.transport, self.status, self.view = runtime.transport, runtime.status, runtime.view
         self.publishing, self.tracer = runtime.publishing, runtime.tracer
-        self.coordination = self._coordination()
+        self._bind_traits()
         self._consensus = ConsensusReader(self, runtime.guard)
 
         self.initial = self._initial_mass()  # initial push-sum weight, as a fixed-point integer
@@ -362,20 +344,16 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return cls
 
     @classmethod
-    def supervision(cls, name: str, options: MethodConfig) -> MethodTraits:
-        """Return the launcher's start and restart policy for this method, which error messages refer to as `name`."""
-        return cls.kind.named(name)
-
-    def _coordination(self) -> MethodTraits:
-        """Return the interface through which a trainer resumes, evaluates and stops this worker."""
-        return self.kind.of_worker(self)
+    def traits_for(cls, name: str, options: MethodConfig) -> MethodTraits:
+        """Return the traits for a launcher, which may depend on `options`. Error messages call the method `name`."""
+        return cls.traits.named(name)
 
     def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
         """Return `given`, or read the job from the environment. Raise if the method cannot use a sharded model."""
-        if shard is not None and not self.kind.shards:
+        if shard is not None and not self.traits.shards:
             raise UserError(
                 f"got the method {self.Options.model_fields['method'].default}, which does not support a model sharded"
-                f" with fully_shard, expected the method {METHODS.listed(lambda kind: kind.shards)}"
+                f" with fully_shard, expected the method {METHODS.listed(lambda traits: traits.shards)}"
             )
         job = Job.from_environment(shard) if given is None else given
         if shard is not None and shard.count > 1 and job.shard is None:
@@ -540,7 +518,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
         It equals `steps` if the workers are synchronous or do not communicate.
         """
-        if self.kind.rejoins:
+        if self.traits.rejoins:
             return self.total_steps(earlier=True) // self.job.workers
         return self.steps
 

@@ -40,7 +40,7 @@ _SHORT_BYTES = 32
 class Collective(Exchange):
     """Exchange in which all workers execute the same torch.distributed operations."""
 
-    kind = LockstepTraits(shards=True)
+    traits = LockstepTraits(shards=True)
     _group_users: ClassVar[WeakSet[Collective]] = WeakSet()
     """The instances that use a default process group created by gosgd. The last one to close destroys the group."""
     _joined_group = False

@@ -76,4 +76,4 @@ class StreamingDiLoCo(MatrixExchange):
     """DiLoCo, which with `blocks`, `overlap_steps` and `compress` is Streaming DiLoCo (Douillard et al. 2025)."""
 
     Options = DiLoCoConfig
-    kind = LockstepTraits(shards=True)
+    traits = LockstepTraits(shards=True)

@@ -166,7 +166,7 @@ class EASGD(Exchange):
 class EASGDSync(EASGD, Collective):
     """Synchronous EASGD: workers all-reduce their weights, and each updates its replica of the central weights."""
 
-    kind = LockstepTraits(shards=True, averages_published=False, has_center=True)
+    traits = LockstepTraits(shards=True, averages_published=False, has_center=True)
 
     _center_restored = False
 

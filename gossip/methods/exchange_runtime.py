@@ -27,9 +27,9 @@ from gosgd.gossip.weights.weight_checks import CHECK_INTERVAL, WeightChecks
 _log = logging.getLogger("gosgd")
 
 
-def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
+def reserve_shared_memory(job: Job, traits: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
     """Check that this host has enough shared memory. If not, raise under a gosgd launcher, and warn otherwise."""
-    if kind.steps_together:
+    if traits.steps_together:
         return
     if job.hosts is not None and not flat.vector.is_cpu:
         options = options.for_gpu_hosts(flat.dimension)
@@ -38,7 +38,7 @@ def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, f
     num_processes = len(job.local_ranks) * (job.shard or Shard()).count
     num_blocks = options.blocks_of(flat.dimension)
     required_memory = shared_memory(
-        num_processes, job.directory.capacity, flat.vector.nbytes, num_slots, kind.servers, num_blocks
+        num_processes, job.directory.capacity, flat.vector.nbytes, num_slots, traits.servers, num_blocks
     )
     if warning := choose_tensor_directory(required_memory, job.directory, required=job.supervised):
         _log.warning("%s", warning.replace("\n", "; "))

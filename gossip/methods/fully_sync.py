@@ -83,7 +83,7 @@ class FullySync(Collective):
     Options = FullySyncConfig
     options: FullySyncConfig
     # All workers must start from equal weights, because averaging gradients never removes a difference.
-    kind = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
+    traits = LockstepTraits(equal_weights=True, shards=True, averages_published=False)
     _is_ddp_wrapped = False
     _extra_bytes = 0  # compared with one all-reduce of all gradients in each step
     reduced_gradients: Sequence[Sequence[Tensor]] | None = None

@@ -41,7 +41,7 @@ class PeerExchange(Exchange):
         queue: this worker's peers and its message channels to them.
     """
 
-    kind = GossipTraits(shards=True)
+    traits = GossipTraits(shards=True)
     options: Any
     queue: Peers[Any]
     _final_model_sharing: FinalModelSharing | None = None

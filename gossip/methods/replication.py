@@ -44,7 +44,7 @@ _BROADCAST_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
 
 def supports_replication(method: type[Exchange]) -> bool:
     """Return whether an exchange method allows each worker to be a DDP group of several processes."""
-    return method.kind.supports_replication()
+    return method.traits.supports_replication()
 
 
 class Replication:
@@ -120,7 +120,7 @@ class Replication:
                 "got different models in the processes of a worker, expected the same model on every rank of"
                 " process_group"
             )
-        if method.kind.steps_together and self.workers > 1:
+        if method.traits.steps_together and self.workers > 1:
             cross_worker_group = self.shard.group_with_replicas(self.workers, timeout=self.options.collective_timeout())
             if issubclass(method, Collective):
                 side_groups = method.create_side_groups(self.options, self.shard, self.workers)

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 from pydantic import Field, field_validator
 from torch import Tensor
@@ -65,7 +65,7 @@ class ServerBased(Exchange):
         folder: directory for the server's checkpoints; see `store_center_in`.
     """
 
-    kind: ClassVar[ParameterServerTraits] = ParameterServerTraits(averages_published=False)
+    traits: ParameterServerTraits = ParameterServerTraits(averages_published=False)
     options: ServerBasedConfig
     client: CentralClient
     folder: Path | None = None
@@ -80,9 +80,9 @@ class ServerBased(Exchange):
         self._remote = hosts if hosts is not None and 0 not in hosts.local_ranks else None  # None on the server's host
 
     @classmethod
-    def supervision(cls, name: str, options: Any) -> MethodTraits:
-        """Return how a launcher starts and restarts the workers and the server."""
-        traits = cls.kind.named(name)
+    def traits_for(cls, name: str, options: Any) -> MethodTraits:
+        """Return the traits for a launcher, which restarts a failed server only if `server_loss` says so."""
+        traits = cls.traits.named(name)
         traits.restarts_server = options.server_loss == "restart"
         return traits
 

@@ -70,7 +70,7 @@ class Case:
 
     def method_traits(self) -> MethodTraits:
         assert self.live is not None
-        return METHODS.get(self.live).variant(self.config).supervision(self.method, self.config)
+        return METHODS.get(self.live).variant(self.config).traits_for(self.method, self.config)
 
 
 def build_cases(args: argparse.Namespace) -> list[Case]:

@@ -63,7 +63,7 @@ class LiveWorker:
         if self._rank or number % self._settings.slow == 0:  # rank 0 emulates a straggler by skipping steps
             self._take_random_step()
         exchange = self._exchange
-        mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # lr_factor is 1 / push-sum weight
+        mass = exchange.mass if exchange.traits.has_mass else 1 / exchange.lr_factor  # lr_factor is 1 / push-sum weight
         return bytes(self._model.weight.detach().numpy()), mass
 
     def _take_random_step(self) -> None:
@@ -85,7 +85,7 @@ class LiveWorker:
         messages_sent = stats.get("sent")
         if self._optimizer is not None and (sent_bytes := stats.get("sent_bytes")) is not None:
             # GoSGD sends the flat parameter buffer including its padding, so use that size as one model copy.
-            full_vector = self._exchange.flat.vector if self._exchange.kind.has_mass else self._model.weight
+            full_vector = self._exchange.flat.vector if self._exchange.traits.has_mass else self._model.weight
             messages_sent = sent_bytes / full_vector.nbytes  # a compressed message counts as a fraction of a model copy
         self._exchange.close()
         return messages_sent

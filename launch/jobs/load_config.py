@@ -237,7 +237,7 @@ def exchange_options(loaded: LoadedConfig[RunConfig]) -> tuple[type[Exchange], M
 
 def load_method_traits(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
     method, exchange = exchange_options(loaded)
-    return method.supervision(loaded.config.exchange.method, exchange)
+    return method.traits_for(loaded.config.exchange.method, exchange)
 
 
 class _SkipMetaInitialization(TorchFunctionMode):

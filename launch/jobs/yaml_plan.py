@@ -389,7 +389,7 @@ def make_plan(
         check_checkpoint_numel(directory.checkpoints, flat.dimension)
         _check_same_partition(run, directory)
         _check_same_clock(run, directory)
-    method_traits = method.supervision(run.exchange.method, exchange)
+    method_traits = method.traits_for(run.exchange.method, exchange)
     local_workers = local_world_size or run.run.workers
     if local_workers < run.run.workers:
         check_one_host(run, "several hosts")
@@ -458,7 +458,7 @@ def _plan_loop(
         _check_same_clock(run, directory)
     if local_workers is not None and local_workers < run.run.workers:
         check_one_host(run, "several hosts")
-    method_traits = method.supervision(run.exchange.method, exchange)
+    method_traits = method.traits_for(run.exchange.method, exchange)
     method_traits.check_host()
     plan = YamlPlan(
         loaded=loaded,
@@ -622,7 +622,7 @@ def _check_host_and_gpu_memory(
 def check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
     """Raise a `UserError` for unsupported combinations with `train.shard`, `train.replicate` or `train.compile`."""
     num_shards = run.train.shard
-    if num_shards > 1 and not method.kind.shards:
+    if num_shards > 1 and not method.traits.shards:
         raise UserError(
             f"got train.shard {num_shards} with exchange.method {run.exchange.method}, expected"
             f" {METHODS.listed(lambda traits: traits.shards)}: other methods do not support sharded models"
@@ -652,7 +652,7 @@ def check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodCo
             f"got train.replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs one"
             " process per worker; choose another method"
         )
-    if method.kind.divides_batches and run.train.compile == "reduce-overhead":
+    if method.traits.divides_batches and run.train.compile == "reduce-overhead":
         raise UserError(
             f"compile=reduce-overhead cannot be used with exchange.method {run.exchange.method}, because its CUDA"
             " graphs overwrite the gradients of the previous pass; use compile: true"

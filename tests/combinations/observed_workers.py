@@ -65,7 +65,7 @@ class Observer:
             spy(exchange, "publish", before=lambda: self.note("between"))
 
     def watch_collectives(self):
-        if self.exchange.kind.divides_batches:
+        if self.exchange.traits.divides_batches:
             spy(QuorumGroup, "begin_sum", before=lambda group, tensor, *_: self.count_all_reduce(tensor))
         elif not self.exchange.options.averages_gradients:
             spy(dist, "all_reduce", before=self.count_all_reduce)

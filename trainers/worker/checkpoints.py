@@ -78,10 +78,10 @@ class WorkerCheckpoints:
         self.files = Checkpoints(
             directory.checkpoints,
             exchange.me.rank,
-            together=exchange.coordination.resume_together,
+            together=exchange.traits.resume_together,
             writers=writers,
             interval=options.run.checkpoint_every,
-            independent=exchange.coordination.own_checkpoints_only,
+            independent=exchange.traits.own_checkpoints_only,
         )
         self.restored_global_step = 0
         self.simulated_times: list[float] = []
@@ -173,12 +173,12 @@ class WorkerCheckpoints:
             UserError: the checkpoint belongs to another model, or no checkpoint can be read.
         """
         exchange = self._exchange
-        worker_hooks = exchange.coordination
-        checkpoint = worker_hooks.find_checkpoint(self, resume)
+        traits = exchange.traits
+        checkpoint = traits.find_checkpoint(self, resume)
         if checkpoint is None:
             if resume:
                 self._check_no_checkpoints_exist()
-            if worker_hooks.rejoins and exchange.me.generation > 0:
+            if traits.rejoins and exchange.me.generation > 0:
                 self._restore_after_restart()
             return 0
         metadata, state = checkpoint
@@ -189,7 +189,7 @@ class WorkerCheckpoints:
                 " run.dir"
             )
         if "model" not in state:  # old checkpoint format, which lacks the global step
-            worker_hooks.add_job_step(
+            traits.add_job_step(
                 state["exchange"], lambda: estimate_global_step(self._directory.checkpoints, metadata.job)
             )
         step_scale = self._step_rescale_factor(state["local"])
@@ -203,7 +203,7 @@ class WorkerCheckpoints:
         steps = round(step_scale * metadata.step)
         self._load_checkpoint(checkpoint)
         self._restore_pending_updates(checkpoint)
-        if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
+        if self.personal is not None and not (traits.steps_together and metadata.worker == exchange.me.rank):
             # The loaded weights may be a peer's, so take the personalized layers from this worker's own checkpoint.
             self.personal.restore(self.files.load_newest_own())
         self.simulated_times = state.get("simulated_times", [])
@@ -215,7 +215,7 @@ class WorkerCheckpoints:
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
         self.restored_global_step = state["exchange"].get("job_step", steps)
         own_step = steps if saved_by_this_worker else self._recover_own_step(checkpoint, step_scale)
-        return worker_hooks.first_step(own_step, self.restored_global_step)
+        return traits.first_step(own_step, self.restored_global_step)
 
     def _restore_after_restart(self) -> None:
         """Read what a rejoining worker cannot fetch from the job: its personalized layers, and a loop's state."""
@@ -236,7 +236,7 @@ class WorkerCheckpoints:
         rank = exchange.me.rank
         metadata, _ = checkpoint
         continues_same_job = rank < metadata.workers == exchange.job.workers and self.has_same_method(checkpoint)
-        if not (self._options.stop == "each" and exchange.coordination.rejoins and continues_same_job):
+        if not (self._options.stop == "each" and exchange.traits.rejoins and continues_same_job):
             return None
         saved_steps = last_saved_steps(self._directory.checkpoints, metadata.workers)
         if sum(saved_steps) // metadata.workers >= metadata.job_step:  # the checkpoints account for all steps
@@ -248,7 +248,7 @@ class WorkerCheckpoints:
     def _check_no_checkpoints_exist(self) -> None:
         """Raise an error if checkpoints exist but none could be read, rather than silently restarting from step 0."""
         rank = self._exchange.me.rank
-        rank_pattern = rank if self._exchange.coordination.own_checkpoints_only else "*"
+        rank_pattern = rank if self._exchange.traits.own_checkpoints_only else "*"
         if any(self._directory.checkpoints.glob(f"worker-{rank_pattern}/step-*.safetensors")):
             raise UserError(
                 f"{self._directory.checkpoints}: none of the checkpoints can be read, see the log of worker {rank};"
@@ -268,7 +268,7 @@ class WorkerCheckpoints:
         trainer = self._trainer
         exchange.flat.load_part(state["vector"])
         trainer_state = _copy_trainer_state(state["local"])
-        if not exchange.coordination.takes_state_of(metadata.worker):
+        if not exchange.traits.takes_state_of(metadata.worker):
             trainer.load_data_position(trainer_state)
             if "model" in state:
                 load_unfrozen_parameters(trainer.bare_model, exchange.flat, state["model"])
@@ -290,7 +290,7 @@ class WorkerCheckpoints:
 
     def _restore_pending_updates(self, checkpoint: Checkpoint) -> None:
         exchange, (metadata, state) = self._exchange, checkpoint
-        if not exchange.kind.saves_pending_updates or not self.has_same_method(checkpoint):
+        if not exchange.traits.saves_pending_updates or not self.has_same_method(checkpoint):
             return
         states = {}
         if state.get("packets") and self._shard.count == 1:

@@ -76,7 +76,7 @@ class ConsensusLog:
         if sources and not is_final and not exchange.publishing.used_central_weights:
             steps = [source.job_step for source in sources]
             # Independent workers know only their own steps, whose mean is the global step.
-            self.weights_step = max(steps) if exchange.kind.rejoins else sum(steps) // len(steps)
+            self.weights_step = max(steps) if exchange.traits.rejoins else sum(steps) // len(steps)
             self.weights_time = max(source.time for source in sources)
         error = 0.0 if consensus is None else consensus.error
         self._missing_workers = 0
@@ -88,7 +88,7 @@ class ConsensusLog:
             error = math.nan
             if not is_final and not exchange.publishing.used_central_weights:
                 expected = (
-                    len(exchange.publishing.expected_workers()) if exchange.kind.rejoins else exchange.job.workers
+                    len(exchange.publishing.expected_workers()) if exchange.traits.rejoins else exchange.job.workers
                 )
                 self._missing_workers = max(0, expected - len(sources))
         num_missing, error = self._shard.sum(consensus is None, error)
@@ -96,16 +96,16 @@ class ConsensusLog:
 
     def _lacks_workers(self, is_final: bool) -> bool:
         exchange = self._exchange
-        if exchange.kind.steps_together:
+        if exchange.traits.steps_together:
             return False
         # A worker that never takes over a peer's weights has its own even while its process starts or restarts.
-        if not exchange.kind.rejoins and len(exchange.publishing.sources) < exchange.job.workers:
+        if not exchange.traits.rejoins and len(exchange.publishing.sources) < exchange.job.workers:
             return True
         return exchange.publishing.lacks_workers(at_last_step=is_final)
 
     def error_metrics(self, consensus: Consensus) -> dict[str, float]:
         metrics = {"consensus_error": consensus.error}
-        is_sampled = self.final_samples is not None or self._exchange.kind.servers > 0
+        is_sampled = self.final_samples is not None or self._exchange.traits.servers > 0
         if self.error_before_exchange is not None:
             metrics = {
                 "consensus_error": self.error_before_exchange,
@@ -145,7 +145,7 @@ class ConsensusLog:
     def audit_mass(self) -> dict[str, Any]:
         """Return the fractions of the total push-sum weight at workers, in transit and lost, or {} if unknown."""
         has_final_model = self._exchange.holds_consensus  # True on the last worker to finish
-        if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
+        if not (self._exchange.mass or (has_final_model and self._exchange.traits.has_mass)):
             return {}
         if not self._exchange.transport.auditable():  # remote workers' push-sum weights are unreadable; log only ours
             return {"held_here": self._exchange.mass / TOTAL_MASS}

@@ -105,7 +105,7 @@ class ConsensusEvaluation:
         self.log.weights_sent_bytes = None if self._exchange.count_sent_bytes() is None else 0.0
         self.log.weights_time = time.time()
         if not self._evaluate_sharded(0, self._initial_consensus):
-            self._exchange.coordination.evaluation_is_due(is_evaluator, self._evaluate_initial, self._stopping)
+            self._exchange.traits.evaluation_is_due(is_evaluator, self._evaluate_initial, self._stopping)
             self._evaluate_initial()
         self._initial_weights = None
 
@@ -118,7 +118,7 @@ class ConsensusEvaluation:
         self._initial_weights = None
         if consensus is None:
             return
-        self._exchange.coordination.evaluation_begins()
+        self._exchange.traits.evaluation_begins()
         self._evaluate(0, consensus)
 
     def begin_training(self) -> None:
@@ -156,7 +156,7 @@ class ConsensusEvaluation:
         self._has_begun_final_local = is_final  # even if it is cancelled: the peers would not join a second attempt
         self._evaluator.step = step
         max_samples = None if is_final else self._options.run.eval_samples
-        with self._exchange.coordination.evaluating():
+        with self._exchange.traits.evaluating():
             sums = self.measurement.sums(self._evaluator.batches(max_samples, local=True))
         self._exchange.flat.reshard()
         if sums is None:
@@ -190,14 +190,14 @@ class ConsensusEvaluation:
         if exchange.options.evaluates_global_weights():
             self.log.block_steps = exchange.publish_global_weights()
         else:
-            self.log.publish(needs_mean=not exchange.kind.has_center)
+            self.log.publish(needs_mean=not exchange.traits.has_center)
         options = self._options.run  # checkpoints also replace the snapshots
         exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
         if self._evaluate_sharded(step, self.log.read if is_evaluator else lambda: None):
             return
         self._pending_eval_step = step if is_evaluator else None
-        exchange.coordination.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
+        exchange.traits.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
 
     def is_aborted_on_any_worker(self) -> bool:
         """Return whether a stop signal aborted the evaluation on any synchronous worker. This is a collective call."""
@@ -220,7 +220,7 @@ class ConsensusEvaluation:
         eval_every = self._options.run.eval_every
         if not (eval_every and 0 < step < self._trainer.steps and step % eval_every == 0):
             return False
-        if not exchange.kind.steps_together and exchange.job.workers > 1:  # async workers resume at different steps
+        if not exchange.traits.steps_together and exchange.job.workers > 1:  # async workers resume at different steps
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
         # Ask every worker, because the hosts may not share a file system.
@@ -233,7 +233,7 @@ class ConsensusEvaluation:
         the first step, so each worker evaluates its identical copy of the weights.
         """
         exchange = self._exchange
-        if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
+        if self.monitor is None or not exchange.traits.divides_batches or exchange.evaluates():
             return
         self._evaluator.step = step
         if (metrics := self.measurement.metrics(self._evaluator.batches(self._options.run.eval_samples))) is not None:
@@ -258,7 +258,7 @@ class ConsensusEvaluation:
 
     def evaluate_published(self, step: int) -> None:
         """Evaluate the average of the weights that the workers have published."""
-        self._exchange.coordination.evaluation_begins()
+        self._exchange.traits.evaluation_begins()
         if (consensus := self.log.read()) is not None:
             self._evaluate(step, consensus)
         else:
@@ -268,7 +268,7 @@ class ConsensusEvaluation:
         self._evaluator.step = step
         exchange, start_time = self._exchange, time.monotonic()
         # Synchronous workers are already in that context, because those that only wait must enter it too.
-        evaluating = contextlib.nullcontext() if exchange.collective else exchange.coordination.evaluating()
+        evaluating = contextlib.nullcontext() if exchange.collective else exchange.traits.evaluating()
         with evaluating, exchange.flat.replaced(consensus.vector):
             test_metrics = self.measurement.metrics(self._batches_during_training(consensus.vector))
             if step and self._may_advise_sharding:
@@ -324,7 +324,7 @@ class ConsensusEvaluation:
         """Yield test batches, and serve peers between batches so that a long evaluation does not block them."""
         for batch in self._evaluator.batches(self._options.run.eval_samples):
             yield batch
-            self._exchange.coordination.between_test_batches(local_weights)
+            self._exchange.traits.between_test_batches(local_weights)
 
     def close(self, timeout_s: float) -> None:
         self.log.close(timeout_s)

@@ -25,7 +25,7 @@ class SentBytesCounter:
     def start(self) -> None:
         """Continue from the count of a failed predecessor, whose steps remain part of the job."""
         exchange = self._exchange
-        if exchange.kind.rejoins:
+        if exchange.traits.rejoins:
             for worker_id in exchange.view.all_members():
                 if worker_id.rank == exchange.me.rank and worker_id != exchange.me:
                     status = exchange.view.status(worker_id)

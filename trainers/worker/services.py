@@ -74,7 +74,7 @@ class WorkerServices:
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
         self._simulation = SimulatedTimeRecorder(exchange, directory)
-        self._worker_hooks = exchange.coordination
+        self._traits = exchange.traits
         self._stop = StopRequest(exchange, options.run.grace_s)
         self._stopping = self._stop.policy
         self._sent_bytes = SentBytesCounter(exchange)
@@ -95,7 +95,7 @@ class WorkerServices:
             options, directory, exchange, local, self._sent_bytes, self._checkpoints.files, self._time_log
         )
         (generation,) = self._shard.agree(exchange.me.generation)
-        self._should_resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
+        self._should_resume = self._traits.reads_checkpoint(resume, restarted=generation > 0)
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
@@ -193,7 +193,7 @@ class WorkerServices:
         exchange.continue_at(self._first_step)
         self._sent_bytes.start()
         self._simulation.start(self._checkpoints.simulated_times)
-        self._worker_hooks.started(resumed=self._should_resume and self._first_step > 0)
+        self._traits.started(resumed=self._should_resume and self._first_step > 0)
         if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
             device_info = self.options.describe_devices(self.job, exchange.memory_in_use)
             num_samples = self.local.samples_per_step
@@ -204,7 +204,7 @@ class WorkerServices:
         self.local.record_to(self._recorder, exchange.options.averages_gradients and self.job.workers > 1)
         self._global_step = self._read_global_step()
         # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
-        is_resumed = self._first_step > 0 and (self._should_resume or not self._worker_hooks.rejoins)
+        is_resumed = self._first_step > 0 and (self._should_resume or not self._traits.rejoins)
         if is_resumed:
             self._evaluation.resume(self._global_step, self._checkpoints.consensus_error)
         # Check whether the run stopped before evaluating this step. Check before `_monitor.start`, which is a barrier:
@@ -278,7 +278,7 @@ class WorkerServices:
             return interval > 0 and self._global_step // interval > self._previous_global_step // interval
 
         should_evaluate = is_due(run_options.eval_every) and self._global_step < self.local.steps
-        if should_evaluate and self._worker_hooks.steps_together:  # ignore eval steps skipped by a rejoin
+        if should_evaluate and self._traits.steps_together:  # ignore eval steps skipped by a rejoin
             should_evaluate = self._global_step % run_options.eval_every == 0
         if self._simultaneous_evaluation is not None:
             should_evaluate = False
@@ -316,5 +316,5 @@ class WorkerServices:
             self._monitor.update(all_workers=should_evaluate)
         if should_save:
             self._recorder.switch("checkpoint")
-            self._worker_hooks.checkpoint_is_due(self._global_step)
+            self._traits.checkpoint_is_due(self._global_step)
         self._recorder.switch("other")

@@ -59,7 +59,7 @@ class Shutdown:
         """Take part in the final average and leave the job. The last worker to leave saves the final model."""
         exchange = self._exchange
         self._stop.checkpoint_is_saved()
-        if not exchange.coordination.can_leave(is_complete):
+        if not exchange.traits.can_leave(is_complete):
             exchange.abandon()
             return
         (interrupted,) = self._shard.agree(self._stop.interrupted)
@@ -71,7 +71,7 @@ class Shutdown:
             return
         # A torchrun whose workers have ended waits only five minutes for the other nodes, and may host their store.
         waits_for_results = exchange.collective and exchange.job.hosts is not None
-        with exchange.coordination.evaluating() if waits_for_results else contextlib.nullcontext():
+        with exchange.traits.evaluating() if waits_for_results else contextlib.nullcontext():
             if not is_last_worker:
                 if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
                     self._report_cancellation()
@@ -112,5 +112,5 @@ class Shutdown:
             saved_step = self._checkpoints.files.saved
             _log.error("the folder final/ is incomplete; the checkpoint of step %d is saved: %s", saved_step, error)
         except Exception:  # an error in the user's task or test data, or out of memory
-            self._exchange.coordination.final_model_failed()
+            self._exchange.traits.final_model_failed()
             raise

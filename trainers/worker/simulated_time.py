@@ -26,7 +26,7 @@ class SimulatedTimeRecorder:
             return
         exchange = self._exchange
         times = list(stored_times) or [0.0]
-        if exchange.kind.servers and (step := self._resumed_step()):
+        if exchange.traits.servers and (step := self._resumed_step()):
             # The parameter server may resume from a later step than any worker, so also use the times logged up to it.
             records = [record for records in self._directory.read_worker_metrics().values() for record in records]
             times += [record["simulated_seconds"] for record in records if record["job_step"] <= step]

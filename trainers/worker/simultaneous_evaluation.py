@@ -64,7 +64,7 @@ class SimultaneousEvaluation:
     def _latest_due_step(self, job_step: int) -> int:
         exchange = self._exchange
         # The `job_step` of independent workers is their own step count.
-        step = job_step if exchange.kind.rejoins else sum(steps_per_rank(exchange)) // exchange.job.workers
+        step = job_step if exchange.traits.rejoins else sum(steps_per_rank(exchange)) // exchange.job.workers
         return step - step % self._eval_steps.step
 
     def before_step(self) -> None:

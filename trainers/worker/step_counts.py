@@ -10,9 +10,9 @@ def steps_per_rank(exchange: Exchange) -> list[int]:
     """Return how many steps each rank took. Methods whose workers can rejoin count only steps since the last resume."""
     job, view = exchange.job, exchange.view
     ranks = range(job.workers)
-    if exchange.kind.steps_together:
+    if exchange.traits.steps_together:
         return [exchange.steps] * job.workers
-    if not exchange.kind.rejoins:  # a restarted process resumes its rank's step count, so read the latest process
+    if not exchange.traits.rejoins:  # a restarted process resumes its rank's step count, so read the latest process
         return [view.status(worker_id).step if worker_id else 0 for worker_id in map(view.newest, ranks)]
     step_counts = [0] * job.workers
     for worker_id in view.all_members():

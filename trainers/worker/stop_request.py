@@ -46,7 +46,7 @@ class StopRequest:
     def __init__(self, exchange: Exchange, grace_s: float) -> None:
         job = exchange.job
         self.interrupted = False
-        self.policy = exchange.coordination.stopping(lambda: self.interrupted, grace_s)
+        self.policy = exchange.traits.stopping(lambda: self.interrupted, grace_s)
         self.grace_s = grace_s
         self._likely_grace_s = likely_grace_s(grace_s)
         self._shard = job.shard or Shard()
@@ -54,7 +54,7 @@ class StopRequest:
         self._deadline.has_checkpoints = True
         self._requested_at = self._step_began_at = math.inf
         self._saved_at: float | None = None
-        has_blocking_steps = exchange.kind.steps_together and job.workers > 1 and not job.clock.simulated
+        has_blocking_steps = exchange.traits.steps_together and job.workers > 1 and not job.clock.simulated
         self._warns = has_blocking_steps and job.local_rank == self._shard.index == 0
         # A checkpoint also waits for overlapped exchanges, which may take as long as the steps that hide them.
         self._overlapped_steps_s: deque[float] = deque(maxlen=exchange.options.exchange_delay() if job.hosts else 0)

@@ -39,7 +39,7 @@ class TimeLog:
     def start(self) -> None:
         """Synchronous workers must call this right after a collective, which aligns the clocks of their hosts."""
         exchange = self._exchange
-        has_rejoined = exchange.kind.rejoins and exchange.me.generation > 0
+        has_rejoined = exchange.traits.rejoins and exchange.me.generation > 0
         if has_rejoined or (self._earlier is None and exchange.steps):  # it has not loaded a checkpoint of its own
             self._earlier = _read_logged_totals(self._directory, exchange.me.rank) or self._earlier
         is_first = not (has_rejoined or exchange.steps) or not self._directory.timeline(exchange.me.rank).exists()
@@ -82,7 +82,7 @@ class TimeLog:
         """Send the totals to the worker that will write the summary. Call this before the final average."""
         exchange = self._exchange
         totals = self.totals()
-        waits = self._recorder.recent_waits if exchange.kind.steps_together else ()
+        waits = self._recorder.recent_waits if exchange.traits.steps_together else ()
         text = json.dumps(totals | {"recent_waits": list(waits), "host": socket.gethostname()})
         exchange.transport.post_totals(text)
         if exchange.collective and exchange.job.hosts is not None:
@@ -131,4 +131,4 @@ def add_time_breakdown(summary: RunSummary, exchange: Exchange, directory: RunDi
     summary["stragglers"] = find_stragglers({rank: worker.step_s for rank, worker in timed.items()})
     simulated = exchange.job.clock.simulated
     has_link = simulated or exchange.job.spans_hosts
-    summary["bottleneck"] = find_bottleneck(timed, exchange.kind.steps_together, equal_steps, simulated, has_link)
+    summary["bottleneck"] = find_bottleneck(timed, exchange.traits.steps_together, equal_steps, simulated, has_link)

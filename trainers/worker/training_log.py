@@ -59,7 +59,7 @@ class TrainingLog:
         metrics: dict[str, Any] = self._trainer.figures()
         num_samples = metrics.pop("samples")
         # With `balanced_sync`, a very slow worker may be assigned no samples but still takes steps.
-        has_new_steps = num_samples != 0 or (step != self._last_logged_step and self._exchange.kind.divides_batches)
+        has_new_steps = num_samples != 0 or (step != self._last_logged_step and self._exchange.traits.divides_batches)
         if not has_new_steps and not local_metrics:
             return
         if num_samples != 0 and self._last_logged_step == self._first_step:

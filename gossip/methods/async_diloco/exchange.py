@@ -50,7 +50,7 @@ class AsyncDiLoCo(PeerExchange):
     """Asynchronous DiLoCo: workers broadcast compressed updates, and wait only if they must refetch the weights."""
 
     Options = AsyncDiLoCoConfig
-    kind = GossipTraits(shards=True, saves_pending_updates=True)
+    traits = GossipTraits(shards=True, saves_pending_updates=True)
     options: AsyncDiLoCoConfig
     queue: Channels
     resumes_own_weights = False

@@ -118,7 +118,7 @@ class BalancedSync(Exchange):
 
     Options = BalancedSyncConfig
     options: BalancedSyncConfig
-    kind = BalancedTraits(averages_published=False)
+    traits = BalancedTraits(averages_published=False)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -64,7 +64,7 @@ class VectorGossip(PeerExchange):
     Options = GoSGDConfig
     options: GoSGDConfig
     queue: MessageQueue
-    kind = GossipTraits(has_mass=True, shards=True)
+    traits = GossipTraits(has_mass=True, shards=True)
 
     def _message_spec(self, slots: int) -> VectorSpec:
         flat = self.flat

@@ -56,7 +56,7 @@ class MatrixExchange(Overlapping):
     """
 
     Options: ClassVar[type[MethodConfig]] = MatrixConfig
-    kind = LockstepTraits(replicates=True)
+    traits = LockstepTraits(replicates=True)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

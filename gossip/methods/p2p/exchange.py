@@ -50,7 +50,7 @@ class PeerToPeer(PeerExchange):
     Options = PeerToPeerConfig
     options: PeerToPeerConfig
     queue: Channels
-    kind = GossipTraits()
+    traits = GossipTraits()
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
-from typing import ClassVar, Protocol
+from typing import Protocol
 
 from torch import Tensor
 
@@ -25,7 +25,7 @@ from gosgd.utils.errors import UserError
 class ConsensusSource(Protocol):
     """The part of `Exchange` that `ConsensusReader` uses."""
 
-    kind: ClassVar[MethodTraits]
+    traits: MethodTraits
     job: Job
     flat: FlatParameters
     status: OwnStatus
@@ -64,7 +64,7 @@ class ConsensusReader:
         self._exchange = exchange
         self._guard = guard
         job = exchange.job
-        self._reads_published = exchange.kind.averages_published and (exchange.kind.pushes or job.hosts is None)
+        self._reads_published = exchange.traits.averages_published and (exchange.traits.pushes or job.hosts is None)
         self._recent = RecentConsensus(job, exchange.view, exchange.publishing)
         self._ranks: list[int] = []
         self.schedule = PublicationSchedule(job, exchange.flat.vector, self._reads_published)
@@ -95,12 +95,12 @@ class ConsensusReader:
     def all_published(self, job_step: int) -> bool:
         """Return whether all active, reachable workers have published weights at or after this global step."""
         exchange = self._exchange
-        if not exchange.kind.rejoins and exchange.view.awaited_founders():
+        if not exchange.traits.rejoins and exchange.view.awaited_founders():
             return False  # some workers have not started yet, so their weights are still missing
         budget = exchange.publishing.budget
         if budget is not None and budget.step is None:  # a custom training loop that waits wants all workers' weights
             budget.lift()
-        if exchange.kind.pushes and exchange.job.hosts is not None:
+        if exchange.traits.pushes and exchange.job.hosts is not None:
             exchange.published()  # called for its side effect: it starts fetching weights from other hosts
         complete = exchange.view.all_published(job_step, exchange.me if exchange.publishing.skips_other_hosts else None)
         if complete:
@@ -162,11 +162,11 @@ class ConsensusReader:
         central = exchange.global_weights()
         if central is not None:
             return central.clone(), []
-        if exchange.kind.servers:
+        if exchange.traits.servers:
             raise UserError(
                 "consensus_weights() was called while the parameter server cannot be reached; call it later"
             )
-        if not exchange.kind.averages_published or exchange.job.directory.capacity == 1:
+        if not exchange.traits.averages_published or exchange.job.directory.capacity == 1:
             return None, list(range(exchange.job.workers))
         if not self._reads_published:
             raise UserError(

@@ -106,8 +106,8 @@ class Participant(Protocol):
 class MethodTraits:
     """Defines how the workers of an exchange method resume, evaluate, stop and restart.
 
-    The defaults describe independent workers, each with its own checkpoints. An `Exchange` subclass sets its `kind`
-    attribute to an instance. Launchers access it as `Exchange.supervision`, and workers as `exchange.coordination`.
+    The defaults describe independent workers, each with its own checkpoints. An `Exchange` subclass sets its `traits`
+    attribute to an instance. Launchers get a copy from `Exchange.traits_for`, and workers use `exchange.traits`.
 
     Args:
         method: method name for error messages.

@@ -113,7 +113,7 @@ def _check_arguments(args: argparse.Namespace, job_config: LoadedConfig[RunConfi
     if args.partition_every and not load_method_traits(job_config).survives_any_loss:
         raise UserError(
             f"--partition-every: got exchange.method {job_config.config.exchange.method}, expected"
-            f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: no other method supports simulated"
+            f" {METHODS.listed(lambda traits: traits.survives_any_loss)}: no other method supports simulated"
             " network partitions"
         )
 

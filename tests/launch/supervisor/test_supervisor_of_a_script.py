@@ -72,7 +72,7 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
     job = JobOfScript(
         fault=fault,
         directory=RunDirectory(folder / "run"),
-        method_traits=GoSGD.supervision("gosgd", GoSGD.Options()),
+        method_traits=GoSGD.traits_for("gosgd", GoSGD.Options()),
         limits=ProcessLimits(max_workers=2, restarts=2, grace_s=10.0, threads=1),
         workers=2,
         steps=1000,
