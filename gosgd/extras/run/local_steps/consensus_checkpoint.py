@@ -1,6 +1,7 @@
-"""Checkpoint of a script's job: the consensus weights and the step of the job.
+"""The checkpoint of a script with local steps, which holds the averaged weights and the global step.
 
-It has no optimizer state, so that it suits every script. A job continues from it as a restarted worker does.
+It has no optimizer state, so that it works for any script. Like a restarted worker, a resumed job therefore starts with
+a fresh optimizer.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _log = logging.getLogger("gosgd")
 
 
 class SavedConsensus(NamedTuple):
-    """Content of a checkpoint."""
+    """The weights and the global step read from a checkpoint."""
 
     job_step: int
     workers: int
@@ -31,7 +32,7 @@ class SavedConsensus(NamedTuple):
     further: dict[str, Tensor]
 
     def load_into(self, exchange: Exchange) -> None:
-        """Give the weights to the model of an exchange."""
+        """Copy the saved weights into the model of `exchange`."""
         exchange.flat.load(self.vector)
         exchange.further_groups.load_by_name(self.further)
 
@@ -40,7 +41,7 @@ class ConsensusCheckpoint:
     """Writes and reads the checkpoint of a run. The file is replaced atomically.
 
     Attributes:
-        is_to_load: whether the next exchange begins with its weights.
+        is_to_load: whether the next exchange should start from the checkpoint's weights.
     """
 
     def __init__(self, directory: RunDirectory, file: CheckpointFile) -> None:
@@ -50,10 +51,10 @@ class ConsensusCheckpoint:
         self.is_to_load = True
 
     def write(self, exchange: Exchange, training: int, progress: Progress | None) -> None:
-        """Save the weights that the model has now.
+        """Save the model's current weights.
 
         Args:
-            training: its number in the script.
+            training: the number of the training run within the script.
 
         Raises:
             OSError: the file cannot be written.
@@ -83,17 +84,20 @@ class ConsensusCheckpoint:
         file_format.to_tensor_file(about, state).write(self.path)
 
     def is_of(self, training: int, this_job: bool = False) -> bool:
-        """Return whether the file exists and has the weights of a training, if asked for also of the current job."""
+        """Return whether this training run has a checkpoint. With `this_job`, the current job must have saved it."""
         if not self.path.exists():
             return False
         about, state = file_format.read(self.path)
         return state.get("training", 1) == training and (not this_job or about.job == self._directory.job_number())
 
     def progress(self, training: int, steps: Steps) -> Progress | None:
-        """Return where an earlier job has left a training, unless the script has loaded a file of this run."""
+        """Return the point where an earlier job stopped, or None if the script resumes from its own checkpoint.
+
+        The result is also None if the training run has no checkpoint, or does not use load balancing.
+        """
         if not self.is_of(training):
             return None
-        _, state = file_format.read(self.path)  # files of gosgd 0.2.0 have neither of the two entries
+        _, state = file_format.read(self.path)  # checkpoints of gosgd 0.2.0 lack "progress" and "began_at"
         numbers, self._file.run_began_at = state.get("progress"), state.get("began_at") or self._file.run_began_at
         if self._file.has_loaded_file_of_run:
             return None

@@ -1,8 +1,8 @@
-"""Finds the values of a loop that depend on its own number of steps, and checks that every use of them is harmless.
+"""Static analysis that finds a training loop's step counters, and checks that load balancing cannot break their uses.
 
-A counter or a sum over the steps differs between ranks when fast workers make more steps. These uses are known to be
-harmless: a log, a condition under which the script only logs, a quotient of two such values, and a reduction over all
-ranks. Every other use counts as unsafe, also in the functions of the user that get the value.
+With load balancing, step counters and running sums differ between ranks. Four uses of such a value are known to be
+safe: logging it, branching on it only to log, dividing it by another such value, and reducing it over all ranks. Any
+other use counts as unsafe. The analysis follows values into the user's functions.
 """
 
 from __future__ import annotations
@@ -24,22 +24,22 @@ from gosgd.extras.run.local_steps.syntax_trees import (
     walk,
 )
 
-_LOGS = re.compile(
+_LOGGING_CALLS = re.compile(
     r"(.*\.)?(p?print|debug|info|warning|log|log_dict|log_metrics?|add_scalars?|add_text|write|writerow|flush"
     r"|set_postfix(_str)?|set_description(_str)?)"
 )
-_COMPUTES = re.compile(
+_HARMLESS_CALLS = re.compile(
     r"abs|bool|dict|divmod|float|int|len|list|max|min|open|round|str|sum|tuple|(math|np|numpy|json|time|datetime)\.\w+"
     r"|torch\.(tensor|as_tensor|stack|exp)|.*\.(format|join|item|items|tolist|detach|cpu|float|mean|sum|size|numel|to"
     r"|get_rank|get_world_size|get_last_lr|now|open|memory_allocated|max_memory_allocated)"
 )
-"""Calls that only compute a value."""
-_REDUCES = re.compile(r"(.*\.)?(all_)?reduce")
+"""Matches the names of functions that are assumed to have no effect on training."""
+_REDUCE_CALLS = re.compile(r"(.*\.)?(all_)?reduce")
 _CALL_DEPTH = 3
 
 
 def counters_in(loop: ast.AST) -> set[str]:
-    """Return the index of `enumerate`, and what a loop or a function adds to without setting it first."""
+    """Return the names of a loop's counters: the `enumerate` index, and variables it increments without resetting."""
     found, fresh = set(), set()
     if isinstance(loop, ast.For) and isinstance(loop.target, ast.Tuple) and "enumerate(" in text(loop.iter):
         found.add(text(loop.target.elts[0]))
@@ -66,20 +66,20 @@ def _is_increased(target: ast.Name, scope: ast.AST) -> bool:
 
 
 def counters_in_attributes(function: ast.AST) -> set[str]:
-    """Return the attributes and the global variables that a function adds to, if it counts its calls in one."""
+    """Return the attributes and globals that a function increments, if it increments any of them by a constant."""
     declared = {name for node in walk(function) if isinstance(node, ast.Global | ast.Nonlocal) for name in node.names}
     sums = [node for node in walk(function) if isinstance(node, ast.AugAssign)]
-    lasting = [node for node in sums if isinstance(node.target, ast.Attribute) or text(node.target) in declared]
-    counts = any(isinstance(node.value, ast.Constant) for node in lasting)
-    return {text(node.target) for node in lasting if counts}
+    persistent = [node for node in sums if isinstance(node.target, ast.Attribute) or text(node.target) in declared]
+    counts = any(isinstance(node.value, ast.Constant) for node in persistent)
+    return {text(node.target) for node in persistent if counts}
 
 
 class CounterUses:
-    """The uses of some counters in one function.
+    """Checks how one function uses the given step counters and the values derived from them.
 
     Args:
-        names: the variables of the function, as far as they are known.
-        lists: that get an element in each step, so that their length is a counter.
+        names: the known values of the function's variables, by name.
+        lists: names of lists that grow in every step, so that their length is a step counter.
     """
 
     def __init__(
@@ -98,15 +98,15 @@ class CounterUses:
         self._reduced_at: dict[str, int] = {}
 
     def obstacle(self) -> Obstacle | None:
-        """Return the first use that is not known to be harmless."""
+        """Return an `Obstacle` for the first use of a counter that is not known to be safe, or None."""
         known = None
-        while known != (self._values, self._reduced_at):  # a use may show that a further variable is a counter
+        while known != (self._values, self._reduced_at):  # repeat until no more derived counters are found
             known = set(self._values), dict(self._reduced_at)
             found = [obstacle for node in walk(self._function) if (obstacle := self._check(node)) is not None]
         return found[0] if found else None
 
     def obstacle_in_module(self) -> Obstacle | None:
-        """Return the first such use in another function of the file, which can see attributes and global variables."""
+        """Check the file's other functions, which can read counters in attributes and globals, for an unsafe use."""
         attributes = {name.rpartition(".")[2] for name in self._values if re.fullmatch(r"\w+(\.\w+)+", name)}
         is_global = isinstance(self._function, ast.Module)
         for other in ast.walk(module_of(self._code.co_filename) or self._function):
@@ -127,9 +127,9 @@ class CounterUses:
         return is_read and text(node) in self._values and node.lineno <= self._reduced_at.get(text(node), node.lineno)
 
     def _is_mean(self, node: ast.BinOp) -> bool:
-        """Return whether an operation divides a sum over the steps by their count. `step / (step + 9)` does not."""
-        above, below = self._counters_in(node.left), self._counters_in(node.right)
-        return isinstance(node.op, ast.Div) and bool(above and below) and not above & below
+        """Return whether `node` divides a counter by a different one, like `total / n` but not `n / (n + 9)`."""
+        numerator, denominator = self._counters_in(node.left), self._counters_in(node.right)
+        return isinstance(node.op, ast.Div) and bool(numerator and denominator) and not numerator & denominator
 
     def _counters_in(self, node: ast.AST) -> set[str]:
         if self._is_counter(node) or text(node) in self._lists:
@@ -137,7 +137,7 @@ class CounterUses:
         return {name for child in ast.iter_child_nodes(node) for name in self._counters_in(child)}
 
     def _check(self, use: ast.AST) -> Obstacle | None:
-        """Follow a value from its use to the statement that it is part of."""
+        """If `use` reads a counter, follow the value up to its statement, and return an `Obstacle` if it is unsafe."""
         if not self._is_counter(use):
             return None
         node = use
@@ -148,7 +148,7 @@ class CounterUses:
                 return self._unsafe(use, f"uses the counter `{text(use)}` as an index")
             if isinstance(parent, ast.NamedExpr):
                 self._values.add(text(parent.target))
-            if isinstance(parent, ast.Call) and not _COMPUTES.fullmatch(text(parent.func)):
+            if isinstance(parent, ast.Call) and not _HARMLESS_CALLS.fullmatch(text(parent.func)):
                 return self._check_call(use, node, parent)
             node = parent
         return self._check_statement(use, parent)
@@ -157,7 +157,7 @@ class CounterUses:
         name = text(call.func)
         if name.endswith("backward"):
             return self._unsafe(use, "has a loss that depends on a step counter")
-        if _REDUCES.fullmatch(name):
+        if _REDUCE_CALLS.fullmatch(name):
             self._reduced_at.setdefault(text(use), call.lineno)
             return None
         callee = callee_of(call, self._names)
@@ -166,7 +166,7 @@ class CounterUses:
             parameters = _parameters_for(argument, call, function)
             inner = CounterUses(function, callee.__code__, callee.__globals__, parameters, (), self._depth - 1)
             return inner.obstacle()
-        if _LOGS.fullmatch(name) and not name.startswith(("torch.", "math.", "np.")):
+        if _LOGGING_CALLS.fullmatch(name) and not name.startswith(("torch.", "math.", "np.")):
             return None
         return self._unsafe(use, f"passes `{text(use)}`, which depends on the number of steps, to `{name}`")
 
@@ -183,7 +183,7 @@ class CounterUses:
             and isinstance(statement.op, ast.Div)
             and text(targets[0]) in self._values
         ):
-            self._reduced_at.setdefault(text(targets[0]), statement.lineno)  # a mean from here on
+            self._reduced_at.setdefault(text(targets[0]), statement.lineno)  # after `/=`, treat the sum as a mean
             return None
         if targets and all(isinstance(one, ast.Name) or text(one) in self._values for one in targets):
             self._values |= set(map(text, targets))
@@ -191,7 +191,7 @@ class CounterUses:
         return self._unsafe(use, f"passes on `{text(use)}`, which depends on the number of steps")
 
     def _only_logs(self, statements: Iterable[ast.AST], depth: int = _CALL_DEPTH) -> bool:
-        """Return whether statements do nothing but log. What they assign depends on the counter from now on."""
+        """Return whether `statements` only log. Variables that they assign are tracked as counters from now on."""
         for node in (node for statement in statements for node in ast.walk(statement)):
             if isinstance(node, ast.Break | ast.Continue | ast.Raise | ast.Assert | ast.Yield):
                 return False
@@ -208,7 +208,7 @@ class CounterUses:
     def _is_log(self, call: ast.Call, depth: int) -> bool:
         callee = callee_of(call, self._names)
         if callee is None:
-            return any(known.fullmatch(text(call.func)) for known in (_LOGS, _COMPUTES))
+            return any(known.fullmatch(text(call.func)) for known in (_LOGGING_CALLS, _HARMLESS_CALLS))
         function = function_of(callee.__code__)
         return function is not None and depth > 0 and self._only_logs(function.body, depth - 1)
 
@@ -217,7 +217,7 @@ class CounterUses:
 
 
 def _parameters_for(argument: ast.AST, call: ast.Call, function: ast.FunctionDef) -> Iterator[str]:
-    """Yield the parameters that may get an argument. A method has one more, which a call need not give."""
+    """Yield the names of the parameters that may receive `argument`, allowing for an implicit `self` or `cls`."""
     given = function.args
     positional = [one.arg for one in (*given.posonlyargs, *given.args)]
     named = [*positional, *(one.arg for one in given.kwonlyargs)]

@@ -1,4 +1,4 @@
-"""The ways to divide the work of an epoch among the ranks. A training asks the one of its current epoch."""
+"""The two policies for distributing an epoch's batches among the ranks: an even split, and work stealing."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ _TIMED_BATCHES = 5
 
 
 class EqualSteps:
-    """Every rank uses the batches of its own sampler, as with DDP. Other ways override what they change."""
+    """Every rank trains on the batches of its own sampler, as with DDP. Also the base class of `StepsBySpeed`."""
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Publish this rank's progress after the loop has got a batch. Equal steps need none."""
+        """Publish this rank's progress after the loop has received a batch. Only load balancing needs this."""
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], Any], held_back: int) -> None:
-        """Carry out the script's `scheduler.step()`: once with equal steps, and otherwise up to the job's step.
+        """Handle `scheduler.step()`: step once, or with load balancing until the scheduler reaches the global step.
 
         Args:
-            held_back: steps at the end of the epoch that the schedule must not reach yet.
+            held_back: number of steps at the end of the epoch that the scheduler must not take yet.
         """
         step()
 
     def remember_rates(self, optimizers: Iterable[Optimizer]) -> None:
-        """Store the current learning rates, to notice later whether the script changes them by hand."""
+        """Store the current learning rates, to detect later whether the script changes them manually."""
 
     def objects_to_rate(self, optimizer: Optimizer) -> bool:
-        """Return whether the script has set a learning rate itself, and that would be wrong."""
+        """Return whether the script has changed a learning rate manually, in a mode where that is unsafe."""
         return False
 
     def before_meeting(self, steps_left: int) -> None:
@@ -50,26 +50,27 @@ class EqualSteps:
 
     @property
     def is_lockstep(self) -> bool:
-        """Whether all ranks make the same calls in this epoch, so that they can wait for each other in a step."""
+        """Whether all ranks make the same calls in this epoch, so that a collective inside a step can block safely."""
         return True
 
     def is_over(self) -> bool:
-        """Return whether the others have used all batches of the epoch, including those of this rank."""
+        """Return whether the other ranks have completed the epoch, including this rank's batches."""
         return False
 
     def steps_left(self) -> int | None:
-        """Return the steps that the job has not begun in this epoch, or None if each rank counts its own."""
+        """Return the number of global steps not yet started in this epoch, or None without load balancing."""
         return None
 
     def used_batches(self) -> int:
-        """Return the batches of each share that a resumed job leaves out."""
+        """Return the number of batches per rank that a resumed job skips, or `END` for the whole epoch."""
         return END
 
 
 class StepsBySpeed(EqualSteps):
-    """A rank that has used its own batches takes those of others, and schedulers follow the steps of the job.
+    """Work stealing: a rank that runs out of batches takes other ranks' batches, and schedulers track the global step.
 
-    No batch moves unless the mode is by speed. So this also serves for the steps in which the loop is observed.
+    Batches are stolen only while `mode.by_speed` is true, so this class is also used in the first steps, before the
+    load-balancing decision.
 
     Args:
         own_batches: the length of this rank's loader.
@@ -92,17 +93,17 @@ class StepsBySpeed(EqualSteps):
         self.hand_over(loader_pass)
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Tell the others how many batches this rank has used, and how fast."""
+        """Publish how many batches this rank has consumed, and its time per batch."""
         if loader_pass is not self._pass:
             return
         own, accumulation = self._ranks.own, self._mode.accumulation
         count = math.ceil(loader_pass.handed_over / self.shared.split)
-        own.used = self._used_before + math.ceil(count / accumulation) * accumulation  # a step will be completed
-        if self._timed is None or count - self._timed[0] >= accumulation:  # trainers fetch a step at once
+        own.used = self._used_before + math.ceil(count / accumulation) * accumulation  # round up to a whole step
+        if self._timed is None or count - self._timed[0] >= accumulation:  # trainers fetch micro-batches together
             now = time.monotonic()
             if self._timed is not None and own.has_weights:
                 self._batch_times.append((now - self._timed[1]) / (count - self._timed[0]))
-                own.batch_s = statistics.median_low(self._batch_times)  # a single pause says nothing about the speed
+                own.batch_s = statistics.median_low(self._batch_times)  # the median ignores a one-off pause
             self._timed = count, now
         self._ranks.announce()
 

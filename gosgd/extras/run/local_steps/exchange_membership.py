@@ -1,4 +1,4 @@
-"""When a process of an unchanged script is a member of the exchange. A restarted one first has to catch up."""
+"""Tracks whether a DDP script's process takes part in the weight exchange. After a restart it must catch up first."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ class ExchangeState(Enum):
     """
 
     REPLAYS = auto()
-    """It has no weights of the job, so its steps have no effect."""
+    """The process has not received the job's weights, so its steps have no effect on the job."""
     JOINS = auto()
-    """It waits for the weights of a peer."""
+    """The process is waiting for a peer's weights."""
     TRAINS = auto()
     LEFT = auto()
 
 
 class ExchangeMembership:
-    """Starts and ends an exchange for a script.
+    """Joins and leaves an exchange on behalf of a DDP script.
 
     Attributes:
-        member: the exchange of the worker in its first process, and None in the others.
-        first_steps: the steps that the script's first weights contain.
+        member: the worker's exchange. It is None in all but the first process of a multi-process worker.
+        first_steps: number of steps for which the script's initial weights were already trained.
     """
 
     def __init__(self, ranks: Ranks, exchange: Exchange | ReplicatedExchange) -> None:
@@ -45,14 +45,15 @@ class ExchangeMembership:
         self.state = ExchangeState.REPLAYS
         self.first_steps = 0
         exchange.defer_start()
-        if self.member is not None:  # `ConsensusMeeting` writes weights itself, and keeps those that the script loads
+        if self.member is not None:  # `ConsensusMeeting` swaps weights and handles the script's loads itself
             self.member.watches_loads = False
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
-        """Start the exchange, and wait until this worker has the job's weights.
+        """Start the exchange, and wait until this worker has the job's current weights.
 
         Args:
-            is_too_late: ends the wait. Peers send no weights while they evaluate, and may wait for this rank there.
+            is_too_late: returns True to abort the wait. This avoids a deadlock: peers send no weights during an
+                evaluation, and may be waiting there for this rank.
         """
         ranks, member = self._ranks, self.member
 
@@ -71,22 +72,22 @@ class ExchangeMembership:
         ranks.own.has_weights = has_joined and member is not None
 
     def abandon(self) -> None:
-        """Leave at once, so that the others do not wait for this worker at their end."""
+        """Leave the exchange immediately, so that the other workers do not wait for this one when they finish."""
         self._exchange.abandon()
         self.state = ExchangeState.LEFT
         self._ranks.own.in_exchange = self._ranks.own.has_weights = False
         self._ranks.announce()
 
     def leave(self, meeting: ConsensusMeeting, end: Position) -> None:
-        """End the exchange with the consensus of this rank's position. The model stays as the script has left it.
+        """End the exchange with the latest averaged weights as its result. The script's model is left unchanged.
 
         Args:
-            end: the position after the training.
+            end: the position that marks the end of the training run.
         """
         ranks, member, state = self._ranks, self.member, meeting.state
         last_meeting = ranks.own.position
         flat = self._exchange.flat
-        # A write to a model that the script has converted or moved no longer reaches the vector.
+        # If the script has cast or moved the model, it no longer aliases the flat vector, so back up the vector.
         vector = flat.vector.to("cpu", copy=True) if flat.forget_moved_model() else None
         meeting.forget_own_weights()
         if not ranks.own.has_weights:
@@ -94,17 +95,17 @@ class ExchangeMembership:
         ranks.move_to(end)
         if member is not None and self.state is not ExchangeState.LEFT:
             ranks.wait(lambda: not any(self._is_late(*other, end) for other in ranks.others().items()))
-            of_script = state.copy()
-            consensus = meeting.read(last_meeting) or of_script
+            script_weights = state.copy()
+            consensus = meeting.read(last_meeting) or script_weights
             state.write(consensus)
             member.flat.synchronize()
             last = member.leave(RESTART_S)
-            state.write(consensus)  # the checkpoint gets exactly what the script has seen, without late messages
+            state.write(consensus)  # undo late messages, so the checkpoint has the weights that the script saw
             if vector is not None:
                 flat.load(vector)
             member.flat.synchronize()
             member.release(last)
-            state.write(of_script)
+            state.write(script_weights)
         self.abandon()
         self._exchange.holds_consensus = ranks.rank == 0
 

@@ -1,4 +1,4 @@
-"""Finds the moments at which weights may be merged in a loop whose structure is not known."""
+"""Finds the points in an arbitrary training loop at which it is safe to merge peers' weights into the model."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from gosgd.extras.run.call_places import place_of
 
 
 class ExchangeTiming:
-    """Calls `step` once in each iteration, when no backward pass needs the weights of a forward pass any more.
+    """Calls `step` once per iteration, at a point where no pending backward pass needs the current weights.
 
-    With one optimizer for all weights that is after its update. With several, as in a GAN, or with none, it is when the
-    script returns to the place of its first forward pass.
+    If one optimizer updates all weights, that point is right after its step. With several optimizers, as in a GAN, or
+    with none, it is when the script returns to the call site of its first forward pass.
 
     Attributes:
-        is_due: whether the weights have changed since the last `step`.
+        is_due: whether the weights have changed since the last call of `step`.
     """
 
     def __init__(self, step: Callable[[], None]) -> None:
         self._step = step
         self._follows_update: bool | None = None
-        self._first_place: int | None = None
+        self._first_call_site: int | None = None
         self.is_due = False
 
     def before_forward(self, frame: FrameType) -> None:
         """Exchange weights if this forward pass begins a new iteration, and an exchange is due."""
         if not self._follows_update:
-            place = place_of(frame)
-            self._first_place = self._first_place or place
-            if place == self._first_place:
+            call_site = place_of(frame)
+            self._first_call_site = self._first_call_site or call_site
+            if call_site == self._first_call_site:
                 self.step_if_due()
 
     def after_backward(self) -> None:

@@ -1,4 +1,4 @@
-"""Local steps under `gosgd run`: stop signals, checkpoints, restarts and the end of the job."""
+"""Adds what `gosgd run` provides to local steps: graceful shutdown, checkpoints, restarts and the run summary."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
-_PATIENCE_S = 1.0
-_PATIENCE_STEPS = 4
-"""Time that an interrupted worker waits for others to receive its mass; the longer of the two applies."""
+_HANDOVER_S = 1.0
+_HANDOVER_STEPS = 4
+"""At shutdown, a worker waits this many steps or seconds, whichever is longer, to hand over its push-sum mass."""
 
 
 class LaunchedSteps(LocalSteps):
-    """The strategy of local steps in a process that `gosgd run` has started."""
+    """The local-steps strategy of a process that `gosgd run` has started."""
 
     trainings: LaunchedTrainings
 
@@ -57,7 +57,7 @@ class LaunchedSteps(LocalSteps):
     def complete(self) -> None:
         self.trainings.end()
         if isinstance(training := self.trainings.active, AttachedTraining):
-            training.exchange.close()  # the script may not have called it
+            training.exchange.close()  # the script may not have closed its exchange
 
     def save_after_error(self) -> None:
         training, exchange = self.trainings.active, self.trainings.exchange
@@ -77,13 +77,13 @@ class LaunchedSteps(LocalSteps):
 
 
 class LaunchedTrainings(Trainings, Listener):
-    """Adds checkpoints, metrics and stop signals to the trainings of a process under `gosgd run`.
+    """Extends `Trainings` with checkpoints, metrics and graceful shutdown under `gosgd run`.
 
     Args:
-        serve: answers the other ranks.
+        serve: answers other ranks' requests for weights or cached collective results.
 
     Attributes:
-        exchange: that of the newest training.
+        exchange: the exchange of the most recent training run.
     """
 
     def __init__(self, process: ScriptProcess, files: RunFiles, choices: Choices, serve: Callable[[], None]) -> None:
@@ -101,13 +101,13 @@ class LaunchedTrainings(Trainings, Listener):
         self._started_at: float | None = None
         self._checkpoint_due = 0.0
 
-    # ---- the beginning of a training
+    # ---- starting a training run
 
     def job_of_next(self) -> Job:
-        """Return the job of the next exchange. Each training has a job directory of its own."""
+        """Return the `Job` for the next exchange. Each training run has its own shared-memory directory."""
         job, number = self._job, self.next_number - isinstance(self.active, AttachedTraining)
         if not self._is_building and self.ranks.board.has(met_record(Position(number, END, 0))):
-            # The script was restarted after this training. It runs through it alone, and gets the final model.
+            # This training run ended before the restart. Repeat it in a private job, then load its final weights.
             self._private_jobs.append(ShmDirectory.create(capacity=job.workers, founders=1))
             return dataclasses.replace(job, rank=0, directory=self._private_jobs[-1], hosts=None)
         if number == 1:
@@ -117,26 +117,26 @@ class LaunchedTrainings(Trainings, Listener):
         return dataclasses.replace(job, directory=job.directory.shard_directory(index), hosts=hosts)
 
     def resumed_progress(self) -> Progress | None:
-        """Return the progress in the checkpoint of an earlier job, unless the script resumes from one of its own."""
+        """Return the progress saved by an earlier job, or None if the script resumes from its own checkpoint."""
         board, name = self.ranks.board, f"resumed-{self.next_number}"
         if not board.has(name):
             board.put(name, pickle.dumps(self._checkpoint.progress(self.next_number, self.choices.steps)))
         progress: Progress | None = pickle.loads(board.get(name) or b"")
-        # If all workers die, the first one that returns begins with the checkpoint or with newer published weights.
+        # If all workers fail, the first one to restart loads the checkpoint, or newer weights that a worker published.
         is_of_this_job = bool(self.ranks.own.generation) and self._checkpoint.is_of(self.next_number, this_job=True)
         self._checkpoint.is_to_load = progress is not None or is_of_this_job
         return progress
 
     def adopt(self, exchange: Exchange, model: nn.Module) -> Listener | None:
-        """Follow a new exchange, if it is that of a training.
+        """Return a listener for a new exchange, or None if it is not the main exchange of a training run.
 
         Raises:
-            UserError: the launcher cannot supervise it.
+            UserError: `gosgd run` does not support this exchange.
         """
         directory = exchange.job.directory
         is_later = directory.path == self._job.directory.path / f"shard-{TRAINING_DIRECTORIES + self.next_number}"
         if directory.path != self._job.directory.path and not is_later and directory not in self._private_jobs:
-            return None  # it exchanges further parameters, or is the script's own job
+            return None  # an exchange of additional parameters, or of a separate job that the script created
         self.process.use_local_steps()
         method = type(exchange)
         if not method.kind.pushes:
@@ -170,7 +170,7 @@ class LaunchedTrainings(Trainings, Listener):
             self._checkpoint.is_to_load = self._checkpoint.is_of(self.next_number)
             self.newest = listener = AttachedTraining(self.ranks, self.next_number, model, exchange, self)
             self._files.marks.mark_attached()
-            if not self.ranks.own.generation:  # a restarted worker may read the first batch of its predecessor again
+            if not self.ranks.own.generation:  # a restarted worker would match its previous process's first batch
                 self.same_samples.watch(model)
         self.exchange = exchange
         self._started_at = None
@@ -178,10 +178,10 @@ class LaunchedTrainings(Trainings, Listener):
         exchange.step = lambda: self._step(exchange, step)  # type: ignore[method-assign]
         return listener
 
-    # ---- events of the exchange
+    # ---- `Listener` callbacks of the exchange
 
     def begins_at(self, steps: int) -> int:
-        """Continue from the checkpoint of the run, unless the script has loaded newer weights or a peer has them."""
+        """Load the run's checkpoint unless the script has loaded newer weights, and return the first step."""
         exchange = self.exchange
         assert exchange is not None
         if self._started_at is not None:
@@ -202,17 +202,17 @@ class LaunchedTrainings(Trainings, Listener):
         return steps
 
     def plans(self, total_steps: int) -> None:
-        """Pass the length of the job on to the progress bar."""
+        """Report the planned number of steps to the launcher's progress bar."""
         self._records.announce(steps=total_steps // self._job.workers)
 
     def _step(self, exchange: Exchange, exchange_step: Any) -> None:
-        """Exchange for the script. Then write the metrics and the checkpoint if due, and stop after a signal."""
+        """Run `exchange.step()`, then shut down if a signal arrived, and write metrics and a checkpoint if due."""
         exchange_step()
         if exchange.status.process_steps == 1:
-            # Until now a signal has ended the process at once. Trainers have installed their handlers, too.
+            # Before the first step, a signal ends the process at once. By now, trainers have installed their handlers.
             self._handlers.install(self._interrupt)
             exchange.job.started_at()
-        if self._is_to_stop:
+        if self._should_stop:
             self._stop(exchange)
         if isinstance(self.newest, AttachedTraining):
             self._serve()
@@ -225,29 +225,29 @@ class LaunchedTrainings(Trainings, Listener):
             self._checkpoint_due = time.monotonic() + self._options.checkpoint_every_s
 
     def leaves(self) -> None:
-        """Publish the last weights for the summary's consensus error. Other hosts would not download them."""
+        """Publish the final weights for the consensus error. Skip this across hosts, as no peer would fetch them."""
         assert self.exchange is not None
-        self._records.write_metrics(self.ranks.waited_s)  # the wait for the others would make the last steps look slow
+        self._records.write_metrics(self.ranks.waited_s)  # now, so that the final wait does not count as step time
         if self.exchange.status.started and self.exchange.job.hosts is None:
             self.exchange.publish_without_recovery()
 
     def ends(self, last: bool) -> None:
-        """Write the final consensus of a training to the run directory."""
+        """Store the summary of a finished training run, and checkpoint its final averaged weights."""
         assert self.exchange is not None
         self._records.write_metrics(self.ranks.waited_s)
         if last and self.exchange.job.directory not in self._private_jobs:
             self._files.marks.keep_summary(self._records.summary(interrupted=self._handlers.were_called))
-            if not self._handlers.were_called:  # a resume would take the unfinished epoch for complete
+            if not self._handlers.were_called:  # otherwise a resume would treat the interrupted epoch as complete
                 self.save(self.exchange)
 
-    # ---- stopping
+    # ---- graceful shutdown
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
         if self.active is None:
             self._handlers.call_script(number, frame)
             self._handlers.end_unless_handled()
             return
-        if not self.ranks.own.has_weights:  # the script would save weights that are not the job's
+        if not self.ranks.own.has_weights:  # this rank has not caught up, so the script would save stale weights
             raise Stopped(0)
         self._interrupted = True
         if self.save_at_stop is None and self.driver is not None and self.driver.saves_at_stop:
@@ -255,15 +255,15 @@ class LaunchedTrainings(Trainings, Listener):
         self._handlers.call_script(number, frame)
 
     @property
-    def _is_to_stop(self) -> bool:
+    def _should_stop(self) -> bool:
         is_due = self._interrupted and not self._handlers.script_has_time
         return is_due and (self.save_at_stop is None or self.save_at_stop.is_over)
 
     def stop_if_interrupted(self) -> None:
-        """Leave the job if a stop signal has come."""
+        """Shut down gracefully if a stop signal has arrived."""
         if self.save_at_stop is not None and self.driver is not None:
-            self.save_at_stop.propose(self.driver.shown)  # the others may need it before they come to this wait
-        if self._is_to_stop and self.exchange is not None and self.ranks.own.has_weights:
+            self.save_at_stop.propose(self.driver.shown)  # other ranks may be blocked until they see this proposal
+        if self._should_stop and self.exchange is not None and self.ranks.own.has_weights:
             self._stop(self.exchange)
 
     def _stop(self, exchange: Exchange) -> None:
@@ -273,7 +273,7 @@ class LaunchedTrainings(Trainings, Listener):
         self._interrupted = False
         step_s = (time.monotonic() - self._started_at) / max(1, exchange.status.process_steps)
         left_s = self._options.grace_s / 2 if self._handlers.were_called else self._options.grace_s
-        patience_s = min(left_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
+        handover_s = min(left_s / 2, max(_HANDOVER_S, _HANDOVER_STEPS * step_s))
         self._records.write_metrics(self.ranks.waited_s)
         exchange.listener = Listener()
         exchange.publish()
@@ -281,7 +281,7 @@ class LaunchedTrainings(Trainings, Listener):
         has_weights = exchange.check_weights()
         if not has_weights:
             exchange.abandon()
-        if exchange.leave(patience_s, stay=False):
+        if exchange.leave(handover_s, stay=False):
             self._records.write_summary(self._records.summary(interrupted=True))
             saved = self.save(exchange)
             if saved and self.with_ddp is not None and self.newest.progress() is None:
@@ -292,12 +292,12 @@ class LaunchedTrainings(Trainings, Listener):
                 )
         exchange.release(exchange.holds_consensus)
         if has_weights and exchange.job.elastic and _host_ends_without_consensus(exchange.job.directory):
-            saved = self.save(exchange)  # the run can be resumed from this host, if the others are lost
+            saved = self.save(exchange)  # lets the run resume from this host if the other hosts are lost
         self.newest.close()
         end_script(self._files.marks, 0 if saved else 1)
 
     def save(self, exchange: Exchange) -> bool:
-        """Write the checkpoint, and return whether that has worked."""
+        """Write the checkpoint, and return whether that succeeded."""
         assert self.newest is not None
         try:
             self._checkpoint.write(exchange, self.newest.number, self.newest.progress())
@@ -307,7 +307,7 @@ class LaunchedTrainings(Trainings, Listener):
         return True
 
     def release(self) -> None:
-        """Leave the exchange at once, and remove the directories of the trainings that this process has made alone."""
+        """Leave the exchange immediately, and remove the private job directories that `job_of_next` created."""
         if self.exchange is not None and self._started_at is not None:
             self.exchange.listener = Listener()
             self.exchange.abandon()
@@ -316,7 +316,7 @@ class LaunchedTrainings(Trainings, Listener):
 
 
 def _host_ends_without_consensus(directory: ShmDirectory) -> bool:
-    """Return whether all workers of this host have left, and have given their mass to other hosts."""
+    """Return whether all workers on this host have left the job, handing their push-sum mass to other hosts."""
     view = JobView.open(directory)
     have_ended = all(view.status(member).gone or view.dead(member) for member in view.members())
     return have_ended and view.phase() != JobPhase.OVER

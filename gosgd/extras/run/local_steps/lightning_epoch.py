@@ -1,4 +1,4 @@
-"""Lets an epoch of Lightning's Trainer follow a job with local steps."""
+"""Adapts one epoch of Lightning's Trainer to local steps and load balancing."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ _STEP_HOOKS = (
 _NO_BATCH = object()
 
 
-class _Batches:
-    """Takes the place of Lightning's fetcher, which ends an epoch after the batches of an equal share."""
+class _OpenEndedFetcher:
+    """Replaces Lightning's data fetcher, which would end the epoch after `len(loader)` batches on every rank."""
 
     def __init__(self, process: ScriptProcess, fetcher: Any) -> None:
         self._fetcher = fetcher
@@ -55,7 +55,7 @@ class _Batches:
 
 
 class LightningEpoch(TrainerSteps):
-    """Makes Lightning's step counters follow the job during one call of `_TrainingEpochLoop.run`."""
+    """Makes Lightning's step counters track the global step during one call of `_TrainingEpochLoop.run`."""
 
     def __init__(self, trainings: Trainings, package: Any, loop: Any, fetcher: Any) -> None:
         self._trainer = trainer = loop.trainer
@@ -64,16 +64,16 @@ class LightningEpoch(TrainerSteps):
         self._accumulation = trainer.accumulate_grad_batches
         self._batches = trainer.num_training_batches
         self._checkpoints = [one for one in trainer.callbacks if isinstance(one, package.callbacks.ModelCheckpoint)]
-        made = loop.batch_progress.current.completed if loop.restarting else 0
-        self._made = made if made < self._batches else 0
+        completed = loop.batch_progress.current.completed if loop.restarting else 0
+        self._resumed_batches = completed if completed < self._batches else 0
         self._is_automatic = trainer.lightning_module.automatic_optimization
-        left = self._batches - self._made
+        left = self._batches - self._resumed_batches
         steps = math.ceil(left / self._accumulation) if math.isfinite(left) else left
         super().__init__(trainings, trainer.current_epoch, trainer.global_step, steps)
         self._first = self.shown
-        self._earlier_batches = loop.batch_progress.total.completed - self._made
+        self._earlier_batches = loop.batch_progress.total.completed - self._resumed_batches
         self._is_at_event = False
-        self._has_moved = False
+        self._has_advanced = False
         self._validates = loop._should_check_val_fx
         self._obstacle = self._find_obstacle()
 
@@ -103,7 +103,7 @@ class LightningEpoch(TrainerSteps):
             return "the LightningModule iterates over the DataLoader itself", "let training_step take a batch"
         if self._batches != length_of(loader):
             return "the Trainer uses a part of its loader", "remove limit_train_batches"
-        if self._made and not self._process.ranks.own.generation:
+        if self._resumed_batches and not self._process.ranks.own.generation:
             return "the Trainer resumes inside an epoch", ""
         return None
 
@@ -128,13 +128,13 @@ class LightningEpoch(TrainerSteps):
         trainer = self._trainer
         event = next_multiple(after, (trainer.max_steps, *(one._every_n_train_steps for one in self._checkpoints)))
         if trainer.enable_validation and math.isfinite(trainer.val_check_batch or math.inf):
-            start = self._first - self._made // self._accumulation
+            start = self._first - self._resumed_batches // self._accumulation
             event = min(event, start + next_multiple(after - start, [trainer.val_check_batch // self._accumulation]))
         return event
 
     @contextlib.contextmanager
     def following(self) -> Iterator[Any]:
-        """Replace the methods that count steps in a block, and yield the fetcher of the epoch."""
+        """Patch Lightning's step-counting methods for the block, and yield the data fetcher to use in this epoch."""
         trainer, loop = self._trainer, self._loop
         batch_size = getattr(trainer.train_dataloader, "batch_size", None) or 0
         if (math.isfinite(self._batches) and (trainer.max_epochs or 0) > 0) or trainer.max_steps > 0:
@@ -148,7 +148,7 @@ class LightningEpoch(TrainerSteps):
             "_broadcast_sigterm_tensor": lambda: None,  # gosgd handles signals
         }
         if self.may_differ:
-            self._fetcher = _Batches(self._process, self._fetcher)
+            self._fetcher = _OpenEndedFetcher(self._process, self._fetcher)
             changes["_num_ready_batches_reached"] = lambda: loop.batch_progress.is_last_batch
         logs = trainer._logger_connector
         log_once = functools.partial(self._log_new_step, logs.update_train_step_metrics)
@@ -156,7 +156,7 @@ class LightningEpoch(TrainerSteps):
             yield self._fetcher
 
     def _log_new_step(self, original: Any) -> None:
-        if (self._has_moved or not self.by_speed) and not self._process.ranks.replays:
+        if (self._has_advanced or not self.by_speed) and not self._process.ranks.replays:
             original()
 
     def _after_training_step(self, update_schedulers: Any, interval: str, update_plateau_schedulers: bool) -> None:
@@ -175,25 +175,25 @@ class LightningEpoch(TrainerSteps):
                 self._meet_at_batch(ends_epoch)
         elif not loop._should_accumulate():
             self.read_job(loop.batch_progress.is_last_batch)
-            self._show(is_completed=False)
+            self._sync_counters(is_completed=False)
 
     def _meet_at_batch(self, ends_epoch: bool) -> None:
         if self._is_automatic and not self._loop._should_accumulate():
             self.meet(ends_epoch)
         elif ends_epoch:
             self.meet(ends_epoch=True)
-        elif self._trainings.with_ddp is not None:  # the counter of steps does not tell the batches apart
+        elif self._trainings.with_ddp is not None:  # `global_step` does not identify the batch here
             self._trainings.meet(self.next_step() + (not self._is_automatic), 0)
 
-    def _show(self, is_completed: bool) -> None:
+    def _sync_counters(self, is_completed: bool) -> None:
         loop, trainer = self._loop, self._trainer
         event = min(self.next_event(self.shown), self.end)
-        self._has_moved = self.advance(trainer.log_every_n_steps)
-        self._is_at_event = self._has_moved and self.shown == event
+        self._has_advanced = self.advance(trainer.log_every_n_steps)
+        self._is_at_event = self._has_advanced and self.shown == event
         loop.automatic_optimization.optim_progress.optimizer.step.total.completed = self.shown
         loop._batches_that_stepped = self.shown - 1  # the step that loggers show
-        if self._is_at_event:  # checkpoints and validations read the counters of batches
-            batches = min(self._batches, self._made + (self.shown - self._first) * self._accumulation)
+        if self._is_at_event:  # checkpointing and validation also read Lightning's batch counters
+            batches = min(self._batches, self._resumed_batches + (self.shown - self._first) * self._accumulation)
             for counts, count in (
                 (loop.batch_progress.current, batches),
                 (loop.batch_progress.total, self._earlier_batches + batches),
@@ -213,7 +213,7 @@ class LightningEpoch(TrainerSteps):
                 self._note_validation()
             if trainer.should_stop or self.shown == trainer.max_steps or not self.is_behind:
                 return
-            self._show(is_completed=True)
+            self._sync_counters(is_completed=True)
             for checkpoint in self._checkpoints:
                 checkpoint.on_train_batch_end(trainer, trainer.lightning_module, None, None, self._loop.batch_idx)
 
@@ -221,8 +221,8 @@ class LightningEpoch(TrainerSteps):
         """Write the validation metrics that the module has logged to the run directory."""
         trainer = self._trainer
         logged: dict[str, Tensor] = trainer.callback_metrics
-        figures = {name[len("val_") :]: float(value) for name, value in logged.items() if name[:4] in ("val_", "val/")}
+        metrics = {name[len("val_") :]: float(value) for name, value in logged.items() if name[:4] in ("val_", "val/")}
         is_final = self.shown == trainer.max_steps or (
             self.shown >= self.end and self.epoch() + 1 == trainer.max_epochs
         )
-        self._process.note_evaluation(trainer.global_step, figures, is_final)
+        self._process.note_evaluation(trainer.global_step, metrics, is_final)

@@ -1,4 +1,4 @@
-"""One iteration over a loader. It yields the script's own batches until a training lets it follow the job."""
+"""An iterator over a loader's batch sampler that can switch from the script's own batches to work stealing."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import Position
 from gosgd.extras.run.watched_pass import Batch, WatchedPass
 
-_TAKEN = -1
-_LONGEST_HISTORY = 10_000
-"""A pass that has drawn more batches without a backward pass is not that of a training."""
+_STOLEN = -1
+_MAX_HISTORY = 10_000
+"""A loader that draws this many batches without a backward pass is assumed not to be the training loader."""
 
 
 class LoaderPass(WatchedPass):
-    """A pass whose batches can move between ranks, unless `samples` is None.
+    """One iteration over a loader. Other ranks can steal its batches, unless `samples` is None.
 
     Attributes:
-        handed_over: batches that the loop has got.
-        callers: the frames that have asked for the first batch, with their lines.
-        on_first_draw: is called before the first batch is drawn. Loaders also make iterators that they never use.
+        handed_over: number of batches that the training loop has received.
+        callers: the call stack that requested the first batch, as (frame, line number) pairs.
+        on_first_draw: called before the first batch is drawn. Creating the iterator would be too early, because loaders
+            also create iterators that they never use.
     """
 
     def __init__(self, sampler: Iterable[Batch], samples: int | None) -> None:
@@ -46,7 +47,7 @@ class LoaderPass(WatchedPass):
             batch = next(self._source)
             if self._history is not None:
                 self._history.append(batch)
-                self._history = self._history if len(self._history) < _LONGEST_HISTORY else None
+                self._history = self._history if len(self._history) < _MAX_HISTORY else None
             self._drawn.append(self._next)
             self._next += 1
             return batch
@@ -54,26 +55,26 @@ class LoaderPass(WatchedPass):
             number, batch = own
             self._next = number + 1
         elif (batch := self.shared.take_from_others(self._held() + len(self._drawn))) is not None:
-            number = _TAKEN
+            number = _STOLEN
         else:
             raise StopIteration
         self._drawn.append(number)
         return batch
 
     def _held(self) -> int:
-        """Return the batches that the loop will use before one that is accepted now."""
+        """Return the number of batches that have been accepted but not yet delivered to the training loop."""
         return self._accepted - self.handed_over
 
     def accepts(self) -> bool:
-        """Return whether the oldest batch that has been drawn is to be used. Another rank may have taken it."""
+        """Return whether to use the oldest prefetched batch. Another rank may have stolen it in the meantime."""
         number = self._drawn.popleft()
-        is_used = self.shared is None or number == _TAKEN or self.shared.claim_own(number, self._held())
+        is_used = self.shared is None or number == _STOLEN or self.shared.claim_own(number, self._held())
         self._accepted += is_used
         return is_used
 
     @property
     def is_complete(self) -> bool:
-        """Whether the loop has got the last batch. Without `is_wrapped` this is known only after it asks for more."""
+        """Whether the loop has received the last batch. Unless `is_wrapped`, this is known only at its next request."""
         return self.is_exhausted and not self._held()
 
     def abandon(self) -> None:
@@ -81,7 +82,7 @@ class LoaderPass(WatchedPass):
         self.callers = []
 
     def whole_share(self) -> list[Batch]:
-        """Return all batches of the sampler, from the first one on."""
+        """Return all of the sampler's batches for this epoch, including those already drawn."""
         if self._history is None:
             return []
         rest = list(self._source)
@@ -89,7 +90,7 @@ class LoaderPass(WatchedPass):
         return [*self._history, *rest]
 
     def follow(self, shared: SharedEpoch) -> None:
-        """Take all further batches from an epoch of the job."""
+        """Draw all remaining batches from `shared`, and claim the batches that were already accepted."""
         self.shared = shared
         for number in range(self._accepted):
             shared.claim_own(number, 0)
@@ -105,7 +106,7 @@ class LoaderPass(WatchedPass):
 
 
 class EarlyOffers:
-    """Publishes this rank's share when a loader like that of the last epoch begins, before the first backward pass."""
+    """Publishes this rank's batches for stealing as soon as an epoch starts, before its first backward pass."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
@@ -113,13 +114,13 @@ class EarlyOffers:
         self._offered: Position | None = None
 
     def expect_like(self, loader_pass: LoaderPass) -> None:
-        """Store the sizes of the training's loader, to recognize it in the next epoch."""
+        """Remember the training loader's sample and batch counts, to recognize that loader in the next epoch."""
         self._expected = loader_pass.samples, loader_pass.length
 
     def offer(self, epoch: Position, loader_pass: LoaderPass) -> None:
-        """Publish this rank's batches if a loader like the training's has just begun.
+        """Publish this rank's batches if a loader that matches the training loader has just yielded its first batch.
 
-        This replaces an earlier offer, whose iteration may only have computed statistics.
+        This replaces an earlier list for the same epoch, which may have come from a pass that only computed statistics.
         """
         ranks = self._ranks
         if (

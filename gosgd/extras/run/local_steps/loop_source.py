@@ -1,6 +1,7 @@
-"""Reads the source of a training loop, to see whether it is known to be right with any number of steps.
+"""Inspects the source of a training loop to decide whether it stays correct if ranks take different numbers of steps.
 
-Checks at run time find a use of a counter only when it happens, which may be after the counters have begun to differ.
+A run-time check would see an unsafe use of a step counter only when it executes. By then the ranks' step counts may
+already differ, and it would be too late to disable load balancing.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from gosgd.extras.run.local_steps.syntax_trees import (
     whole_number,
 )
 
-_TRANSPARENT = ("gosgd.", "torch.", "tqdm", "accelerate.", "rich.", "lightning.fabric.", "lightning_fabric.")
-"""Modules whose iterators pass on every batch as it is asked for."""
+_PASS_THROUGH_MODULES = ("gosgd.", "torch.", "tqdm", "accelerate.", "rich.", "lightning.fabric.", "lightning_fabric.")
+"""Modules whose iterator wrappers yield each batch on demand, without dropping any."""
 _CALL_DEPTH = 2
-_SHORTEST_RANGE = 20
-"""Shorter loops are more often a part of one iteration, such as the steps of a critic, than a whole training."""
+_MIN_TRAINING_RANGE = 20
+"""A shorter `range` is more likely an inner loop, such as a GAN critic's steps, than the training loop."""
 
 
 class ForLoop(NamedTuple):
-    """A `for` statement that gets every batch of a loader, in a frame that is running."""
+    """A `for` statement that iterates over a whole loader, with the frame and function that execute it."""
 
     frame: FrameType
     function: ast.AST
@@ -44,16 +45,16 @@ class ForLoop(NamedTuple):
 
 
 def find_loop(callers: Iterable[tuple[FrameType, int]], backward: FrameType) -> ForLoop | Obstacle:
-    """Return the loop around a backward pass, or why it is not known to end with its loader.
+    """Return the `for` loop over the loader around a backward pass, or an `Obstacle` if there is no such loop.
 
     Args:
-        callers: the frames that have asked the loader for a batch, innermost first, with their lines at that time.
+        callers: the call stack that requested the first batch, as (frame, line number) pairs, innermost first.
     """
     running = set(stack(backward))
     for frame, line in callers:
         if frame in running:
             return _loop_at(frame, line)
-        if not frame.f_globals.get("__name__", "").startswith(_TRANSPARENT):
+        if not frame.f_globals.get("__name__", "").startswith(_PASS_THROUGH_MODULES):
             return Obstacle(f"the batches pass through {frame.f_code.co_name} at {place(frame.f_code, line)}", "")
     return Obstacle("the first batch was fetched outside the function that calls backward()", "")
 
@@ -78,7 +79,7 @@ def _limits_batches(node: ast.AST, names: Names) -> bool:
 
 
 def loop_obstacle(found: ForLoop) -> Obstacle | None:
-    """Return why a loop should make equal steps, or None if it is known to be right with more."""
+    """Return a reason to disable load balancing for this loop, or None if it is correct for any number of steps."""
     frame, function, loop = found
     code, names = frame.f_code, {**frame.f_globals, **frame.f_locals}
     counters = counters_in(loop)
@@ -93,10 +94,10 @@ def loop_obstacle(found: ForLoop) -> Obstacle | None:
             return Obstacle(f"{place(code, node)} can end the loop", "")
         if _sets_rate(node):
             return by_hand(place(code, node))
-    for callee, of_callee, its_names in _callees(loop, names, _CALL_DEPTH):
+    for callee, callee_code, callee_globals in _callees(loop, names, _CALL_DEPTH):
         if sets := next(filter(_sets_rate, walk(callee)), None):
-            return by_hand(place(of_callee, sets))
-        if obstacle := _counter_obstacle(callee, of_callee, its_names, counters_in_attributes(callee)):
+            return by_hand(place(callee_code, sets))
+        if obstacle := _counter_obstacle(callee, callee_code, callee_globals, counters_in_attributes(callee)):
             return obstacle
     calls = [node.func for node in walk(loop) if isinstance(node, ast.Call)]
     lists = {text(call.value) for call in calls if isinstance(call, ast.Attribute) and call.attr == "append"}
@@ -113,7 +114,7 @@ def _counter_obstacle(
 
 
 def _callees(scope: ast.AST, names: Names, depth: int) -> Iterator[tuple[ast.AST, CodeType, Names]]:
-    """Yield the functions of the user that some code calls, with their global variables."""
+    """Yield the syntax tree, code and globals of each user function that `scope` calls, up to `depth` calls deep."""
     for node in walk(scope) if depth else ():
         if (callee := callee_of(node, names)) and (function := function_of(callee.__code__)):
             yield function, callee.__code__, callee.__globals__
@@ -125,18 +126,18 @@ def _sets_rate(node: ast.AST) -> bool:
 
 
 def _is_switched_off(test: ast.expr, names: Names) -> bool:
-    """Return whether a condition is an option of the command line that is off, such as `args.dry_run`."""
+    """Return whether `test` is a command-line flag that is False, such as `args.dry_run`."""
     is_option = isinstance(test, ast.Attribute) and isinstance(value_of(test.value, names), Namespace)
     return is_option and value_of(test, names) is False
 
 
 def by_hand(where: str) -> Obstacle:
-    """Return the obstacle of a learning rate that cannot be tied to the job."""
+    """Return the reason to disable load balancing for a script that sets its learning rate manually at `where`."""
     return Obstacle(f"{where} sets the learning rate by hand", "step a scheduler of torch.optim.lr_scheduler instead")
 
 
 def _mean_by_length(function: ast.AST, loop: ast.For, sums: set[str], code: CodeType) -> Obstacle | None:
-    """Find a sum of one rank that is divided by a number which does not depend on its steps, even for a log."""
+    """Detect code like `total_loss / len(loader)` after the loop, which load balancing makes wrong, even in a log."""
     after = [node for node in walk(function) if getattr(node, "lineno", 0) > (loop.end_lineno or 0)]
     reductions = [node for node in after if isinstance(node, ast.Call) and "reduce" in text(node.func)]
     own = sums - {text(one) for call in reductions for one in ast.walk(call)}
@@ -153,10 +154,10 @@ def _mean_by_length(function: ast.AST, loop: ast.For, sums: set[str], code: Code
 
 
 def hook_obstacle(hook: Callable[..., Any], counters: set[str]) -> Obstacle | None:
-    """Return why a hook that a trainer calls in every step needs equal steps, if it does.
+    """Return a reason to disable load balancing found in a trainer's per-step hook, or None.
 
     Args:
-        counters: the last parts of the names under which it reads the trainer's counters.
+        counters: variable or attribute names of the trainer's step counters, such as `global_step`.
     """
     hook = inspect.unwrap(getattr(hook, "__func__", hook))
     function = function_of(hook.__code__) if inspect.isfunction(hook) else None
@@ -171,10 +172,10 @@ def hook_obstacle(hook: Callable[..., Any], counters: set[str]) -> Obstacle | No
 
 
 def last_iteration(update: FrameType) -> Callable[[], bool] | None:
-    """Return a function that tells whether the innermost loop around an update is at the last number of its range."""
+    """Return a predicate for whether the `range` loop around an optimizer step is in its last iteration, or None."""
     for frame in stack(update):
         function = None if is_installed(frame.f_code) else function_of(frame.f_code)
-        is_ours = frame.f_globals.get("__name__", "").startswith(_TRANSPARENT)
+        is_ours = frame.f_globals.get("__name__", "").startswith(_PASS_THROUGH_MODULES)
         if function is not None and not is_ours and (loops := loops_around(function, frame.f_lineno)):
             return _at_end_of_range(frame, loops[-1])
     return None
@@ -190,7 +191,7 @@ def _at_end_of_range(frame: FrameType, loop: ast.AST) -> Callable[[], bool] | No
         return None
     names = {**frame.f_globals, **frame.f_locals}
     bounds = [number for one in call.args if (number := whole_number(one, names)) is not None]
-    if len(bounds) != len(call.args) or len(numbers := range(*bounds)) < _SHORTEST_RANGE:
+    if len(bounds) != len(call.args) or len(numbers := range(*bounds)) < _MIN_TRAINING_RANGE:
         return None
     name = loop.target.id
     return lambda: frame.f_locals.get(name) == numbers[-1]

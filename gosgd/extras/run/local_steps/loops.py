@@ -1,4 +1,4 @@
-"""The loop of a script, as far as a training has to know it: its epochs, its steps, and where it uses the model."""
+"""Describes a script's training loop to `DDPTraining`: its epochs, its steps, and where it evaluates or saves."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.extras.run.ranks.ranks import RESTART_S, Ranks
 from gosgd.extras.run.ranks.status import END, Position
 
 OBSERVED_UPDATES = 2
-"""Updates before the mode is chosen. The second one shows whether the learning rate is set by hand."""
+"""Optimizer steps to observe before enabling load balancing. The second reveals manual learning-rate changes."""
 NO_LOADER = Obstacle(
     "the batches of the loop do not come straight from torch's own DataLoader in the thread that trains",
     "",
@@ -28,8 +28,8 @@ class EpochStart(NamedTuple):
     """What is known about an epoch at its first backward pass.
 
     Attributes:
-        loader_pass: that makes the epoch. Without one, the whole training is a single epoch.
-        obstacle: why the loop needs equal steps.
+        loader_pass: the iteration over the training loader. If None, the whole training run counts as one epoch.
+        obstacle: the reason why this loop cannot use load balancing, if any.
     """
 
     number: int
@@ -38,12 +38,12 @@ class EpochStart(NamedTuple):
 
 
 class Loop(ABC):
-    """A training loop. The defaults are those for a trainer, which tells when it needs the consensus.
+    """Interface of a training loop. The defaults suit a trainer, which reports when it needs the averaged weights.
 
     Attributes:
-        shown: the loop's own counter of steps, if it is known.
-        fewest_steps_left: steps before the end of the epoch at which it next evaluates, saves or ends.
-        saves_at_stop: whether it writes a checkpoint of its own after a stop signal.
+        shown: the loop's own step counter, if known.
+        fewest_steps_left: number of steps from the next evaluation, checkpoint or stop to the end of the epoch.
+        saves_at_stop: whether the loop writes its own checkpoint during a graceful shutdown.
     """
 
     saves_at_stop = False
@@ -53,34 +53,34 @@ class Loop(ABC):
 
     @abstractmethod
     def begin_epoch(self, frame: FrameType, loader_pass: LoaderPass | None, previous: int) -> EpochStart:
-        """Return the epoch that a backward pass begins, after the one with the number `previous`."""
+        """Describe the epoch that starts with this backward pass. `previous` is the number of the preceding epoch."""
 
     @abstractmethod
     def next_epoch(self, loader_pass: LoaderPass | None, previous: int) -> int:
-        """Return the number that `begin_epoch` would give."""
+        """Return the epoch number that `begin_epoch` would assign, without starting the epoch."""
 
     @abstractmethod
     def next_step(self) -> int:
         """Count a backward pass, and return its `Position.step`."""
 
     def has_left(self, current: LoaderPass, newest: LoaderPass | None = None) -> bool:
-        """Return whether the loop has left the pass of its epoch before the end, perhaps for a newer one."""
+        """Return whether the loop has dropped the loader iteration `current` early, or replaced it with `newest`."""
         return False
 
     def ends_after_update(self, frame: FrameType) -> bool:
-        """Return whether the last update of a loop without epochs has been made."""
+        """Return whether this optimizer step is the last one of a loop that has no epochs."""
         return False
 
     def pauses_at(self, frame: FrameType, updates: int) -> bool:
-        """Return whether a use of the model is an evaluation or a checkpoint, and no part of every step."""
+        """Return whether this model access is an occasional evaluation or checkpoint, not part of every step."""
         return False
 
     def is_new_operation(self, frame: FrameType) -> bool:
-        """Return whether the loop has not called a collective operation from this place before."""
+        """Return whether this is the first collective that the loop calls from this call site."""
         return False
 
     def logs(self, frame: FrameType) -> bool:
-        """Return whether a trainer's own code gathers a number in a frame, of which it needs only the mean."""
+        """Return whether the collective at `frame` comes from the trainer's own code, which needs only the mean."""
         return False
 
     @property
@@ -90,11 +90,11 @@ class Loop(ABC):
 
 
 class OwnLoop(Loop):
-    """A loop that the author of the script has written. Its structure is read from its calls and its source.
+    """A custom training loop, whose structure is inferred from its calls and its source code.
 
     Args:
-        training: its number.
-        checkpoint: the position at which the checkpoint was written that this restarted script has loaded.
+        training: the number of the training run.
+        checkpoint: if the restarted script loaded its own checkpoint, the position at which that was saved.
     """
 
     is_trainer = False
@@ -131,7 +131,7 @@ class OwnLoop(Loop):
         return EpochStart(number, loader_pass if self._has_epochs else None, obstacle)
 
     def _agree_on_epochs(self, loader_pass: LoaderPass | None) -> bool:
-        """Return whether the loaders of all ranks end at the same step. Streams in an endless cycle need not."""
+        """Return whether all ranks finish their loaders at the same step. Cycled `IterableDataset`s may not."""
         ranks, board = self._ranks, self._ranks.board
         own = loader_pass is not None and self._ends_with_loader, None if loader_pass is None else loader_pass.length
         board.put(f"loader-{self._training}-{ranks.visible_rank}", pickle.dumps(own))
@@ -145,7 +145,9 @@ class OwnLoop(Loop):
 
     def next_epoch(self, loader_pass: LoaderPass | None, previous: int) -> int:
         given = (loader_pass.epoch() if loader_pass is not None and self._has_epochs else None) or 0
-        if previous < 0 and self._checkpoint is not None and not given:  # it does not tell where it continues
+        if (
+            previous < 0 and self._checkpoint is not None and not given
+        ):  # no epoch from `set_epoch`, so use the saved one
             return self._checkpoint.epoch + (self._checkpoint.step == END)
         return max(given, previous + 1)
 

@@ -1,7 +1,8 @@
-"""Gives all ranks the same consensus model where a script evaluates or saves, and their own weights back afterwards.
+"""Loads the consensus (the average of all ranks' weights) when a script evaluates or saves, and undoes that later.
 
-The rank that wants the consensus of a position waits until the others have reached it. All take part in an all-reduce,
-also if they train on. One rank of each host writes the mean to a file, so that a restarted script sees it again.
+A rank that needs the consensus at a position waits until the other ranks have reached that position. All ranks then
+take part in an all-reduce, including those that continue training. One rank per host writes the result to the board, so
+that a restarted script gets the same weights when it repeats the evaluation.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
 
 _log = logging.getLogger("gosgd")
 
-_ANSWER_S = 120.0
-"""Time in which a rank that has reached a position answers. The script may be waiting for something else."""
-_AHEAD_S = 10.0
-"""The wait for a rank that is past the position. It may have left its loop, and gossip has spread its updates."""
-_PIECE_S = 1800.0
-"""Time for one piece of the all-reduce, as long as torch's default."""
+_JOIN_TIMEOUT_S = 120.0
+"""How long to wait for a rank at the position to join the all-reduce. Its script may be blocked elsewhere."""
+_AHEAD_TIMEOUT_S = 10.0
+"""How long to wait for a rank past the position. It may have left its loop, and gossip has spread its updates."""
+_BUCKET_TIMEOUT_S = 1800.0
+"""Timeout for the all-reduce of one bucket, equal to torch's default timeout."""
 
 
 class _Attendance(NamedTuple):
@@ -41,19 +42,19 @@ class _Attendance(NamedTuple):
 
 
 def met_record(position: Position) -> str:
-    """Return the name of the record which says that the consensus of a position has been computed."""
+    """Return the name of the board record that marks the consensus at `position` as computed."""
     return f"met-{position}"
 
 
 class ConsensusMeeting:
-    """Puts the mean of all ranks' weights into the model for an evaluation, and the own weights back afterwards.
+    """Temporarily replaces the model's local weights with the average over all ranks, for evaluation or saving.
 
     Args:
-        model: contains all modules that are exchanged.
-        exchange: None in the processes of a worker other than its first.
+        model: a module that contains all exchanged modules.
+        exchange: the worker's exchange. It is None in all but the first process of a multi-process worker.
 
     Attributes:
-        is_loaded: whether the model has the consensus, or what the script has made of it.
+        is_loaded: True between `load` and `restore`, even if the script has modified the loaded weights.
     """
 
     def __init__(self, ranks: Ranks, model: nn.Module, exchange: Exchange | None) -> None:
@@ -62,21 +63,21 @@ class ConsensusMeeting:
         self._history = History(ranks.board, "consensus-")
         self.state = ModelState(model)
         self._exchange = exchange
-        self._own: dict[str, Tensor] = {}
+        self._local_weights: dict[str, Tensor] = {}
         self._checksums: list[int] = []
-        self._roll_calls = RollCalls(ranks, _PIECE_S)
-        self._is_attending = False
+        self._roll_calls = RollCalls(ranks, _BUCKET_TIMEOUT_S)
+        self._is_averaging = False
         self._awaited: Position | None = None
         self._has_warned = False
         self.is_loaded = False
 
-    # ---- the model
+    # ---- swapping the model's weights
 
     def load(self, restart_s: float) -> None:
-        """Give the model the consensus of this rank's position.
+        """Back up the local weights, and load the averaged weights for this rank's current position.
 
         Args:
-            restart_s: longest wait for a rank that is restarted.
+            restart_s: maximum time to wait for a rank that is restarting.
         """
         ranks = self._ranks
         position = ranks.own.position
@@ -84,8 +85,8 @@ class ConsensusMeeting:
         if is_new:
             self._await_others(position, restart_s)
         self.state.find_changes()
-        self._own = self.state.copy()
-        has_consensus = is_new and self._attend(position, self.state.device, wants=True)
+        self._local_weights = self.state.copy()
+        has_consensus = is_new and self._join_all_reduce(position, self.state.device, wants=True)
         if not has_consensus and (consensus := self.read(position)) is not None:
             self.state.write(consensus)
         self._checksums = self.state.checksums()
@@ -95,33 +96,33 @@ class ConsensusMeeting:
         ranks.announce()
 
     def restore(self) -> None:
-        """Give the model its own weights again, unless the script has changed the consensus, as by loading others."""
+        """Restore the local weights, unless the script has modified the model, for example by loading a checkpoint."""
         if self.state.checksums() == self._checksums:
-            self.state.write(self._own)
+            self.state.write(self._local_weights)
         elif self._exchange is not None and self._exchange.kind.has_mass and self._ranks.own.has_weights:
             self._discard_old_weights(self._exchange)
-        self._own = {}
+        self._local_weights = {}
         self.is_loaded = False
 
     def _discard_old_weights(self, exchange: Exchange) -> None:
-        """Receive pending gossip messages but keep the weights, so that they do not undo what the script loaded."""
-        self._own = {}
-        of_script = self.state.copy()
+        """Consume pending gossip messages without changing the weights, so they cannot undo the script's edit."""
+        self._local_weights = {}
+        script_weights = self.state.copy()
         exchange.receive()
-        self.state.write(of_script)
+        self.state.write(script_weights)
 
     def forget_own_weights(self) -> None:
-        """Free the copy for `restore`, after the last step."""
-        self._own = {}
+        """Free the backup of the local weights, which is not needed after the last step."""
+        self._local_weights = {}
 
     def close(self) -> None:
-        """End the connections to the other ranks."""
+        """Close the connections to the other ranks."""
         self._roll_calls.close()
 
-    # ---- records
+    # ---- averaged weights stored on the board
 
     def read(self, position: Position) -> dict[str, Tensor] | None:
-        """Return the consensus of a position, or else the first one after it. Return None if there is none."""
+        """Return the averaged weights stored for `position`, or else for the next stored position, or else None."""
         record = self._board.map(self._history.record(position))
         if record is None:
             kept = [one for one in self._history.positions() if one.training == position.training]
@@ -137,10 +138,10 @@ class ConsensusMeeting:
         return None if record is None else dict(zip(*decode(record), strict=True))
 
     def write(self, position: Position, weights: Mapping[str, Tensor], is_news: bool = True) -> None:
-        """Keep the consensus of a position, and remove old ones that take too much space.
+        """Store the averaged weights for `position` on the board, and evict old entries that exceed the size limit.
 
         Args:
-            is_news: whether another host lacks it.
+            is_news: whether to send the record to other hosts, because at least one of them does not have it.
         """
         self._board.put_parts(self._history.record(position), *encode(list(weights), list(weights.values())), is_news)
         self._board.put_parts(met_record(position), 0, [], is_news)
@@ -148,35 +149,36 @@ class ConsensusMeeting:
 
     # ---- computing the consensus
 
-    def _answer(self) -> None:
-        """Merge and send messages of the exchange, in a long wait."""
+    def _handle_messages(self) -> None:
+        """Keep merging and sending the exchange's messages while this rank is waiting."""
         if self._exchange is not None and self._ranks.own.has_weights:
             self._exchange.answer()
 
     def answer_joiners(self) -> None:
-        """Send weights to a restarted worker, which needs them to reach the operation that this rank waits in."""
+        """Send weights to a restarted worker, which needs them to reach the collective that this rank is blocked in."""
         ranks = self._ranks
-        if not self.is_loaded and not self._is_attending:
+        if not self.is_loaded and not self._is_averaging:
             others = ranks.others().items()
             if any(
                 one and one.in_exchange and not one.has_weights and ranks.responds(rank, one) for rank, one in others
             ):
-                self._answer()
+                self._handle_messages()
 
     def serve(self, is_waiting: bool) -> None:
-        """Add this rank's weights to a consensus that another one wants.
+        """Join the weight all-reduce that another rank has requested, if this rank has passed the requested position.
 
         Args:
-            is_waiting: whether this rank has stopped. Otherwise it may soon want the consensus of its position itself.
+            is_waiting: whether this rank is blocked. If so, it also serves requests for its current position. A running
+                rank does not, because it may be about to request the same average itself.
         """
         own = self._ranks.own
-        for status in self._ranks.others().values() if own.has_weights and not self._is_attending else ():
+        for status in self._ranks.others().values() if own.has_weights and not self._is_averaging else ():
             wanted = None if status is None else status.wants
             is_passed = wanted is not None and (wanted < own.position or (wanted == own.position and is_waiting))
             if wanted and is_passed and wanted != self._awaited and not self._board.has(met_record(wanted)):
                 self.state.find_changes()
-                # This rank may be waiting in an operation of NCCL, beside which a second group could deadlock.
-                self._attend(wanted, CPU if is_waiting else self.state.device, wants=False)
+                # A blocked rank may be inside an NCCL collective. A second NCCL group could deadlock, so use the CPU.
+                self._join_all_reduce(wanted, CPU if is_waiting else self.state.device, wants=False)
 
     def _await_others(self, position: Position, restart_s: float) -> None:
         ranks, board = self._ranks, self._board
@@ -192,15 +194,15 @@ class ConsensusMeeting:
             return has_begun or not any(is_late(*other) for other in others.items())
 
         self._awaited = position
-        ranks.wait(all_have_arrived, self._answer)
+        ranks.wait(all_have_arrived, self._handle_messages)
         if self._exchange is not None and ranks.own.has_weights:
             self._exchange.receive()
             self._exchange.check_weights()
         ranks.own.wants = position
         ranks.announce()
 
-    def _attend(self, position: Position, device: torch.device, wants: bool) -> bool:
-        """Take part in the all-reduce for a position, and return whether it has given the model the consensus."""
+    def _join_all_reduce(self, position: Position, device: torch.device, wants: bool) -> bool:
+        """Take part in the weight all-reduce for `position`, and return whether the model now holds the average."""
         ranks, exchange = self._ranks, self._exchange
         tensors = self.state.weights() | self.state.averages()
         has_weights = exchange is not None and ranks.own.has_weights and exchange.flat.nonfinite() is None
@@ -210,7 +212,7 @@ class ConsensusMeeting:
         def is_awaited(rank: int, status: Status | None) -> bool:
             if status is None or ranks.presence(rank, status) is not Presence.PRESENT:
                 return False
-            patience_s = _AHEAD_S if status.position > position else _ANSWER_S
+            patience_s = _AHEAD_TIMEOUT_S if status.position > position else _JOIN_TIMEOUT_S
             return status.wants == position or (status.has_weights and time.monotonic() - asked_at < patience_s)
 
         def is_done() -> bool:
@@ -222,7 +224,7 @@ class ConsensusMeeting:
         about = _Attendance(wants, Contribution.of(tensors, mass))
         candidates = lambda: sorted([ranks.rank, *ranks.others()])  # noqa: E731
         invitation = Invitation(f"meeting-{position}", "the consensus", about, device, candidates, is_awaited, is_done)
-        self._is_attending = True
+        self._is_averaging = True
         try:
             for team in self._roll_calls.attempts(invitation):
                 try:
@@ -230,25 +232,26 @@ class ConsensusMeeting:
                 except GroupBrokenError as error:
                     team.give_up(str(error))
                     if wants:
-                        self.state.write(self._own)
+                        self.state.write(self._local_weights)
             return False
         finally:
-            self._is_attending = False
+            self._is_averaging = False
 
     def _average(self, position: Position, team: Team, wants: bool) -> bool:
         ranks = self._ranks
         contributions = [entry.about.contribution for entry in team.entries.values()]
         self.state.count_as_weights(name for one in contributions for name in one.layouts)
         tensors = self.state.weights() | self.state.averages()
-        has_mean = any(one.mass for one in contributions)  # otherwise all ranks that had weights have died or ended
+        has_mean = any(one.mass for one in contributions)  # False if all ranks with valid weights have failed or ended
         if wants:
             self.state.synchronize()
         if has_mean:
             weighted_mean(team, contributions, tensors, in_place=wants)
-        wanting = {rank: entry for rank, entry in team.entries.items() if entry.about.wants}
-        lower = [rank for rank, entry in wanting.items() if rank < ranks.rank and entry.host == ranks.own.host]
-        # Without the record, a rank that only serves would attend the same meeting again, and find nobody there.
-        writers = lower if wants else wanting
+        requesters = {rank: entry for rank, entry in team.entries.items() if entry.about.wants}
+        lower = [rank for rank, entry in requesters.items() if rank < ranks.rank and entry.host == ranks.own.host]
+        # Wait until the result is on the board. Otherwise a rank that only contributes would see the request as still
+        # open, and would start a second all-reduce that no other rank joins.
+        writers = lower if wants else requesters
         ranks.wait(
             lambda: (
                 self._board.has(met_record(position))
@@ -261,14 +264,14 @@ class ConsensusMeeting:
         if not wants:
             raise GroupBrokenError("no rank has recorded the consensus")
         others = {rank: status for rank, status in ranks.others().items() if status is not None and not status.ended}
-        silent = [rank for rank, one in others.items() if rank not in team.ranks and one.has_weights and one.in_step]
-        if silent := [rank for rank in silent if ranks.responds(rank, others[rank])]:
+        excluded = [rank for rank, one in others.items() if rank not in team.ranks and one.has_weights and one.in_step]
+        if excluded := [rank for rank in excluded if ranks.responds(rank, others[rank])]:
             _log.warning(
                 "the consensus (averaged) model of epoch %d excludes ranks %s, which are still inside a step",
                 position.epoch,
-                silent,
+                excluded,
             )
-        is_news = not {status.host for status in others.values()} <= {entry.host for entry in wanting.values()}
+        is_news = not {status.host for status in others.values()} <= {entry.host for entry in requesters.values()}
         earlier = None if has_mean else self.read(max(self._history.positions(), default=position))
         self.write(position, earlier or tensors, is_news)
         return has_mean

@@ -1,4 +1,4 @@
-"""Warning about workers that train on the same samples, because the script does not divide its data."""
+"""Warns if workers train on the same samples because the script does not shard its data."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SameSamplesCheck:
     """Compares the first batch of this worker with those of the others on its host.
 
     Args:
-        directory: of the job on this host.
+        directory: the job's shared-memory directory on this host.
     """
 
     def __init__(self, directory: ShmDirectory) -> None:
@@ -27,9 +27,9 @@ class SameSamplesCheck:
         self._done = False
 
     def watch(self, model: nn.Module) -> None:
-        """Take the inputs of the first forward pass in training mode as the first batch."""
+        """Register a hook that passes the inputs of the first training forward pass to `compare`."""
 
-        # This is a function and not a method, because a copy of the model must not contain a copy of this object.
+        # Use a closure, because a deep copy of the model would copy a bound method together with this object.
         def look(module: nn.Module, inputs: Any, named_inputs: Any) -> None:
             if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():
                 hook.remove()
@@ -38,7 +38,7 @@ class SameSamplesCheck:
         hook = model.register_forward_pre_hook(look, with_kwargs=True)
 
     def compare(self, batch: Any) -> None:
-        """Warn if another worker has begun with this batch. Only the first call counts; it waits for the device."""
+        """Warn if another worker started with the same batch. Only the first call checks, and it syncs the GPU."""
         if self._done:
             return
         self._done = True

@@ -1,4 +1,4 @@
-"""The step at which all ranks let their trainer save after a stop signal, so that a resumed job loses no step."""
+"""Agrees on a step at which every rank's trainer saves during a graceful shutdown, so that no steps are lost."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ import time
 
 from gosgd.extras.run.ranks.ranks import Ranks
 
-_LEAD = 2
-"""How many steps ahead a rank proposes. It must not wait while others need it in a collective operation."""
+_STEPS_AHEAD = 2
+"""A rank proposes a step this far ahead, so that it does not block while others wait for it in a collective."""
 
 
 class SaveAtStop:
-    """Each rank proposes a step that lies ahead of it, and waits there for all proposals. The last one counts.
+    """Each rank proposes a future step and waits there for all proposals. All ranks save at the largest one.
 
     Args:
-        patience_s: after which this rank stops without the checkpoint, as when only its host has got the signal.
+        patience_s: time after which this rank shuts down without the trainer's checkpoint, for example because only its
+            own host received the signal.
     """
 
     def __init__(self, ranks: Ranks, patience_s: float) -> None:
@@ -25,24 +26,24 @@ class SaveAtStop:
 
     @property
     def is_over(self) -> bool:
-        """Whether this rank stops now."""
+        """Whether this rank should shut down now, because the trainer has saved or the deadline has passed."""
         return time.monotonic() >= self._deadline
 
     def propose(self, shown: int) -> None:
-        """Tell the others once which step this rank will not pass without them."""
+        """Publish the earliest step at which this rank can save. Only the first call has an effect."""
         if self._step == math.inf:
-            self._step = self._ranks.own.saves_from = shown + _LEAD
+            self._step = self._ranks.own.saves_from = shown + _STEPS_AHEAD
             self._ranks.announce()
 
     def next(self, after: int) -> float:
-        """Return the step beyond which the trainer's counter must not jump, or infinity."""
+        """Return the step at which to save, which the trainer's counter must not skip, or infinity if it is past."""
         return self._step if self._step > after else math.inf
 
     def is_at(self, shown: int) -> bool:
-        """Return whether all ranks save at a step."""
+        """Return whether `shown` is the agreed step. At this rank's proposed step, first wait for all proposals."""
         ranks = self._ranks
         if shown == ranks.own.saves_from:
-            ranks.wait(lambda: all(self._proposals()))  # after the deadline, a wait stops this rank
+            ranks.wait(lambda: all(self._proposals()))  # past the deadline, `wait` shuts this rank down
             self._step = max(self._proposals())
         return shown == self._step
 
@@ -50,6 +51,6 @@ class SaveAtStop:
         return [status.saves_from if status else 0 for status in (self._ranks.own, *self._ranks.others().values())]
 
     def passed(self, shown: int) -> None:
-        """Let this rank stop if the trainer has passed the agreed step, and so has saved."""
+        """Allow the shutdown once the trainer has reached the agreed step, and has therefore saved."""
         if shown >= self._step:
             self._deadline = 0.0

@@ -1,4 +1,4 @@
-"""Ties the schedulers that a loop steps after each update to the progress of the job, and finds other changes."""
+"""Keeps per-step LR schedulers in sync with the global step, and detects manual changes of the learning rate."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from torch.optim import Optimizer
 
 
 @dataclass
-class _Tied:
-    """A scheduler in the current epoch.
+class _SchedulerCalls:
+    """The call counts of one scheduler in the current epoch.
 
     Attributes:
-        step: its own method.
-        made: calls of this method.
-        calls: calls by the script, of which `burst` have come since the batch `batch`.
-        per_step: calls by the script for one update. Accelerate makes one for each rank.
+        step: the scheduler's original `step` method.
+        made: number of times that the original method has run.
+        calls: number of times that the script has called `scheduler.step()`.
+        batch: the number of the batch at the script's most recent call.
+        burst: number of the script's calls during that batch.
+        per_step: number of the script's calls per optimizer step. Accelerate makes one call for each rank.
     """
 
     step: Callable[[], Any]
@@ -30,19 +32,19 @@ class _Tied:
 
 
 class TiedSchedulers:
-    """The schedulers that a script steps during one epoch."""
+    """Advances the script's LR schedulers according to the global step during one epoch."""
 
     def __init__(self) -> None:
-        self._tied: dict[int, _Tied] = {}
+        self._tied: dict[int, _SchedulerCalls] = {}
 
     def call(self, scheduler: object, step: Callable[[], Any], batch: int, steps: int | None) -> None:
-        """Step a scheduler until it has had as many steps as it would with DDP at the job's progress.
+        """Step a scheduler until it is where it would be under DDP at the current global step.
 
         Args:
-            batch: number of this rank's current batch.
-            steps: that the job has made in this epoch, or None if the steps are equal.
+            batch: the number of this rank's current batch.
+            steps: number of global steps taken in this epoch, or None without load balancing.
         """
-        tied = self._tied.setdefault(id(scheduler), _Tied(step))
+        tied = self._tied.setdefault(id(scheduler), _SchedulerCalls(step))
         tied.calls += 1
         tied.burst = tied.burst + 1 if tied.batch == batch else 1
         tied.batch = batch
@@ -50,19 +52,19 @@ class TiedSchedulers:
         _advance(tied, tied.calls if steps is None else steps * tied.per_step)
 
     def move_to(self, steps: int) -> None:
-        """Step all schedulers until they are where they would be after a number of steps in this epoch."""
+        """Advance all schedulers to where they would be after `steps` optimizer steps of this epoch."""
         for tied in self._tied.values():
             _advance(tied, steps * tied.per_step)
 
 
-def _advance(tied: _Tied, calls: int) -> None:
+def _advance(tied: _SchedulerCalls, calls: int) -> None:
     while tied.made < calls:
         tied.made += 1
         tied.step()
 
 
 class RateWatch:
-    """Notices learning rates that the script has set itself, because they differ from those that were remembered."""
+    """Detects manual changes of the learning rate, by comparing it with the last recorded value."""
 
     def __init__(self) -> None:
         self._rates: dict[int, list[Any]] = {}
@@ -76,7 +78,7 @@ class RateWatch:
         self._rates.clear()
 
     def has_changed(self, optimizer: Optimizer) -> bool:
-        """Return whether a learning rate is another one now. Tensors are not read, which would wait for a GPU."""
+        """Return whether a learning rate has changed. Tensors are compared by identity to avoid a GPU sync."""
         pairs = zip(self._rates.get(id(optimizer), ()), _rates_of(optimizer), strict=False)
         return any(old is not new and (isinstance(old, Tensor) or old != new) for old, new in pairs)
 

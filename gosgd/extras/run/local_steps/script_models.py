@@ -1,4 +1,4 @@
-"""The modules that a script has wrapped in DDP, and which of them belong to one training."""
+"""Tracks the modules that a script has wrapped in DDP, and which of them the current training run exchanges."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from gosgd.gossip.weights.flat_parameters import keep_storage_address
 
 
 class ScriptModels:
-    """Tracks the modules in DDP by weak references, so that the script can free an earlier model."""
+    """Holds weak references to the DDP-wrapped modules, so that the script can still free an earlier model."""
 
     def __init__(self) -> None:
-        # In the order of their construction, which is the same on all ranks; with the names of trained parameters.
+        # Maps each module to the names of its trainable parameters, in wrapping order, which is the same on all ranks.
         self._known: weakref.WeakKeyDictionary[nn.Module, frozenset[str]] = weakref.WeakKeyDictionary()
         self._new: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._forwarded: list[nn.Module] = []
@@ -27,36 +27,36 @@ class ScriptModels:
         self.in_training: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
     def add(self, module: nn.Module) -> None:
-        """Register a module, whose weights the next training will exchange."""
+        """Register a module whose weights the next training run will exchange."""
         self._known.pop(module, None)
         self._known[module] = frozenset(name for name, one in module.named_parameters() if one.requires_grad)
         self._new.add(module)
         self.in_training.discard(module)
-        self._forwarded.clear()  # an evaluation of the earlier model may have had forward passes with gradients
+        self._forwarded.clear()  # the previous model may have been evaluated with gradients enabled
 
     def train_without_ddp(self, module: nn.Module) -> None:
-        """Count every backward pass until the end of the next training as one through a module in DDP."""
+        """Register a module that has no DDP wrapper, and attribute backward passes to it until training ends."""
         if self._unwrapped is not module:
             self._unwrapped = module
             self.add(module)
 
     def note_forward(self, module: nn.Module) -> None:
-        """Add a module to those that the next backward pass goes through."""
+        """Record that `module` ran a forward pass, so the next backward pass is attributed to it."""
         if module not in self._forwarded:
             self._forwarded.append(module)
 
     def take_used(self) -> list[nn.Module]:
-        """Return the modules that a backward pass has gone through."""
+        """Return and clear the list of modules that ran a forward pass since the previous backward pass."""
         used, self._forwarded = self._forwarded, []
         return used if used or self._unwrapped is None else [self._unwrapped]
 
     def hook(self, before_forward: Callable[[nn.Module, Any], None]) -> None:
-        """Give the modules in training a hook, unless they have it."""
+        """Register a forward pre-hook on the modules being trained, unless it is already registered."""
         if not self._hooks:
             self._hooks = [module.register_forward_pre_hook(before_forward) for module in self.in_training]
 
     def unhook(self) -> None:
-        """Remove the hooks."""
+        """Remove the forward pre-hooks that `hook` registered."""
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -66,12 +66,13 @@ class ScriptModels:
         self._unwrapped = None
 
     def begin_training(self, used: Sequence[nn.Module]) -> list[nn.Module]:
-        """Choose the modules of a training, of which `used` are in its first backward pass.
+        """Return the modules that a new training run exchanges, given those `used` in its first backward pass.
 
-        New modules begin together. An older one that is used again may take turns with those that are in training.
+        If a newly wrapped module is used, all newly wrapped modules are included. If an older module is used, the
+        modules that are currently being trained stay included, because the script may alternate between them.
         """
         for module in used:
-            if module not in self._known:  # a trainer has kept its DDP from an earlier training under torchrun
+            if module not in self._known:  # under torchrun, a trainer reuses the DDP wrapper of an earlier run
                 self.add(module)
         new = [module for module in used if module in self._new]
         chosen = {*used, *(self._new if new else ()), *(self.in_training if len(new) < len(used) else ())}
@@ -80,7 +81,7 @@ class ScriptModels:
         return [module for module in self._known if module in chosen]
 
     def keep_addresses(self, has_captured_graph: bool) -> None:
-        """Let the parameters stay where they are if a CUDA graph or another tensor may read their memory."""
+        """Prevent the exchange from moving parameters whose memory a CUDA graph or another tensor may reference."""
         for module in self.in_training:
             for parameter in module.parameters():
                 if has_captured_graph or _has_alias(parameter):
@@ -88,7 +89,7 @@ class ScriptModels:
 
     @contextlib.contextmanager
     def unfrozen(self) -> Iterator[None]:
-        """In the block, all parameters that DDP has known require gradients. A GAN freezes some of them in turns."""
+        """Temporarily unfreeze the parameters that were trainable when DDP wrapped them. GANs freeze them in turns."""
         frozen = [
             parameter
             for module in self.in_training
@@ -105,8 +106,9 @@ class ScriptModels:
 
 
 def _has_alias(parameter: nn.Parameter) -> bool:
-    """Return whether another tensor shares the memory of a parameter, and is no neighbour in a larger block."""
+    """Return whether another tensor aliases a parameter. A parameter that is a view of a larger buffer gives False."""
     if type(parameter) is not nn.Parameter or parameter.layout != torch.strided or not parameter.requires_grad:
         return False
     storage = parameter.untyped_storage()
-    return storage.nbytes() == parameter.nbytes and torch._C._storage_Use_Count(storage._cdata) > 2  # with `storage`
+    # The parameter and the variable `storage` account for two references.
+    return storage.nbytes() == parameter.nbytes and torch._C._storage_Use_Count(storage._cdata) > 2

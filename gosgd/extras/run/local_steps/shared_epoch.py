@@ -1,10 +1,12 @@
-"""Division of one epoch among ranks of unequal speed.
+"""Work stealing: distributes the batches of one epoch among ranks of different speeds.
 
-Every rank publishes the batches that the script's own sampler gives it, and uses them in their order. A rank that has
-used its share continues with those of the others, from their ends. A record on the board claims each part. So on one
-host every batch is used once; between hosts, two ranks may claim the same part at the same moment.
+Each rank publishes its share, the list of batches from the script's own sampler, and processes it from the front. A
+rank that has finished its share steals from the back of other ranks' shares. Shares are divided into parts of one or
+more batches, and a rank claims a part by creating a record on the board. On one host, each batch is therefore used
+exactly once. Across hosts, two ranks may claim the same part at the same moment.
 
-In a worker of several processes the first one claims, and each takes the part of its own counterpart.
+In a multi-process worker, the first process makes the claims. Each process then takes that part from the process with
+the same index in the other worker.
 """
 
 from __future__ import annotations
@@ -25,29 +27,30 @@ from gosgd.extras.run.ranks.ranks import Presence, Ranks
 from gosgd.extras.run.ranks.status import END, Position, Status
 from gosgd.extras.run.watched_pass import Batch
 
-_PARTS = 1000
-"""Largest number of claims on one share. Each is a file in shared memory."""
-_FASTER = 1.5
-"""A rank leaves its last batches only to ranks that are clearly faster, so that no two leave them to each other."""
-_FASTEST = 10
-"""Largest ratio of speeds that counts. A rank does not return to an epoch that it has left, and speeds change."""
+_MAX_PARTS = 1000
+"""Maximum number of parts per share, because each claim on a part is a file in shared memory."""
+_MIN_SPEED_RATIO = 1.5
+"""A rank leaves its last batches only to ranks this many times faster, so two ranks never defer to each other."""
+_MAX_SPEED_RATIO = 10
+"""Cap on the assumed speed ratio between ranks, because speeds change and a rank cannot re-enter an epoch."""
 
 
 class SharedEpoch:
-    """Claims the batches of one epoch for this rank: first those of its own share, then those of slower ranks.
+    """Claims one epoch's batches for this rank: first its own share, then batches stolen from slower ranks.
 
     Args:
-        epoch: the position at which it begins.
-        own: the share of this rank.
+        epoch: the position at which the epoch starts.
+        own: this rank's share, the batches that its sampler yields.
         samples: length of the data set.
-        skipped: batches at the start of every share that an earlier job has used.
-        together: number of consecutive batches that the same rank must get.
+        skipped: number of batches at the start of every share that were consumed before the job resumed.
+        together: number of consecutive batches that must go to the same rank, for gradient accumulation.
 
     Attributes:
-        length: batches in a share.
-        split: number of this rank's batches for one of a share. A host that joins may have less memory.
-        reserved: batches at the start of a share that no other rank takes from a living owner. It may have loaded them
-            before it knew that the loader is that of the training.
+        length: number of batches in a share.
+        split: number of smaller batches into which this rank splits a stolen batch. A host that joins later may have
+            less memory, and so a smaller batch size.
+        reserved: number of batches at the start of a share that cannot be stolen from a live rank. That rank may have
+            loaded them before it identified the training loader.
     """
 
     def __init__(
@@ -70,7 +73,7 @@ class SharedEpoch:
         self._shares: dict[int, list[Batch]] = {}
         self._written: list[str] = []
         self._claimed: set[int] = set()
-        self._taken: deque[Batch] = deque()
+        self._stolen: deque[Batch] = deque()
         self._has_declined = False
         self._group = ranks.group
         self._is_over = self._group.agree(lambda: skipped >= len(own) or self._has_been_completed(ranks.others()))
@@ -78,9 +81,11 @@ class SharedEpoch:
             self._publish(ranks.visible_rank, own)
         self._own = self._share(ranks.visible_rank) or own
         self.length = len(self._own)
-        self.split = max(1, round(_size(self._own[0]) / _size(own[0]))) if ranks.is_extra_worker else 1
-        self._part_size = together * math.ceil(self.length / together / _PARTS)
-        self._unseen = dict.fromkeys(range(0, ranks.size, ranks.group.size), math.ceil(self.length / self._part_size))
+        self.split = max(1, round(_batch_size(self._own[0]) / _batch_size(own[0]))) if ranks.is_extra_worker else 1
+        self._part_size = together * math.ceil(self.length / together / _MAX_PARTS)
+        self._parts_left = dict.fromkeys(
+            range(0, ranks.size, ranks.group.size), math.ceil(self.length / self._part_size)
+        )
         if ranks.own.used_in < epoch:
             ranks.own.used, ranks.own.used_in = 0, epoch
 
@@ -109,7 +114,7 @@ class SharedEpoch:
             ranks.wait(lambda: self._share(rank) is not None or not will_publish(rank))  # noqa: B023
 
     def obstacle(self) -> Obstacle | None:
-        """Wait for the shares of the others, and return why ranks cannot take each other's batches, if so."""
+        """Wait for the other ranks' shares, and return the reason why work stealing is impossible, or None."""
         found: tuple[Any, ...] = self._group.agree(lambda: tuple(self._find_obstacle() or ()))
         return Obstacle(*found) if found else None
 
@@ -119,23 +124,23 @@ class SharedEpoch:
         if any(len(share) != self.length for share in shares):
             return Obstacle("the ranks have data sets or loaders of different lengths", "", is_certain=True)
         indices = [index for share in shares for index in _indices(share)]
-        padding = self._ranks.size * max(map(_size, self._own))
+        padding = self._ranks.size * max(map(_batch_size, self._own))
         if len(indices) - len(set(indices)) > padding:
             return Obstacle("an epoch has some indices more than once, on one rank or on several", "", is_certain=True)
         return None
 
     def _make_missing_shares(self) -> None:
-        """Give the ranks that are dead the samples that no other rank has, if these are about as many as they lack."""
+        """Rebuild the shares of failed ranks from the samples in no other share, if their number is about right."""
         missing = [rank for rank in range(self._ranks.size) if self._share(rank) is None]
-        sizes = set(map(_size, self._own[:-1]))
-        if not missing or len(sizes) != 1:  # batches of several sizes may be limited by the lengths of their samples
+        sizes = set(map(_batch_size, self._own[:-1]))
+        if not missing or len(sizes) != 1:  # varying batch sizes may depend on sample lengths, which are unknown
             return
         (size,) = sizes
         unused = sorted(set(range(self._samples)).difference(*map(_indices, self._shares.values())))
         if len(unused) > (len(missing) * self.length + self._ranks.size) * size:
             return
         random.Random(str(self._epoch)).shuffle(unused)
-        if _size(self._own[-1]) == size:  # the script may rely on `drop_last`
+        if _batch_size(self._own[-1]) == size:  # the script may rely on `drop_last`
             del unused[len(unused) - len(unused) % size :]
         batches = [unused[first : first + size] for first in range(0, len(unused), size)]
         for place, rank in enumerate(missing):
@@ -155,7 +160,7 @@ class SharedEpoch:
         return True
 
     def next_own(self, first: int) -> tuple[int, Batch] | None:
-        """Return the number and the indices of this rank's next free batch, without claiming it."""
+        """Return the number and sample indices of the next free batch in this rank's share, without claiming it."""
         number = self._group.agree(lambda: self._next_free(first))
         return None if number is None else (number, self._own[number])
 
@@ -169,10 +174,10 @@ class SharedEpoch:
         return None
 
     def claim_own(self, number: int, held: int) -> bool:
-        """Claim a batch of this rank's share just before it is used, and return whether it is still to be used.
+        """Claim a batch of this rank's share just before training on it. Return False if it must be skipped.
 
         Args:
-            held: batches that this rank has claimed and not finished.
+            held: number of batches that this rank has claimed but not yet processed.
         """
         return self._group.agree(lambda: self._claim_own(number, held))
 
@@ -182,7 +187,7 @@ class SharedEpoch:
             return True
         if self._ranks.is_extra_worker or number < self._skipped or self.is_over():
             return False
-        if self._has_declined or (number >= self.reserved and self._declines(held)):
+        if self._has_declined or (number >= self.reserved and self._should_leave_to_faster_ranks(held)):
             self._has_declined = True
             self._mode.note_unequal_steps()
             return False
@@ -191,12 +196,12 @@ class SharedEpoch:
         return part in self._claimed
 
     def take_from_others(self, held: int) -> Batch | None:
-        """Claim and return a batch of another rank, or return None if none is left."""
-        if not self._taken and (claimed := self._group.agree(lambda: self._claim_part(held))) is not None:
+        """Steal and return a batch of another rank, or return None if there is none to steal."""
+        if not self._stolen and (claimed := self._group.agree(lambda: self._claim_part(held))) is not None:
             owner, part = claimed
             batches = self._part(owner + self._group.index, part)
-            self._taken.extend(batches if self.split == 1 else _smaller(batches, self.split))
-        return self._taken.popleft() if self._taken else None
+            self._stolen.extend(batches if self.split == 1 else _split_batches(batches, self.split))
+        return self._stolen.popleft() if self._stolen else None
 
     def _part(self, rank: int, part: int) -> list[Batch]:
         return (self._share(rank) or [])[part * self._part_size : (part + 1) * self._part_size]
@@ -211,12 +216,12 @@ class SharedEpoch:
         }
 
     def _claim_part(self, held: int) -> tuple[int, int] | None:
-        """Claim the last free part of the worker that would end last, and return its owner and its number."""
+        """Claim the last free part of the worker expected to finish last. Return that worker's rank and the part."""
         if not self._mode.by_speed or self._has_declined or self.is_over():
             return None
         self._wait_for_shares()
         self._make_missing_shares()
-        if self._declines(held):
+        if self._should_leave_to_faster_ranks(held):
             return None
         others = {rank: status for rank, status in self._other_workers().items() if rank < self._ranks.size}
 
@@ -224,21 +229,21 @@ class SharedEpoch:
             status = others[rank]
             if status is None or self._ranks.presence(rank, status) is not Presence.PRESENT:
                 return math.inf
-            return (self._unseen[rank] * self._part_size - self._used_by(status)) * status.batch_s
+            return (self._parts_left[rank] * self._part_size - self._used_by(status)) * status.batch_s
 
         for rank, seconds in sorted(((rank, remaining_s(rank)) for rank in others), key=lambda one: -one[1]):
             first = max(self._skipped, self.reserved if math.isfinite(seconds) else 0)
-            while self._unseen[rank] > math.ceil(first / self._part_size):
-                self._unseen[rank] -= 1
-                part = self._unseen[rank]
+            while self._parts_left[rank] > math.ceil(first / self._part_size):
+                self._parts_left[rank] -= 1
+                part = self._parts_left[rank]
                 lengths = {len(self._part(rank + index, part)) for index in range(self._group.size)}
                 if len(lengths) == 1 and lengths != {0} and self._claim(rank, part):
                     self._mode.note_unequal_steps()
                     return rank, part
         return None
 
-    def _declines(self, held: int) -> bool:
-        """Return whether faster ranks would finish the epoch before this one has finished a further part."""
+    def _should_leave_to_faster_ranks(self, held: int) -> bool:
+        """Return whether faster ranks would finish the whole epoch before this rank could finish one more part."""
         own_s = self._ranks.own.batch_s
         if not self._mode.by_speed:
             return False
@@ -247,13 +252,13 @@ class SharedEpoch:
         faster = {
             rank: status
             for rank, status in others.items()
-            if status and 0 < _FASTER * status.batch_s < own_s and self._epoch <= status.position < in_epoch
+            if status and 0 < _MIN_SPEED_RATIO * status.batch_s < own_s and self._epoch <= status.position < in_epoch
         }
         if not faster:
             return False
         left = (self.length - self._used(others)) * self._ranks.workers - held
         needed_s = own_s * (held + self._part_size)
-        rate = sum(1 / max(status.batch_s, own_s / _FASTEST) for status in faster.values())
+        rate = sum(1 / max(status.batch_s, own_s / _MAX_SPEED_RATIO) for status in faster.values())
         are_sooner = left / rate < needed_s
         return are_sooner and all(self._ranks.presence(*one) is Presence.PRESENT for one in faster.items())
 
@@ -277,32 +282,32 @@ class SharedEpoch:
         return self._skipped + sum(map(self._used_by, [self._ranks.own, *others.values()])) / self._ranks.workers
 
     def progress(self) -> float:
-        """Return the batches that each rank would have begun if all were equally fast."""
+        """Return the epoch's progress as the mean number of batches that each worker has started."""
         return self._group.agree(
             lambda: self.length if self.is_over() else min(self.length, self._used(self._other_workers()))
         )
 
     def remove_records(self) -> None:
-        """Remove the shares and claims of this process, after all ranks have completed the epoch."""
+        """Remove this process's shares and claims from the board, after all ranks have completed the epoch."""
         for name in [*self._written, share_record(self._epoch, self._ranks.rank)]:
             self._board.remove(name)
 
 
 def share_record(epoch: Position, rank: int) -> str:
-    """Return the name of the record with a rank's batches."""
+    """Return the name of the board record that lists a rank's batches for an epoch."""
     return f"share-{epoch}-{rank}"
 
 
 def has_plain_indices(share: list[Batch]) -> bool:
-    """Return whether the batches consist of whole numbers, which mean the same in another process."""
+    """Return whether the sampler yields integer indices, which identify the same samples in another process."""
     return bool(share) and all(hasattr(index, "__index__") for index in _elements(share[:1]))
 
 
-def _size(batch: Batch) -> int:
+def _batch_size(batch: Batch) -> int:
     return len(_indices([batch]))
 
 
-def _smaller(batches: list[Batch], split: int) -> list[Batch]:
+def _split_batches(batches: list[Batch], split: int) -> list[Batch]:
     pieces = (torch.tensor(_indices([batch]), device="cpu").tensor_split(split) for batch in batches)
     return [piece.tolist() for parts in pieces for piece in parts if len(piece)]
 

@@ -1,4 +1,4 @@
-"""The choice between equal steps and more steps for fast workers, and what the user is told about it."""
+"""Decides whether a training run uses load balancing (`by-speed`) or not (`equal`), and logs the decision."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ _log = logging.getLogger("gosgd")
 
 
 class Obstacle(NamedTuple):
-    """A reason for equal steps.
+    """A reason to disable load balancing, so that all ranks take the same number of steps.
 
     Attributes:
-        fact: what the script does.
-        remedy: a change that would allow more steps for fast workers and keeps the meaning of the script, if any.
-        is_certain: whether they are impossible. Otherwise they are not known to be safe, and the user may insist.
+        fact: what the script does, worded for a log message.
+        remedy: a change to the script that would allow load balancing without altering its meaning, or "".
+        is_certain: True if load balancing is impossible. If False, it is only not known to be safe, and the user can
+            force it with `--steps by-speed`.
     """
 
     fact: str
@@ -30,30 +31,30 @@ class Obstacle(NamedTuple):
 
 
 class Choice(Enum):
-    """How the steps of a training are divided. An epoch uses `StepsBySpeed` unless the choice is EQUAL at its start.
+    """The state of the load-balancing decision. An epoch uses `StepsBySpeed` unless it starts in state EQUAL.
 
-    OBSERVING --two safe updates--> BY_SPEED --obstacle before a batch has moved--> EQUAL
-        +-----------------------------obstacle----------------------------------------^
+    OBSERVING --two safe optimizer steps--> BY_SPEED --`Obstacle` before any batch is stolen--> EQUAL
+        +-----------------------------------`Obstacle`--------------------------------------------^
     """
 
     OBSERVING = auto()
-    """The first steps are equal in any case."""
+    """Undecided. No batches are stolen during the first steps."""
     BY_SPEED = auto()
     EQUAL = auto()
-    """This is final."""
+    """Load balancing is off for the rest of the training run."""
 
 
 class StepMode:
-    """The mode of one training, which all its ranks share.
+    """Holds the load-balancing decision of one training run, which all ranks share through the board.
 
     Args:
-        asked: what the user has chosen.
-        is_announced: whether to tell the user about the choice.
+        asked: the mode that the user requested with `--steps`.
+        is_announced: whether to log the decision.
 
     Attributes:
-        batches_per_update: that the loop has taken for its first update.
-        accumulation: batches in one step by speed; 1 with another choice.
-        evaluates_alone: whether this rank has begun an evaluation with its own weights since its last step.
+        batches_per_update: number of batches that the loop consumed before its first optimizer step.
+        accumulation: number of micro-batches per optimizer step with load balancing, and otherwise 1.
+        evaluates_alone: whether this rank has started to evaluate its local weights since its last step.
     """
 
     def __init__(self, ranks: Ranks, training: int, asked: Steps, is_announced: bool = True) -> None:
@@ -75,32 +76,32 @@ class StepMode:
 
     @property
     def is_chosen(self) -> bool:
-        """Whether the choice between equal steps and steps by speed has been made."""
+        """Whether it has been decided if this training run uses load balancing."""
         return self.choice is not Choice.OBSERVING
 
     @property
     def by_speed(self) -> bool:
-        """Whether fast workers make more steps."""
+        """Whether load balancing is on, so that fast workers take more steps."""
         return self.choice is Choice.BY_SPEED
 
     @property
     def is_equal(self) -> bool:
-        """Whether equal steps have been chosen."""
+        """Whether load balancing has been disabled."""
         return self.choice is Choice.EQUAL
 
     def begin_step(self) -> None:
-        """Reset `evaluates_alone` at a backward pass, and switch to equal steps if another rank has."""
+        """Reset `evaluates_alone` after a backward pass, and disable load balancing if another rank has done so."""
         self.evaluates_alone = False
         if self.choice is Choice.BY_SPEED:
             self.follow_equal()
 
     def follow_equal(self) -> None:
-        """Make equal steps if another rank has found a reason for them."""
+        """Disable load balancing if another rank has disabled it."""
         if self._ranks.group.agree(lambda: self._board.has(f"equal-{self._training}")):
             self.choice = Choice.EQUAL
 
     def choose_by_speed(self, why: str) -> None:
-        """Let fast workers make more steps, each of `accumulation` batches."""
+        """Enable load balancing, publish the number of micro-batches per step, and log the reason `why`."""
         self.choice = Choice.BY_SPEED
         if self._board.put(f"by-speed-{self._training}", str(self.accumulation).encode()):
             self._log(
@@ -111,13 +112,16 @@ class StepMode:
         self.has_been_by_speed = self.by_speed
 
     def note_unequal_steps(self) -> None:
-        """Record that the ranks no longer make the same number of steps."""
+        """Record on the board that the ranks' step counts differ, so load balancing can no longer be disabled."""
         if not self._has_unequal_steps:
             self._has_unequal_steps = True
             self._board.put(f"unequal-{self._training}")
 
     def meet_obstacle(self, obstacle: Obstacle) -> bool:
-        """Choose equal steps, unless the user insists or the steps differ already. Return whether they are equal."""
+        """Try to disable load balancing, and return whether it is off.
+
+        It stays on if the ranks' step counts already differ, or if the user forced it and `obstacle` is not certain.
+        """
         if self.is_equal:
             return True
         if (self.asked == "by-speed" and not obstacle.is_certain) or self._board.has(f"unequal-{self._training}"):
@@ -132,7 +136,7 @@ class StepMode:
         return True
 
     def meet_or_warn(self, obstacle: Obstacle, consequence: str) -> bool:
-        """Switch to equal steps if that is still possible, and otherwise warn once. Return whether they are equal."""
+        """Disable load balancing if that is still possible, or else warn once. Return whether it is off."""
         is_equal = self.meet_obstacle(obstacle)
         if not is_equal and not self._has_warned:
             self._has_warned = True
@@ -144,10 +148,10 @@ class StepMode:
         return is_equal
 
     def advise(self, optimizer: Optimizer, has_rate_of_ddp: bool) -> None:
-        """Tell the user what local steps mean for the model and for an optimizer, at its first update.
+        """Log how local steps affect the model and the learning rate. Called at an optimizer's first step.
 
         Args:
-            has_rate_of_ddp: whether the method is made for DDP's learning rate.
+            has_rate_of_ddp: whether the method is designed for DDP's learning rate, so that no advice on it is needed.
         """
         parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
         is_sparse = any(parameter.grad is not None and parameter.grad.is_sparse for parameter in parameters)

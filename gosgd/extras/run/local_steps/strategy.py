@@ -1,4 +1,4 @@
-"""The strategy of local steps: DDP averages gradients within a worker only, and workers exchange weights."""
+"""The local-steps strategy: DDP averages gradients only within a worker, and workers exchange weights."""
 
 from __future__ import annotations
 
@@ -36,24 +36,28 @@ from gosgd.utils.patches import warn_if_missing
 
 _log = logging.getLogger("gosgd")
 
-_SERVE_S = 0.02
+_SERVE_INTERVAL_S = 0.02
 
-_modules: weakref.WeakKeyDictionary[Any, weakref.ref[nn.Module]] = weakref.WeakKeyDictionary()
-"""The modules by the reducers of their DDP. Accelerate's regional compilation calls a shallow copy of both, and a
-trainer keeps its DDP for a later training, which has another strategy object under torchrun."""
+_module_by_reducer: weakref.WeakKeyDictionary[Any, weakref.ref[nn.Module]] = weakref.WeakKeyDictionary()
+"""Maps each DDP reducer to the wrapped module.
+
+The key is the reducer because Accelerate's regional compilation calls shallow copies of the DDP wrapper and the module.
+The map is global because a trainer reuses its DDP wrapper in later training runs, each of which has a new strategy
+object under torchrun.
+"""
 
 
 def current_local_steps() -> LocalSteps | None:
-    """Return the strategy of this process if it is one of local steps, for the classes with which scripts choose it."""
+    """Return this process's strategy if it is a `LocalSteps`, and None otherwise."""
     process = current_process()
     return process.strategy if process is not None and isinstance(process.strategy, LocalSteps) else None
 
 
 class LocalSteps(Strategy):
-    """Turns what a script does with torch into the events of its trainings.
+    """Forwards the script's intercepted torch calls to the current `Training`.
 
     Args:
-        replaces_ddp: whether models in DDP train with gossip. Otherwise only an exchange of the script does.
+        replaces_ddp: whether DDP models train with gossip. If False, only an exchange that the script builds does.
     """
 
     def __init__(self, trainings: Trainings, replaces_ddp: bool) -> None:
@@ -63,8 +67,8 @@ class LocalSteps(Strategy):
         self._ranks = trainings.ranks
         self._last_pass: LoaderPass | None = None
         self._updating: list[Optimizer] = []
-        self._has_closure = self._steps_scheduler = self._is_in_backward = False
-        self._serve_at = 0.0
+        self._has_closure = self._is_in_scheduler_step = self._is_in_backward = False
+        self._next_serve_at = 0.0
 
     @property
     def is_in_backward(self) -> bool:
@@ -94,18 +98,18 @@ class LocalSteps(Strategy):
         if options.get("init_sync", True):
             take_weights_of_rank_0(module)
         is_alone = self._ranks.group.size == 1
-        if is_alone:  # it will reduce nothing, which a static graph does not allow
+        if is_alone:  # DDP will skip every all-reduce, which static_graph=True does not allow
             options["static_graph"] = False
         with without_buckets(module) if is_alone else contextlib.nullcontext():
             construct(ddp, **options | {"process_group": group_of_worker(self._process, module), "init_sync": False})
-        _modules[ddp.reducer] = weakref.ref(module)
+        _module_by_reducer[ddp.reducer] = weakref.ref(module)
         self.trainings.models.add(module)
 
     def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
-        if ddp.reducer not in _modules:
+        if ddp.reducer not in _module_by_reducer:
             register(ddp, state, hook)
         elif ddp.process_group.size() > 1 and (state is None or isinstance(state, dist.ProcessGroup)):
-            register(ddp, ddp.process_group, hook)  # the state of the usual hooks is the group over which they average
+            register(ddp, ddp.process_group, hook)  # the state of torch's standard hooks is their process group
         else:
             _log.warning(
                 "DDP's communication hook is not called, because workers exchange weights instead of gradients"
@@ -127,7 +131,7 @@ class LocalSteps(Strategy):
             self._unhook_between_epochs()
 
     def _unhook_between_epochs(self) -> None:
-        """Leave no hook in a model that the script may now save, copy or export."""
+        """Remove gosgd's forward hooks between epochs, when the script may save, copy or export the model."""
         if (training := self.trainings.active) is not None and training.meeting.is_loaded:
             self.trainings.models.unhook()
 
@@ -137,7 +141,7 @@ class LocalSteps(Strategy):
         return LoaderPass(sampler, samples)
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
-        if not isinstance(loader_pass, LoaderPass):  # it has begun before the script chose local steps
+        if not isinstance(loader_pass, LoaderPass):  # the iterator was created before local steps were enabled
             return
         if not loader_pass.handed_over and self.trainings.driver is None:
             loader_pass.callers = [(one, one.f_lineno) for one in stack(frame)]
@@ -149,7 +153,7 @@ class LocalSteps(Strategy):
 
     def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
         trainings, ranks = self.trainings, self._ranks
-        module = _modules.get(ddp.reducer, lambda: None)()
+        module = _module_by_reducer.get(ddp.reducer, lambda: None)()
         if module is None or trainings.is_busy:
             return Forward()
         if torch.is_grad_enabled():
@@ -170,7 +174,7 @@ class LocalSteps(Strategy):
         ddp.require_backward_grad_sync = synchronizes
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
-        """Run a backward pass, and count it as an iteration of the training if it has gone through DDP."""
+        """Run a backward pass, and count it as a training iteration if it went through a DDP model."""
         trainings = self.trainings
         self._is_in_backward = True
         try:
@@ -190,14 +194,14 @@ class LocalSteps(Strategy):
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
         self._updating.append(optimizer)
-        if len(self._updating) == 1:  # it may call the step of its base class, or of another optimizer
+        if len(self._updating) == 1:  # ignore nested calls, such as super().step() or a wrapped optimizer's step
             self._has_closure = closure is not None
             if (training := self.trainings.active) is not None and training.trains_with(optimizer):
                 training.before_update(optimizer)
         return closure
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
-        if optimizer in self._updating:  # a step that has raised an error has left its entry
+        if optimizer in self._updating:  # also remove entries left by nested steps that raised an exception
             del self._updating[len(self._updating) - self._updating[::-1].index(optimizer) - 1 :]
         training = self.trainings.with_ddp
         if not self._updating and training is not None and training.trains_with(optimizer):
@@ -211,13 +215,14 @@ class LocalSteps(Strategy):
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
         def step_whole() -> None:
-            was_stepping, self._steps_scheduler = self._steps_scheduler, True  # it may step those that it consists of
+            # A composite scheduler calls step() on its children, and those calls must pass through unchanged.
+            was_stepping, self._is_in_scheduler_step = self._is_in_scheduler_step, True
             try:
                 step()
             finally:
-                self._steps_scheduler = was_stepping
+                self._is_in_scheduler_step = was_stepping
 
-        training = None if self._steps_scheduler else self.trainings.active
+        training = None if self._is_in_scheduler_step else self.trainings.active
         if training is None:
             step_whole()
             return
@@ -255,9 +260,9 @@ class LocalSteps(Strategy):
         self.serve(is_waiting=True)
 
     def serve(self, is_waiting: bool) -> None:
-        """Answer the ranks that need results or the weights of this one."""
-        if time.monotonic() >= self._serve_at:
-            self._serve_at = time.monotonic() + _SERVE_S
+        """Answer other ranks' requests for this rank's weights or cached collective results. Rate-limited."""
+        if time.monotonic() >= self._next_serve_at:
+            self._next_serve_at = time.monotonic() + _SERVE_INTERVAL_S
             self._process.collectives.serve()
             if (training := self.trainings.active) is not None:
                 training.meeting.serve(is_waiting)
@@ -307,6 +312,6 @@ class LocalSteps(Strategy):
 
 
 def _before_forward_of_module(module: nn.Module, inputs: Any) -> None:
-    """Notice an evaluation that does not go through DDP. A copy of the module has this hook too, without effect."""
+    """Detect an evaluation that bypasses the DDP wrapper. On a copy of the module, this hook has no effect."""
     if not torch.compiler.is_compiling() and not torch.is_grad_enabled():
         current_strategy().before_use(module, sys._getframe(), evaluates=True)

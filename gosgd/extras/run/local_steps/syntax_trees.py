@@ -1,4 +1,4 @@
-"""Reads the source of a running script. Nothing here evaluates it, or computes a property."""
+"""Helpers for inspecting a running script's syntax tree. They never evaluate its expressions or call its properties."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def function_of(code: CodeType) -> ast.Module | ast.FunctionDef | None:
 
 
 def walk(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes inside a scope in the order of the source, except those of other functions and classes."""
+    """Yield the nodes inside `scope` in source order, skipping nested functions and classes."""
     for child in ast.iter_child_nodes(scope):
         if not isinstance(child, ast.FunctionDef | ast.ClassDef):
             yield child
@@ -61,7 +61,7 @@ def loops_around(function: ast.AST, line: int) -> list[ast.For | ast.While]:
 
 
 def targets_of(node: ast.AST) -> list[ast.expr]:
-    """Return what a statement assigns to."""
+    """Return the assignment targets of `node`, with tuples unpacked."""
     if isinstance(node, ast.AugAssign | ast.AnnAssign | ast.NamedExpr):
         return [node.target]
     targets = node.targets if isinstance(node, ast.Assign) else []
@@ -78,14 +78,14 @@ def value_of(node: ast.AST, names: Names) -> Any:
 
 
 def callee_of(node: ast.AST, names: Names) -> FunctionType | None:
-    """Return the function of the user that a node calls, if it does."""
+    """Return the function that `node` calls if the user wrote it, and None for library functions and other nodes."""
     callee = value_of(node.func, names) if isinstance(node, ast.Call) else None
     callee = inspect.unwrap(callee) if inspect.isfunction(callee) else None
     return callee if isinstance(callee, FunctionType) and not is_installed(callee.__code__) else None
 
 
 def whole_number(node: ast.AST, names: Names) -> int | None:
-    """Return the value of arithmetic on variables, options and lengths, or None for any other expression."""
+    """Evaluate integer arithmetic on variables, config entries and `len` calls. Return None for other expressions."""
     value = value_of(node, names)
     if isinstance(node, ast.Constant):
         value = node.value
@@ -111,5 +111,5 @@ def text(node: ast.AST | None) -> str:
 
 
 def place(code: CodeType, where: ast.AST | int) -> str:
-    """Return the file and the line of a node, for a message."""
+    """Return `file:line` of a node or a line number, for use in a message."""
     return f"{Path(code.co_filename).name}:{getattr(where, 'lineno', where)}"

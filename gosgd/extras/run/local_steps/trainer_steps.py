@@ -1,4 +1,4 @@
-"""Lets the step counter of a trainer follow the job, so that all ranks evaluate, save and stop at the same steps."""
+"""Makes a trainer's step counter track the global step, so all ranks evaluate, save and stop at the same steps."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from gosgd.extras.run.local_steps.trainings import Trainings
 
 
 class TrainerSteps(Loop):
-    """The steps of a trainer in one epoch.
+    """Controls the step counter of a Lightning or transformers Trainer during one epoch.
 
-    An *event* is a step after which the trainer evaluates, saves or ends. The counter stops at each one.
+    An *event* is a step after which the trainer evaluates, saves or stops. The counter never skips an event.
 
     Args:
-        first: the trainer's counter at the start.
-        steps: that every rank would make from there to the end of the epoch with DDP.
+        first: the trainer's step counter at the start of the epoch.
+        steps: number of steps that each rank would take from there to the end of the epoch under DDP.
 
     Attributes:
-        shown: the trainer's counter.
-        reached: the step of the job, which may be beyond the next event.
-        end: the counter at the end of the epoch.
+        shown: the value of the trainer's step counter.
+        reached: the global step (the mean over all workers), which may be past the next event.
+        end: the value of the counter at the end of the epoch.
     """
 
     def __init__(self, trainings: Trainings, epoch: int, first: int, steps: float) -> None:
@@ -55,15 +55,15 @@ class TrainerSteps(Loop):
         return self._epoch
 
     def next_step(self) -> int:
-        """Return the `Position.step` of an iteration. Even numbers are those of the events."""
+        """Return the `Position.step` of this iteration. It is odd, as even values mark evaluations and checkpoints."""
         return 2 * self.shown + 1
 
     @abstractmethod
     def obstacle(self) -> Obstacle | None:
-        """Return why the trainer needs equal steps."""
+        """Return the reason why this trainer cannot use load balancing, or None."""
 
     def logs(self, frame: FrameType) -> bool:
-        """Return whether no code of the user lies between the trainer's loop and a frame."""
+        """Return whether the call at `frame` comes from the trainer's own loop, with no user code in between."""
         for one in stack(frame):
             if one.f_code.co_name == "run_epoch" and one.f_globals["__name__"].startswith("gosgd."):
                 return True
@@ -73,14 +73,14 @@ class TrainerSteps(Loop):
 
     @abstractmethod
     def next_event(self, after: int) -> float:
-        """Return the first event after a step, without regard to the end of the epoch."""
+        """Return the first step after `after` at which the trainer evaluates, saves or stops, ignoring epoch ends."""
 
     @contextlib.contextmanager
     def driving(self, model: nn.Module) -> Iterator[None]:
-        """Tell the training about this trainer in a block. At its end the model has the consensus.
+        """Register this trainer as the active loop for the block, and load the averaged weights when the block ends.
 
         Args:
-            model: as the trainer calls it. With one rank it is not in DDP, but workers may still join.
+            model: the model as the trainer calls it. With one rank it has no DDP wrapper, but workers may still join.
         """
         trainings = self._trainings
         trainings.drive(self)
@@ -96,7 +96,7 @@ class TrainerSteps(Loop):
 
     @property
     def may_differ(self) -> bool:
-        """Whether the ranks may make different numbers of steps in this epoch."""
+        """Whether the ranks may take different numbers of steps in this epoch."""
         training, obstacle = self._trainings.with_ddp, self.obstacle()
         if training is not None and training.mode.is_chosen:
             return training.mode.by_speed
@@ -104,20 +104,20 @@ class TrainerSteps(Loop):
 
     @property
     def by_speed(self) -> bool:
-        """Whether the counter follows the job."""
+        """Whether load balancing is on in this epoch, so that the trainer's counter tracks the global step."""
         training = self._trainings.with_ddp
         return training is not None and training.mode.by_speed and training.current is not None
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job has passed the trainer's next evaluation, checkpoint or end."""
+        """Whether the global step has reached the trainer's next evaluation, checkpoint or end of epoch."""
         return self.by_speed and self.shown < self.reached >= min(self.next_event(self.shown), self.end)
 
     def read_job(self, is_last: bool) -> None:
-        """Find the step of the job after an update of this rank.
+        """Update `reached` to the current global step, after an optimizer step of this rank.
 
         Args:
-            is_last: whether this rank has no further batch in this epoch.
+            is_last: whether this rank has no more batches in this epoch.
         """
         training = self._trainings.with_ddp
         assert training is not None
@@ -125,10 +125,10 @@ class TrainerSteps(Loop):
         self.reached = max(self.shown, int(self.end) - (0 if is_last else max(training.division.steps_left() or 0, 1)))
 
     def advance(self, every: int = 0) -> bool:
-        """Advance the trainer's counter towards the job's step, at most to the next event; return whether it moved.
+        """Move the trainer's counter towards the global step, at most to the next event. Return whether it moved.
 
         Args:
-            every: an interval of logs. If the job has passed a multiple of it, the counter stops at the last one.
+            every: the logging interval. If the counter would skip multiples of it, it stops at the last such multiple.
         """
         before = self.shown
         self.shown = int(min(self.reached, self.next_event(before)))
@@ -142,7 +142,7 @@ class TrainerSteps(Loop):
         self.fewest_steps_left = int(max(0, self.end - self.next_event(self.shown))) if math.isfinite(self.end) else 0
 
     def meet(self, ends_epoch: bool) -> None:
-        """Wait for the other ranks at the trainer's current step, and give the model their consensus."""
+        """Wait for the other ranks at the trainer's current step, then load the averaged weights."""
         if self._has_ended or self._trainings.with_ddp is None:
             return
         self._has_ended = ends_epoch
@@ -151,17 +151,17 @@ class TrainerSteps(Loop):
 
 
 def uncompiled(model: nn.Module) -> nn.Module:
-    """Return the module that `torch.compile` or Accelerate's regional compilation has got."""
+    """Return the original module inside a wrapper from `torch.compile` or Accelerate's regional compilation."""
     original: nn.Module = getattr(model, "_orig_mod", model)
     return original
 
 
 def next_multiple(after: int, intervals: Iterable[int]) -> float:
-    """Return the first multiple of any positive interval after a number, or infinity."""
+    """Return the smallest multiple of any positive interval that exceeds `after`, or infinity if there is none."""
     return min(((after // every + 1) * every for every in intervals if every > 0), default=math.inf)
 
 
 def obstacle_in_hooks(hooks: Iterable[Callable[..., Any]], counters: set[str], library: str) -> Obstacle | None:
-    """Return the first obstacle in the hooks of a step that are not a part of the trainer's own library."""
+    """Return the first reason to disable load balancing in per-step hooks, skipping those that `library` defines."""
     foreign = (hook for hook in hooks if library not in (getattr(hook, "__module__", "") or "").partition(".")[0])
     return next(filter(None, (hook_obstacle(hook, counters) for hook in foreign)), None)

@@ -1,6 +1,6 @@
-"""One training of a script: its epochs, and the consensus between them.
+"""Base class that tracks the epochs of a training run, and loads the averaged weights between epochs.
 
-`DDPTraining` and `AttachedTraining` add how the exchange begins, steps and ends.
+The subclasses `DDPTraining` and `AttachedTraining` define how the exchange starts, steps and ends.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.lifecycle.listener import Listener
 from gosgd.utils.errors import UserError
 
-_SMALL = 16
-"""Largest number of elements in a reduction that may return old values of the other ranks."""
+_MAX_STALE_ELEMENTS = 16
+"""Maximum number of elements in a reduction that may use stale values from other ranks instead of waiting."""
 
 
 class EpochPhase(Enum):
-    """Where the loop of a script is.
+    """The current phase of the script's training loop.
 
     BETWEEN_EPOCHS --backward--> HAS_GRADIENTS --update--> HAS_UPDATED --end of the loader--> BETWEEN_EPOCHS --> OVER
                                        ^                        |
@@ -39,19 +39,19 @@ class EpochPhase(Enum):
     """
 
     BETWEEN_EPOCHS = auto()
-    """Also before the first one."""
+    """Also the phase before the first epoch."""
     HAS_GRADIENTS = auto()
-    """After a backward pass. A script with its own exchange reports none, and goes on to the next phase at once."""
+    """After a backward pass. Scripts that call `gosgd.attach` skip this phase, as their passes are not tracked."""
     HAS_UPDATED = auto()
     OVER = auto()
 
 
 class Progress(NamedTuple):
-    """How far a training with more steps for fast workers has come, so that another job can continue it.
+    """The point from which a later job can resume a load-balanced training run.
 
     Attributes:
-        batches: of each share in the epoch of `position`.
-        accumulation: batches in one step.
+        batches: mean number of batches per rank that have been consumed in the epoch of `position`.
+        accumulation: number of micro-batches per optimizer step.
     """
 
     position: Position
@@ -60,17 +60,17 @@ class Progress(NamedTuple):
 
 
 class Training(Listener):
-    """Follows the loop of a script through one training.
+    """Tracks the script's loop through one training run. A script may have several runs in sequence.
 
     Args:
-        number: counts the trainings of the script from 1.
-        model: contains all modules that are exchanged.
-        member: this worker's exchange; None in its processes other than the first.
+        number: index of this training run within the script, starting at 1.
+        model: a module that contains all exchanged modules.
+        member: the worker's exchange. It is None in all but the first process of a multi-process worker.
 
     Attributes:
-        mode: which way to divide the work has been chosen for the training.
-        division: divides the work of the current epoch.
-        current: the pass over the loader that makes the current epoch, if there is one.
+        mode: records whether this training run uses load balancing.
+        division: the policy that distributes the current epoch's batches among the ranks.
+        current: the iteration over the training loader in the current epoch, if any.
     """
 
     def __init__(self, ranks: Ranks, number: int, model: nn.Module, member: Exchange | None, mode: StepMode) -> None:
@@ -90,18 +90,18 @@ class Training(Listener):
 
     @property
     def end_position(self) -> Position:
-        """The position after this training."""
+        """The position that marks the end of this training run."""
         return Position(self.number, END, 0)
 
     def close(self) -> None:
-        """Mark the training as over, and close the connections for its consensus."""
+        """Mark the training run as over, and close the connections used to average weights."""
         self.phase = EpochPhase.OVER
         self.meeting.close()
 
     # ---- epochs
 
     def _share_epoch(self, share: list[Any], skipped: int, together: int = 1) -> SharedEpoch:
-        """Let the current pass take its batches from an epoch of the job."""
+        """Enable work stealing for this epoch: the loader now draws its batches from a new `SharedEpoch`."""
         assert self.current is not None
         assert self.current.samples is not None
         start = Position(self.number, self._epoch, 0)
@@ -110,22 +110,22 @@ class Training(Listener):
         return shared
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Count a batch that the loop has got towards the progress of the epoch."""
+        """Update the epoch's progress after the training loop has received a batch."""
         self.division.hand_over(loader_pass)
 
     def finish_pass(self, loader_pass: LoaderPass) -> None:
-        """End the epoch if the loader that the loop has left is that of the training."""
+        """End the epoch if the exhausted loader is the training loader."""
         if loader_pass is self.current:
             self.end_epoch()
 
     def end_epoch(self, steps_left: int = 0) -> None:
-        """Move the schedulers to the end of the epoch, and give the model its consensus."""
+        """Advance the LR schedulers to the end of the epoch, and load the averaged weights into the model."""
         self.meet(END, steps_left)
         self.division.end()
         self.phase, self.division, self.current = EpochPhase.BETWEEN_EPOCHS, EqualSteps(), None
 
     def meet(self, step: int, steps_left: int = 0) -> None:
-        """Wait until all ranks have reached a step of the current epoch, and give the model their consensus."""
+        """Wait until all ranks have reached `step` of the current epoch, then load their averaged weights."""
         self.division.before_meeting(steps_left)
         if self.meeting.is_loaded:
             self.meeting.restore()
@@ -136,7 +136,7 @@ class Training(Listener):
         self.meeting.load(0.0 if self.mode.by_speed else RESTART_S)
 
     def progress(self) -> Progress | None:
-        """Return where a later job can continue, or None if that needs the script's own checkpoint."""
+        """Return the point where a later job can resume, or None if resuming needs the script's own checkpoint."""
         if not self.mode.by_speed:
             return None
         batches = self.division.used_batches()
@@ -146,26 +146,26 @@ class Training(Listener):
     # ---- learning rates
 
     def trains_with(self, optimizer: Optimizer) -> bool:
-        """Return whether an optimizer changes the exchanged weights."""
+        """Return whether `optimizer` updates any of the exchanged weights."""
         return optimizer in self._optimizers or bool(self._parameters & parameters_of(optimizer))
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], Any], held_back: int = 1) -> None:
-        """Carry out `scheduler.step()` at the job's pace. The last step waits for the end of the epoch."""
+        """Handle `scheduler.step()`. With load balancing, follow the global step but defer the epoch's last step."""
         if self.meeting.is_loaded:
             step()
         else:
             self.division.step_scheduler(scheduler, step, held_back)
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
-        """React to the learning rates that a scheduler has just set. By default nothing changes."""
+        """Called after a scheduler has set new learning rates. Does nothing by default."""
 
     # ---- collective operations
 
     def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
-        """Return where the script calls a collective operation, or None if it must not wait for the other ranks.
+        """Return the context of a collective call, or None if the call must not wait for the other ranks.
 
         Raises:
-            UserError: it needs equal steps, and they differ already.
+            UserError: the collective needs all ranks at the same step, but their step counts already differ.
         """
         is_lockstep = self.mode.is_equal and self.division.is_lockstep
         if self.meeting.is_loaded:
@@ -178,7 +178,7 @@ class Training(Listener):
         return Situation(True, is_lockstep, is_for_log)
 
     def _is_for_log(self, call: CollectiveCall, frame: FrameType) -> bool:
-        """Return whether an operation in a step is known to need no other rank."""
+        """Return whether a collective inside a training step can safely complete without the other ranks."""
         return call.name == "barrier"
 
     def _require_equal_steps(self, obstacle: Obstacle) -> None:
@@ -191,12 +191,12 @@ class Training(Listener):
 
 
 def is_small_reduction(call: CollectiveCall) -> bool:
-    """Return whether an operation sums up a few numbers, such as a loss for the log."""
-    return call.reduction is not None and sum(tensor.numel() for tensor in call.inputs) <= _SMALL
+    """Return whether a collective reduces only a few numbers, such as a loss for logging."""
+    return call.reduction is not None and sum(tensor.numel() for tensor in call.inputs) <= _MAX_STALE_ELEMENTS
 
 
 def collective_obstacle(call: CollectiveCall) -> Obstacle:
-    """Return the obstacle of an operation for which all ranks must be at the same step."""
+    """Return the reason to disable load balancing for a collective that needs all ranks at the same step."""
     return Obstacle(f"the loop calls torch.distributed.{call.name} between its steps", "", is_certain=True)
 
 

@@ -1,4 +1,4 @@
-"""The trainings of a script with local steps, one after another, and the modules that each of them exchanges."""
+"""Manages the sequence of training runs in a script with local steps, and builds an exchange for each run."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.utils.errors import UserError
 
 TRAINING_DIRECTORIES = 100_000
-"""First number for the job directories of trainings. Shards and tensors that are added later have lower ones."""
+"""First index for the job directories of training runs. Lower indices are for shards and for tensors added later."""
 
 
 class Choices(NamedTuple):
     """The user's options for local steps.
 
     Attributes:
-        exchange: `method` and its options.
+        exchange: the name of the exchange method under the key `method`, and that method's options.
     """
 
     steps: Steps = "auto"
@@ -41,14 +41,14 @@ class Choices(NamedTuple):
 
 
 class Trainings:
-    """Begins and ends the trainings of one process.
+    """Starts and ends the training runs of one process.
 
     Attributes:
-        choices: for the next training.
-        newest: the last training that has begun. It may be over.
-        driver: the trainer that is running its loop.
-        save_at_stop: None unless the launcher stops the job.
-        is_busy: whether gosgd itself uses the model, or the script is inside a forward or a backward pass.
+        choices: the user's options for the next training run.
+        newest: the most recently started training run, which may be over.
+        driver: the Lightning or transformers Trainer that is running an epoch, if any.
+        save_at_stop: agrees on the step of the trainer's last checkpoint. None until a graceful shutdown begins.
+        is_busy: whether gosgd itself is using the model, or the script is inside a forward or backward pass.
     """
 
     def __init__(self, process: ScriptProcess, choices: Choices) -> None:
@@ -65,29 +65,29 @@ class Trainings:
 
     @property
     def active(self) -> DDPTraining | AttachedTraining | None:
-        """The training that is in progress."""
+        """The training run in progress, or None."""
         return None if self.newest is None or self.newest.phase is EpochPhase.OVER else self.newest
 
     @property
     def with_ddp(self) -> DDPTraining | None:
-        """The training that is in progress, unless the script has built its exchange."""
+        """The training run in progress if it trains DDP models. None if the script built its own exchange."""
         training = self.active
         return training if isinstance(training, DDPTraining) else None
 
     @property
     def next_number(self) -> int:
-        """The number of the next training."""
+        """The number of the next training run, starting at 1."""
         return 1 if self.newest is None else self.newest.number + 1
 
     @property
     def is_at_last_batch(self) -> bool:
-        """Whether a trainer has got its last batch of this epoch."""
+        """Whether the trainer has received its last batch of this epoch."""
         training = self.active
         return training is not None and training.current is not None and training.current.is_complete
 
     @contextlib.contextmanager
     def busy(self) -> Iterator[None]:
-        """Ignore uses of the model in a block, because they are gosgd's own or a part of a pass."""
+        """Set `is_busy` for the block, so that model accesses are not mistaken for an evaluation or a checkpoint."""
         was_busy, self.is_busy = self.is_busy, True
         try:
             yield
@@ -95,26 +95,26 @@ class Trainings:
             self.is_busy = was_busy
 
     def job_of_next(self) -> Job:
-        """Return the job for the exchange of the next training. It removes its directory at its end."""
+        """Return the `Job` for the next training run. Each run gets its own directory, which is removed at its end."""
         job, index = self.process.job, TRAINING_DIRECTORIES + self.next_number
         hosts = job.hosts and dataclasses.replace(job.hosts, prefix=f"{job.hosts.prefix}/{index}")
         return dataclasses.replace(job, directory=job.directory.shard_directory(index), hosts=hosts)
 
     def resumed_progress(self) -> Progress | None:
-        """Return where an earlier job has left the next training, if this one continues it."""
+        """Return the point at which an earlier job left the next training run. Only `gosgd run` can resume one."""
         return None
 
     def drive(self, driver: Loop | None) -> None:
-        """Let a trainer count the steps of the current epoch, or with None the script's own loop again."""
+        """Take step counts from the trainer `driver`, or from the custom training loop if it is None."""
         self.driver = driver
         if (training := self.with_ddp) is not None:
             training.follow(driver)
 
     def begin(self, used: Sequence[nn.Module], steps: int = 0) -> DDPTraining:
-        """Return the training of some modules. If one of them has none, end the current one and begin another.
+        """Return the current training run if it includes all modules in `used`. Otherwise end it and start a new one.
 
         Args:
-            steps: that the weights contain, if a trainer has resumed.
+            steps: number of steps for which the weights were already trained, if a trainer has resumed.
         """
         if (training := self.with_ddp) is not None and all(module in self.models.in_training for module in used):
             return training
@@ -154,7 +154,7 @@ class Trainings:
         return exchange
 
     def meet(self, step: int | None, steps_left: int) -> None:
-        """Give the model the consensus at an event of a trainer, or with None at the end of its epoch."""
+        """Load the averaged weights at a trainer's evaluation or checkpoint `step`, or end the epoch if it is None."""
         training = self.with_ddp
         assert training is not None
         with self.busy():
@@ -164,7 +164,7 @@ class Trainings:
                 training.meet(step, steps_left)
 
     def end(self) -> None:
-        """End the current training of models in DDP, if there is one."""
+        """End the current `DDPTraining`, if there is one."""
         self._end_exchange()
         self.models.end_training()
 

@@ -1,4 +1,4 @@
-"""Lets an epoch of transformers' Trainer follow a job with local steps."""
+"""Adapts one epoch of the transformers Trainer to local steps and load balancing."""
 
 from __future__ import annotations
 
@@ -17,14 +17,15 @@ from gosgd.extras.run.local_steps.trainings import Trainings
 from gosgd.extras.run.recovery.trainer_records import note_logs, save_checkpoint
 from gosgd.utils.patches import patched
 
-_WITHOUT_END = 2**62
+_UNBOUNDED = 2**62
 _STEP_HOOKS = ("on_step_begin", "on_pre_optimizer_step", "on_optimizer_step", "on_substep_end", "on_step_end")
 
 
 class _OpenLength(int):
-    """The length of an epoch whose end is not known. It equals the batches so far, after which an update is due.
+    """A huge epoch length that also compares equal to the number of batches fetched so far.
 
-    transformers 5.6 makes the update after a short last step only if its count of batches equals the length.
+    With load balancing, a rank's batch count is not known in advance. transformers 5.6 runs the optimizer after an
+    incomplete last round of gradient accumulation only if its batch count equals the epoch length.
     """
 
     fetched = 0
@@ -36,7 +37,7 @@ class _OpenLength(int):
 
 
 class TransformersEpoch(TrainerSteps):
-    """Makes the Trainer's step counter follow the job during one call of `_run_epoch`, with the arguments `given`."""
+    """Makes the Trainer's step counter track the global step during one call of `_run_epoch(**given)`."""
 
     def __init__(self, trainings: Trainings, trainer: Any, given: dict[str, Any]) -> None:
         self._trainer = trainer
@@ -48,7 +49,7 @@ class TransformersEpoch(TrainerSteps):
         is_resumed = given["epoch"] == given["epochs_trained"] and not trainer.args.ignore_data_skip
         skipped = given["steps_trained_in_current_epoch"] // self._accumulation if is_resumed else 0
         super().__init__(trainings, given["epoch"], trainer.state.global_step, self._steps - skipped)
-        self.length = _OpenLength(_WITHOUT_END)
+        self.length = _OpenLength(_UNBOUNDED)
         self.length.fetched = skipped * self._accumulation
         self._obstacle = self._find_obstacle()
         has_callback = any(hasattr(one, "wait_for_consensus") for one in trainer.callback_handler.callbacks)
@@ -57,8 +58,8 @@ class TransformersEpoch(TrainerSteps):
         self._mean_loss: Tensor | float = 0.0
 
     def open_lengths(self) -> dict[str, int]:
-        """Return the arguments with which the epoch goes on until the job has completed it."""
-        return {"steps_in_epoch": self.length, "num_update_steps_per_epoch": _WITHOUT_END}
+        """Return `_run_epoch` arguments that remove the step limit, so the epoch lasts until all batches are used."""
+        return {"steps_in_epoch": self.length, "num_update_steps_per_epoch": _UNBOUNDED}
 
     def obstacle(self) -> Obstacle | None:
         return self._obstacle
@@ -85,21 +86,21 @@ class TransformersEpoch(TrainerSteps):
 
     @contextlib.contextmanager
     def following(self) -> Iterator[None]:
-        """Replace the methods that count steps, log, evaluate and save, in a block."""
+        """Patch the Trainer's methods that count steps, log, evaluate and save, for the duration of the block."""
         trainer, handler, args = self._trainer, self._trainer.callback_handler, self._trainer.args
         self._process.note_plan(trainer.state.max_steps, args.per_device_train_batch_size * self._accumulation)
         self._on_step_end = handler.on_step_end
-        of_trainer = {
+        trainer_patches = {
             "get_batch_samples": functools.partial(self._get_batches, trainer.get_batch_samples),
             "_maybe_log_save_evaluate": functools.partial(self._log_save_evaluate, trainer._maybe_log_save_evaluate),
             "_save_checkpoint": functools.partial(save_checkpoint, self._process, trainer, trainer._save_checkpoint),
         }
-        of_handler = {
+        handler_patches = {
             "on_step_end": self._end_step,
             "on_epoch_end": functools.partial(self._end_epoch, handler.on_epoch_end),
             "on_log": functools.partial(note_logs, self._process, handler.on_log),
         }
-        with patched("transformers", trainer, **of_trainer), patched("transformers", handler, **of_handler):
+        with patched("transformers", trainer, **trainer_patches), patched("transformers", handler, **handler_patches):
             yield
 
     def _get_batches(self, original: Any, *arguments: Any) -> Any:
@@ -114,15 +115,15 @@ class TransformersEpoch(TrainerSteps):
             stop.propose(self.shown)
         if not self.by_speed:
             self.shown = self.reached = state.global_step
-            return self._show(moved=True, **options)
+            return self._report_step_end(moved=True, **options)
         self.read_job(self._trainings.is_at_last_batch)
-        return self._show(self.advance(), **options)
+        return self._report_step_end(self.advance(), **options)
 
-    def _show(self, moved: bool, **options: Any) -> Any:
+    def _report_step_end(self, moved: bool, **options: Any) -> Any:
         trainer = self._trainer
         self._set_step(self.shown)
         control = self._on_step_end(trainer.args, trainer.state, trainer.control, **options)
-        if not moved:  # the events of this step have taken place
+        if not moved:  # the Trainer has already logged, evaluated and saved at this step
             control.should_log = control.should_evaluate = control.should_save = False
         elif stop := self._trainings.save_at_stop:
             control.should_save |= stop.is_at(self.shown)
@@ -157,10 +158,10 @@ class TransformersEpoch(TrainerSteps):
                 stop.passed(self.shown)
             if trainer.control.should_training_stop or not self.is_behind:
                 return
-            trainer.control = self._show(self.advance())
+            trainer.control = self._report_step_end(self.advance())
 
     def _log_skipped_steps(self, log: Callable[[], None], loss_sum: Tensor) -> None:
-        """Log at every step at which DDP would. The ranks add up their losses, so all need the same intervals."""
+        """Log at each logging step that the counter skipped. Ranks average their losses, so all must log alike."""
         trainer, control = self._trainer, self._trainer.control
         every = trainer.state.logging_steps if trainer.args.logging_strategy == "steps" else 0
         while (step := next_multiple(trainer._globalstep_last_logged, [every])) < self.shown:
@@ -173,7 +174,7 @@ class TransformersEpoch(TrainerSteps):
         self._set_step(self.shown)
 
     def _scale_loss(self, loss_sum: Tensor) -> None:
-        """Turn the sum over this rank's steps into one over the steps of the job, by which the Trainer divides it."""
+        """Rescale this rank's loss sum to the number of global steps since the last log, the Trainer's divisor."""
         steps = self._trainer.state.global_step - self._trainer._globalstep_last_logged
         if self._updates_since_log:
             self._mean_loss = loss_sum / self._updates_since_log

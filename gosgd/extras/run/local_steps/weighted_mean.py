@@ -1,4 +1,4 @@
-"""The mean of the ranks' weights by mass, as an all-reduce in pieces of some megabytes."""
+"""Averages the ranks' weights, weighted by their push-sum mass, with a bucketed all-reduce."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from gosgd.extras.run.collectives.roll_call import Team
 from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, iter_chunks
 from gosgd.gossip.weights.weight_means import summation_dtype, weighted_sum
 
-_BUCKET = 1 << 21
-"""Elements in one all-reduce."""
-_AHEAD = 2
-"""Number of all-reduces that run while the next bucket is filled."""
+_BUCKET_ELEMENTS = 1 << 21
+"""Number of elements at which a bucket is full and is all-reduced."""
+_MAX_IN_FLIGHT = 2
+"""Number of all-reduces that may be in flight while the next bucket is filled."""
 
 
 class TensorLayout(NamedTuple):
-    """What the other ranks must know about a tensor.
+    """The metadata of a tensor, which ranks exchange before the all-reduce.
 
     Attributes:
-        checksum: of a tensor that is not trained, which may be the same on all ranks.
+        checksum: used to detect non-trainable tensors that are identical on all ranks. None for trainable tensors.
     """
 
     shape: torch.Size
@@ -32,14 +32,14 @@ class TensorLayout(NamedTuple):
 
 
 class Contribution(NamedTuple):
-    """The tensors of one rank by their names. With a mass of 0 it only receives."""
+    """A rank's push-sum mass and the metadata of its tensors, by name. A rank with mass 0 only receives the mean."""
 
     mass: int
     layouts: dict[str, TensorLayout]
 
     @classmethod
     def of(cls, tensors: Mapping[str, Tensor], mass: int) -> Contribution:
-        """Return the contribution of some tensors."""
+        """Describe `tensors` for the other ranks."""
         layouts = {
             name: TensorLayout(tensor.shape, tensor.dtype, None if tensor.requires_grad else int(checksum(tensor)))
             for name, tensor in (tensors.items() if mass else ())
@@ -48,7 +48,7 @@ class Contribution(NamedTuple):
 
 
 class _Term(NamedTuple):
-    """A part of a tensor, which this rank adds with a factor. It is on the meta device if this rank lacks it."""
+    """A chunk of a tensor and this rank's weight for it. `values` is a meta tensor if this rank lacks the tensor."""
 
     values: Tensor
     factor: float
@@ -57,17 +57,17 @@ class _Term(NamedTuple):
 def weighted_mean(
     team: Team, contributions: Sequence[Contribution], tensors: Mapping[str, Tensor], in_place: bool
 ) -> None:
-    """Add this rank's tensors to the mean of a team.
+    """Compute the mass-weighted mean of `tensors` over the live ranks in `team`.
 
-    Counters and other whole numbers become those of the lowest rank, as with DDP. Tensors that are the same on all
-    ranks stay exactly as they are, also the infinities of a mask.
+    Integer tensors such as counters take the values of the lowest rank, as with DDP. Non-trainable tensors that are
+    identical on all ranks stay bitwise unchanged, including the infinities in a mask.
 
     Args:
-        contributions: of all members, in their order.
-        in_place: whether to replace the tensors by the mean.
+        contributions: one per member of `team`, in rank order.
+        in_place: whether to overwrite `tensors` with the mean. If False, this rank only contributes.
 
     Raises:
-        GroupBrokenError: some of the tensors may have been replaced.
+        GroupBrokenError: the all-reduce failed. Some tensors may already have been overwritten.
     """
     if team.group.size == 1:
         return
@@ -99,11 +99,11 @@ def weighted_mean(
             else:
                 weighted_sum([piece.values], [piece.factor], out=view)
         running.append((team.group.begin_sum(flat), memory, views))
-        if len(running) > _AHEAD:
+        if len(running) > _MAX_IN_FLIGHT:
             complete_oldest()
     while running:
         complete_oldest()
-    if device.type != "cpu":  # a sum of NCCL may have any values if a member has aborted it
+    if device.type != "cpu":  # an NCCL all-reduce can return garbage if another rank aborted it
         team.group.barrier()
     team.operations += 1
 
@@ -111,7 +111,7 @@ def weighted_mean(
 def _pieces(
     contributions: Sequence[Contribution], own: int, tensors: Mapping[str, Tensor]
 ) -> Iterator[tuple[torch.dtype, _Term]]:
-    """Yield the pieces of all tensors in the same order on all ranks, each with the type in which it is added."""
+    """Yield the chunks of all tensors in the same order on every rank, each with the dtype used to sum it."""
     for name in dict.fromkeys(name for one in contributions for name in one.layouts):
         layouts = {index: one.layouts[name] for index, one in enumerate(contributions) if name in one.layouts}
         first = layouts[min(layouts)]
@@ -130,13 +130,13 @@ def _pieces(
 
 
 def _buckets(typed: Iterator[tuple[torch.dtype, _Term]]) -> Iterator[tuple[torch.dtype, list[_Term]]]:
-    """Collect the pieces of each type until they fill a bucket."""
+    """Group the chunks by dtype into buckets of about `_BUCKET_ELEMENTS` elements."""
     buckets: dict[torch.dtype, list[_Term]] = {}
     sizes: dict[torch.dtype, int] = {}
     for dtype, piece in typed:
         buckets.setdefault(dtype, []).append(piece)
         sizes[dtype] = sizes.get(dtype, 0) + piece.values.numel()
-        if sizes[dtype] >= _BUCKET:
+        if sizes[dtype] >= _BUCKET_ELEMENTS:
             del sizes[dtype]
             yield dtype, buckets.pop(dtype)
     yield from buckets.items()

@@ -1,4 +1,4 @@
-"""A training whose exchange the script has built itself, with `gosgd.attach` or `gosgd.build`."""
+"""Tracks a training run whose exchange the script creates itself, with `gosgd.attach` or `gosgd.build`."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer
 
 
 class AttachedTraining(Training):
-    """A training whose exchange the script starts and ends itself. Only a `JobSampler` gives it epochs.
+    """A training run whose exchange the script starts and ends. Epochs are known only if it uses a `JobSampler`.
 
     Args:
-        records: the listener that writes the run directory. Without one, only the worker with `holds_consensus` ends
-            with the consensus, as in any script under torchrun.
-        on_end: is called when the training no longer needs the other ranks.
+        records: the listener that writes the run directory. If None, only the worker whose `holds_consensus` is true
+            ends with the averaged weights, as in any script under torchrun.
+        on_end: called when the training run no longer needs the other ranks.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class AttachedTraining(Training):
         self._was_over = ranks.board.has(met_record(self.end_position))
         ranks.move_to(Position(number, -1, 0))
 
-    # ---- events of the exchange
+    # ---- `Listener` callbacks of the exchange
 
     def begins_at(self, steps: int) -> int:
         steps = steps if self._records is None else self._records.begins_at(steps)
@@ -65,9 +65,10 @@ class AttachedTraining(Training):
         return self.meeting.is_loaded
 
     def peer_evaluates(self) -> bool:
-        """Return whether a lower rank has got this consensus, or will get it after its restart.
+        """Return whether a lower rank evaluates these averaged weights, either now or after its restart.
 
-        The script keeps its best result in that process, so another one would overwrite the best model.
+        The script tracks its best result in that rank's process. If another rank evaluated instead, it would overwrite
+        the saved best model.
         """
         ranks = self.ranks
         return self.meeting.is_loaded and any(
@@ -92,19 +93,20 @@ class AttachedTraining(Training):
             self._records.leaves()
 
     def ends(self, last: bool) -> None:
-        """Give the final model to all ranks, so that their scripts go on with the same one."""
+        """Load the final weights on all ranks, so that the rest of the script sees the same model everywhere."""
         if self._records is None:
             return
         ranks, board = self.ranks, self.ranks.board
         holder = f"holder-{self.number}-{ranks.own.host if self.exchange.job.elastic else ''}"
         if last and not self._was_over:
             self.meeting.write(self.end_position, self.meeting.state.weights())
-            board.put(holder, str(self._lowest_rank()).encode())
+            board.put(holder, str(self._lowest_live_rank()).encode())
         ranks.wait(lambda: board.has(holder) or not self._others_are_in_exchange())
         if (final := self.meeting.read(self.end_position)) is not None:
             self.meeting.state.write(final)
             self.exchange.flat.synchronize()
-        # A script saves on rank 0 or where `holds_consensus` is true. A restarted rank 0 does both.
+        # Scripts save either on rank 0 or where `holds_consensus` is true. Always set the flag on rank 0, and also on
+        # the lowest live rank in case rank 0 has failed.
         self.exchange.holds_consensus = ranks.rank in (0, int(board.get(holder) or 0))
         self._records.ends(last)
         self.close()
@@ -112,7 +114,7 @@ class AttachedTraining(Training):
         ranks.announce()
         self._on_end()
 
-    def _lowest_rank(self) -> int:
+    def _lowest_live_rank(self) -> int:
         ranks = self.ranks
         living = [
             rank
@@ -134,7 +136,7 @@ class AttachedTraining(Training):
     # ---- epochs of a JobSampler
 
     def begin_pass(self, loader_pass: LoaderPass, epoch: int, accumulation: int) -> None:
-        """Begin an epoch, whose batches are divided by speed."""
+        """Start an epoch in which fast ranks steal batches from slow ranks."""
         ranks, exchange = self.ranks, self.exchange
         if self.current is not None:
             self.end_epoch()
@@ -174,7 +176,7 @@ class AttachedTraining(Training):
             self._follow_plateau()
 
     def _stop_with_evaluating_rank(self) -> None:
-        """Leave the loop if a lower rank has left it after an earlier epoch, as it does for early stopping."""
+        """Raise `StoppedByPeer` if a lower rank ended training after an earlier epoch, as in early stopping."""
         if not self.has_block or self._was_over:
             return
         for rank, status in self.ranks.others().items():
@@ -186,7 +188,7 @@ class AttachedTraining(Training):
         return Position(self.number, self._epoch, 0)
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
-        """Pass on what `ReduceLROnPlateau` has decided, since only one worker of such a script evaluates."""
+        """Publish the learning rates that `ReduceLROnPlateau` has set, because only one worker evaluates."""
         if has_arguments and hasattr(scheduler, "num_bad_epochs"):
             rates = tuple(float(group["lr"]) for group in scheduler.optimizer.param_groups)
             self.ranks.own.plateau_rates = [*self.ranks.own.plateau_rates[-1:], (self._epoch, rates)]
@@ -194,7 +196,7 @@ class AttachedTraining(Training):
             self.ranks.announce()
 
     def before_update(self, optimizer: Any) -> None:
-        """Register an optimizer before its step, and put this rank's own weights back in place of the consensus."""
+        """Register an optimizer before its step, and restore the local weights if the averaged ones are loaded."""
         if self.meeting.is_loaded:
             self.meeting.restore()
         if optimizer not in self._optimizers:
@@ -203,13 +205,13 @@ class AttachedTraining(Training):
                 self.mode.advise(optimizer, has_rate_of_ddp=not self.exchange.kind.has_mass)
 
     def _follow_plateau(self) -> None:
-        """Take over the learning rates that another rank has chosen after an earlier epoch."""
+        """Adopt the learning rates that another rank's `ReduceLROnPlateau` set after an earlier epoch."""
         decisions = [one for status in self.ranks.others().values() if status for one in status.plateau_rates]
         for epoch, rates in sorted(decisions):
-            fitting = [one for one in self._optimizers if len(one.param_groups) == len(rates)]
-            if self._plateau_epoch < epoch < self._epoch and len(fitting) == 1:
+            matching = [one for one in self._optimizers if len(one.param_groups) == len(rates)]
+            if self._plateau_epoch < epoch < self._epoch and len(matching) == 1:
                 self._plateau_epoch = epoch
-                for group, rate in zip(fitting[0].param_groups, rates, strict=True):
+                for group, rate in zip(matching[0].param_groups, rates, strict=True):
                     group["lr"] = rate
 
     def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:

@@ -1,7 +1,8 @@
-"""A training of a script that was written for DDP, and does not know that its gradients are no longer averaged.
+"""Trains an unmodified DDP script with local steps, replacing its gradient all-reduce with a weight exchange.
 
-Backward passes mark the iterations, because DDP requires the same number on all ranks, even if a `GradScaler` skips
-updates. The loader whose batch precedes a backward pass is that of the training.
+Iterations are counted by backward passes, because DDP requires the same number of them on all ranks even if a
+`GradScaler` skips optimizer steps. The training loader is the loader that yielded the last batch before a backward
+pass.
 """
 
 from __future__ import annotations
@@ -45,15 +46,15 @@ _log = logging.getLogger("gosgd")
 _NOT_INDEXED = Obstacle(
     "the loader reads an IterableDataset, or does not fetch samples by index in order", "", is_certain=True
 )
-_OWN_SCHEDULE = "its learning rate schedule follows the steps of each worker"
+_PER_WORKER_LR_WARNING = "its learning rate schedule follows the steps of each worker"
 
 
 class Beginning(NamedTuple):
-    """Where a training begins, if not at its first step.
+    """The resume point of a training run. Both fields are None if it starts at its first step.
 
     Attributes:
         resumed: the progress of an earlier job, whose weights the exchange loads.
-        own_checkpoint: the position at which the checkpoint was written that this restarted script has loaded.
+        own_checkpoint: if the restarted script loaded its own checkpoint, the position at which that was saved.
     """
 
     resumed: Progress | None = None
@@ -61,10 +62,10 @@ class Beginning(NamedTuple):
 
 
 class DDPTraining(Training):
-    """Exchanges weights after the updates of a script, and gives it the consensus where it evaluates or saves.
+    """Exchanges weights after optimizer steps, and loads the averaged weights when the script evaluates or saves.
 
     Attributes:
-        loop: the trainer that is running an epoch, or else the script's own loop.
+        loop: the trainer (Lightning or transformers) that is running an epoch, or else the custom training loop.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class DDPTraining(Training):
         self._updates = 0
 
     def begin(self, steps: int) -> None:
-        """Join the exchange with weights that contain some steps, unless this process has to catch up first."""
+        """Join the exchange with weights trained for `steps` steps. A restarted or new rank catches up first."""
         ranks, mode = self.ranks, self.mode
         self._membership.first_steps = steps
         if self._resumed is not None:
@@ -102,7 +103,7 @@ class DDPTraining(Training):
             ranks.announce()
 
     def end(self) -> None:
-        """End the exchange. The run directory gets the last consensus; the model stays as the script has left it."""
+        """End the exchange and save the last averaged weights. The model keeps any changes that the script made."""
         if self.current is not None and self.mode.by_speed:
             self.end_epoch()
         elif not self.meeting.is_loaded:
@@ -111,13 +112,13 @@ class DDPTraining(Training):
         self.close()
 
     def follow(self, trainer: Loop | None) -> None:
-        """Let a trainer count the steps of the current epoch, or with None the script's own loop again."""
+        """Take step counts from `trainer` in the current epoch, or from the custom training loop if it is None."""
         self.loop = trainer or self._own_loop
 
-    # ---- one step, in the order of the calls
+    # ---- events of one training step, in call order
 
     def hand_over(self, loader_pass: LoaderPass) -> None:
-        """Count a batch. If it seems to begin the next epoch, offer its share, since the first step may take long."""
+        """Count a batch. If it starts an epoch, publish this rank's batches before the possibly slow first step."""
         self.division.hand_over(loader_pass)
         may_begin = self.phase is EpochPhase.BETWEEN_EPOCHS and self.mode.by_speed and torch.is_grad_enabled()
         if may_begin and self._membership.state is ExchangeState.TRAINS:
@@ -128,10 +129,10 @@ class DDPTraining(Training):
         self._timing.before_forward(frame)
 
     def after_backward(self, frame: FrameType, loader_pass: LoaderPass | None) -> None:
-        """Advance the position, begin an epoch if necessary, and put the own weights back after an evaluation.
+        """Advance the position, start a new epoch if needed, and restore the local weights after an evaluation.
 
         Args:
-            loader_pass: the last one that has handed over a batch.
+            loader_pass: the loader iteration that most recently yielded a batch.
         """
         ranks, current = self.ranks, self.current
         if current is not None and loader_pass not in (None, current) and self.loop.has_left(current, loader_pass):
@@ -145,7 +146,7 @@ class DDPTraining(Training):
         self.phase = EpochPhase.HAS_GRADIENTS
         ranks.own.position = Position(self.number, self._epoch, self.loop.next_step())
         if not self.mode.by_speed or begins_epoch or ranks.own.earlier >= ranks.own.position:
-            ranks.announce()  # otherwise the next batch does so
+            ranks.announce()  # otherwise the position is published with the next batch
         self._timing.after_backward()
         if self._membership.state is not ExchangeState.TRAINS:
             self._catch_up()
@@ -155,12 +156,12 @@ class DDPTraining(Training):
             self._end_replay()
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Check whether the script has set the learning rate itself."""
+        """Disable load balancing, or log a warning, if the script has set the learning rate manually."""
         if not self.meeting.is_loaded and self.division.objects_to_rate(optimizer):
-            self.mode.meet_or_warn(by_hand("the loop"), _OWN_SCHEDULE)
+            self.mode.meet_or_warn(by_hand("the loop"), _PER_WORKER_LR_WARNING)
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
-        """Exchange, unless other optimizers may still need the weights of their forward passes."""
+        """Exchange weights, unless another optimizer's backward pass may still need the current weights."""
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
             if (member := self._membership.member) is not None:
@@ -178,7 +179,7 @@ class DDPTraining(Training):
             self.exchange.step()
 
     def count_update(self, frame: FrameType) -> None:
-        """Count the first update of an iteration, also if a `GradScaler` has skipped it."""
+        """Count the first optimizer step after a backward pass, even if a `GradScaler` skipped it."""
         if self.phase is not EpochPhase.HAS_GRADIENTS:
             return
         self.phase = EpochPhase.HAS_UPDATED
@@ -193,10 +194,10 @@ class DDPTraining(Training):
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
         if has_arguments and isinstance(self.division, StepsBySpeed) and not self.meeting.is_loaded:
-            self.mode.meet_or_warn(Obstacle("the loop passes a value to scheduler.step", ""), _OWN_SCHEDULE)
+            self.mode.meet_or_warn(Obstacle("the loop passes a value to scheduler.step", ""), _PER_WORKER_LR_WARNING)
         self.division.remember_rates(self._optimizers)
 
-    # ---- epochs, and the choice of how to divide them
+    # ---- epochs, and the decision whether to use load balancing
 
     def _begin_epoch(self, frame: FrameType, loader_pass: LoaderPass | None) -> None:
         if loader_pass is not None and (loader_pass.shared is not None or loader_pass.is_abandoned):
@@ -217,14 +218,15 @@ class DDPTraining(Training):
         self._offers.expect_like(current)
 
     def _observe_update(self) -> None:
-        """Choose more steps for fast workers if nothing in the first steps is against them."""
+        """Enable load balancing once the first optimizer steps have shown no reason to disable it."""
         mode, division, current = self.mode, self.division, self.current
         if current is None or not isinstance(division, StepsBySpeed):
             return
         if self._updates == 1:
             mode.batches_per_update = current.handed_over
         is_first_epoch = self.ranks.own.met.training != self.number
-        is_first_step = is_first_epoch and current.handed_over == mode.batches_per_update  # it may have several updates
+        # One iteration may contain several optimizer steps.
+        is_first_step = is_first_epoch and current.handed_over == mode.batches_per_update
         if self._updates < OBSERVED_UPDATES or is_first_step:
             return
         mode.follow_equal()
@@ -265,7 +267,7 @@ class DDPTraining(Training):
     # ---- other uses of the model, and collective operations
 
     def before_use(self, frame: FrameType, evaluates: bool) -> None:
-        """Give the model the consensus, because the script is about to evaluate, save or load it."""
+        """Load the averaged weights, because the script is about to evaluate, save or load the model."""
         self._notice_abandoned_pass()
         if (
             self.meeting.is_loaded
@@ -283,7 +285,8 @@ class DDPTraining(Training):
         self._notice_abandoned_pass()
         mode = self.mode
         if self.meeting.is_loaded or self.phase is EpochPhase.BETWEEN_EPOCHS:
-            # A replay may reach the first step after an evaluation that the others have made without this rank.
+            # A replaying rank can get here when the transformers Trainer gathers token counts for the first step after
+            # an evaluation. The other ranks have already passed that evaluation without this rank.
             counts_tokens = self.ranks.replays and any(
                 one.f_code.co_name == "get_batch_samples" for one in stack(frame)
             )
@@ -295,7 +298,7 @@ class DDPTraining(Training):
         situation = super().situation_of(call, frame)
         is_new = situation is not None and self.loop.is_new_operation(frame)
         if situation and is_new and self.phase is EpochPhase.HAS_UPDATED and self._updates > OBSERVED_UPDATES:
-            self._load_consensus()  # the loop may have ended
+            self._load_consensus()  # a collective from a new call site suggests that training has ended
             return situation._replace(is_in_step=False)
         return situation
 
@@ -304,7 +307,7 @@ class DDPTraining(Training):
             return call.inputs[0].numel() == 1 and self.loop.logs(frame)
         return call.name == "barrier" and self.loop.is_trainer
 
-    # ---- a process that was restarted, or has joined
+    # ---- catching up after a restart or a late join
 
     def _catch_up(self) -> None:
         ranks, membership = self.ranks, self._membership
@@ -318,12 +321,13 @@ class DDPTraining(Training):
             membership.join(self._is_behind)
         if membership.state is ExchangeState.TRAINS:
             self._drop_gradients()
-            # With equal steps it would stop the others at every collective operation until it has caught up.
+            # Without load balancing, a lagging rank would stall the others at every collective in the loop, so they
+            # must not wait for it yet.
             ranks.own.in_step |= self.mode.by_speed or not self.loop.communicates
             ranks.announce()
 
     def _is_behind(self) -> bool:
-        """Return whether the job has no use for this rank's current batch."""
+        """Return whether this rank's current batch is obsolete, because the job has already moved past it."""
         if self.mode.by_speed and self.current is not None:
             return self.division.is_over() or self._has_ended_elsewhere()
         position = self.ranks.own.position
@@ -333,14 +337,14 @@ class DDPTraining(Training):
         return any(other and other.position >= self.end_position for other in self.ranks.others().values())
 
     def _end_replay(self) -> None:
-        """End the replay in the epoch in which the predecessor has died, whose remaining batches are unused."""
+        """Stop replaying in the epoch in which this rank's previous process failed, as batches may remain there."""
         own = self.ranks.own
         if own.earlier[:2] == own.position[:2] and own.earlier.step != END:
             own.earlier = own.position
             self.ranks.announce()
 
     def _drop_gradients(self) -> None:
-        """Zero the gradients, because another rank has used their batch or the weights have been replaced."""
+        """Zero the gradients, because another rank already trained on this batch or the weights were replaced."""
         for parameter in self.meeting.state.model.parameters():
             if parameter.grad is not None:
                 parameter.grad.zero_()

@@ -1,4 +1,4 @@
-"""Lets DDP average gradients among the processes of one worker, or not at all."""
+"""Restricts DDP's gradient all-reduce to the processes of one worker, which is often a single process."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _log = logging.getLogger("gosgd")
 
 @contextlib.contextmanager
 def without_buckets(module: nn.Module) -> Iterator[None]:
-    """Hide all trained parameters but the smallest from DDP, which would allocate a copy of them for its all-reduce."""
+    """Make DDP ignore all trainable parameters but the smallest, so it allocates no model-sized gradient buckets."""
     named = [(name, one) for name, one in module.named_parameters(remove_duplicate=False) if one.requires_grad]
     ignored = vars(module).get(IGNORED)
     smallest = min((one for name, one in named if name not in (ignored or ())), key=torch.numel, default=None)
     names = [name for name, one in named if one is not smallest]
-    vars(module)[IGNORED] = [*(ignored or ()), *names, *(f".{name}" for name in names)]  # DDP has both spellings
+    vars(module)[IGNORED] = [*(ignored or ()), *names, *(f".{name}" for name in names)]  # DDP looks up both forms
     try:
         yield
     finally:
@@ -35,14 +35,14 @@ def without_buckets(module: nn.Module) -> Iterator[None]:
 
 
 def group_of_worker(process: ScriptProcess, module: nn.Module) -> dist.ProcessGroup:
-    """Return a new group of the worker's processes: with NCCL if each has a GPU of its own, otherwise with gloo."""
+    """Create a process group of this worker's processes. It uses NCCL if each has its own GPU, and otherwise gloo."""
     group, rank = process.ranks.group, process.ranks.visible_rank
     if group.size == 1:
         return new_script_group([rank])
     device = next(module.parameters()).device
     backend, gpu = "gloo", None
     if device.type != "cpu":
-        # A process may see only its own GPU, as under SLURM.
+        # Compare UUIDs rather than device indices, because a process may see only its own GPU, as under SLURM.
         name = str(torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else device)
         gpus = [number for (number,) in all_gather_integers([zlib.crc32(name.encode())])]
         if len(set(gpus[rank - group.index :][: group.size])) == group.size:
