@@ -1,1 +1,1 @@
-"""Features beside the core: `gosgd run`, and callbacks for Lightning and transformers."""
+"""Optional features built on the core: `gosgd run`, and callbacks for Lightning and transformers."""

@@ -1,4 +1,4 @@
-"""Base of the callbacks, with which a script chooses its options of gossip, also without `gosgd run`."""
+"""Base class of the `GossipCallback`s, which enable and configure gossip from a script, even without `gosgd run`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def require(package: str, versions: str) -> None:
     """Check the installed version of a trainer's package.
 
     Raises:
-        UserError: it is not installed or not supported.
+        UserError: the package is not installed, or its version does not match `versions`.
     """
     found = installed_version(package)
     if not found or not SpecifierSet(versions).contains(found, prereleases=True):
@@ -37,20 +37,20 @@ def require(package: str, versions: str) -> None:
 
 
 def job_size() -> int:
-    """Return the number of processes that the job began with."""
+    """Return the job's initial world size."""
     return int(os.environ.get("WORLD_SIZE", "1"))
 
 
 class IndependentTraining:
-    """Lets a trainer train as under `gosgd run`, with the options of the script.
+    """Makes a trainer take local steps and gossip as under `gosgd run`, with options set in the script.
 
     Args:
-        stop: `total`: fast workers make more steps where that is known to be safe. `each`: every worker makes the same
-            number. The default is `total` under `gosgd run`, otherwise `each`.
+        stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
+            same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
         options: the options of the method `gosgd`, such as `rho`.
 
     Attributes:
-        exchange: the exchange of the current or the last training. It is None before the first.
+        exchange: the exchange of the current or most recent training run, or None before the first run.
     """
 
     exchange: Exchange | ReplicatedExchange | None = None
@@ -66,11 +66,11 @@ class IndependentTraining:
 
     @property
     def uses_consensus(self) -> bool:
-        """Whether evaluations and checkpoints have the consensus model; they always do."""
+        """Whether evaluations and checkpoints use the averaged (consensus) weights. Always True."""
         return True
 
     def _prepare(self) -> Trainings:
-        """Let the models that are wrapped in DDP from now on train with gossip."""
+        """Enable gossip for all models that are wrapped in DDP from now on."""
         self.abandon()
         if (process := current_process()) is not None:
             process.use_local_steps()
@@ -107,33 +107,33 @@ class IndependentTraining:
         steps: int,
         is_divided: Callable[[Any], bool] = lambda dataset: False,
     ) -> int:
-        """Join the gossip job with a loop of your own, and return the rank of this worker.
+        """Join the gossip job from a custom training loop, and return this worker's rank.
 
         Args:
-            model: on its device. Its optimizers are found when they make their steps.
-            steps: that the weights contain, after a resume.
+            model: the model, already on its device. Its optimizers are detected when they step.
+            steps: number of steps for which the weights were already trained, when resuming.
         """
         trainings = self._prepare()
         self._begin(model, steps)
         return trainings.ranks.rank
 
     def abandon(self) -> None:
-        """Leave the gossip job at once after an exception; does nothing after `leave`."""
+        """Leave the gossip job immediately, for example after an exception. Does nothing after `leave`."""
         self._changes.close()
         self._trainings = None
 
     def wait_for_consensus(self) -> bool:
-        """Exchange until all workers have made their steps, and return whether this one should save the consensus."""
+        """Keep exchanging until all workers have finished, and return whether this worker should save the model."""
         assert self.exchange is not None
         if self._trainings is not None:
             self._trainings.end()
         return self.exchange.holds_consensus
 
     def leave(self, own: bool = False) -> bool:
-        """Leave the gossip job when all workers have made their steps, and give all of them the consensus model.
+        """Wait until all workers have finished, load the averaged weights on each, and leave the gossip job.
 
         Returns:
-            True: the workers can communicate through their process group.
+            Always True, meaning that the workers can still communicate through their process group.
         """
         self.wait_for_consensus()
         self.abandon()

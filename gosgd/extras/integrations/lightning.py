@@ -1,4 +1,4 @@
-"""A callback with which Lightning's Trainer gossips under torchrun too, and with the options of the script."""
+"""A callback that enables gossip in Lightning's Trainer, under `gosgd run` or torchrun."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class GossipCallback(IndependentTraining, Callback):
 
         trainer = Trainer(max_epochs=10, callbacks=[GossipCallback(rho="auto")])
 
-    `gosgd run` needs no callback. With it, the script sets the options itself, and can also be started with torchrun or
-    by Lightning. Validations and checkpoints have the consensus model, and so have all workers after `trainer.fit()`.
-    The Trainer may be that of `lightning.pytorch` or of `pytorch_lightning`.
+    The callback is optional under `gosgd run`. It lets the script set the gossip options, and be launched by torchrun
+    or Lightning. Validation and checkpoints use the averaged (consensus) weights, which all workers also hold after
+    `trainer.fit()`. Both `lightning.pytorch` and `pytorch_lightning` are supported.
 
     Args:
-        stop: `total`: fast workers take more steps where that is known to be safe. `each`: every worker takes the same
-            number. The default is `total` under `gosgd run`, otherwise `each`.
+        stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
+            same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
         options: the options of the method `gosgd`, such as `rho`.
     """
 
@@ -34,7 +34,7 @@ class GossipCallback(IndependentTraining, Callback):
         patch_lightning()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Let the Trainer's DDP average no gradients."""
+        """Check the Trainer's strategy, and replace DDP's gradient all-reduce with gossip."""
         if stage != "fit":
             return
         strategy, strategies = trainer.strategy, package_of(trainer).strategies
@@ -45,7 +45,7 @@ class GossipCallback(IndependentTraining, Callback):
                 f"got {type(strategy).__name__} for {workers} workers, expected"
                 f" Trainer(devices={os.environ.get('LOCAL_WORLD_SIZE', workers)}, strategy='ddp')"
             )
-        # Lightning's launchers set these partly or not at all, and remove WORLD_SIZE after fit, validate and test.
+        # Lightning's launchers do not always set these variables, and remove WORLD_SIZE after fit, validate and test.
         os.environ |= {"RANK": str(trainer.global_rank), "WORLD_SIZE": str(trainer.world_size)}
         self._prepare()
 
@@ -59,5 +59,5 @@ class GossipCallback(IndependentTraining, Callback):
         self.abandon()
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Return to the Trainer's own process group."""
+        """Restore the Trainer's original process group."""
         self.abandon()

@@ -1,4 +1,4 @@
-"""Lightning has two packages with the same content, `lightning.pytorch` and `pytorch_lightning`."""
+"""Supports both names under which Lightning is distributed: `lightning.pytorch` and `pytorch_lightning`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 else:
 
     class Callback(*(package.Callback for package in PACKAGES)):
-        """A callback for the Trainers of all installed packages, each of which accepts only its own class."""
+        """Inherits from the `Callback` of each installed package, because a Trainer accepts only its own package's."""
 
 
 def package_of(trainer: Any) -> Any:

@@ -1,4 +1,4 @@
-"""A callback with which transformers' Trainer gossips under torchrun too, and with the options of the script."""
+"""A callback that enables gossip in the transformers Trainer, under `gosgd run` or torchrun."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
 
         trainer = Trainer(model, args, train_dataset=data, callbacks=[GossipCallback(rho="auto")])
 
-    `gosgd run` needs no callback. With it, the script sets the options itself, and can also be started with torchrun.
-    Evaluations and checkpoints have the consensus model, and so have all workers after `trainer.train()`.
+    The callback is optional under `gosgd run`. It lets the script set the gossip options, and be launched by torchrun.
+    Evaluation and checkpoints use the averaged (consensus) weights, which all workers hold after `trainer.train()`.
 
     Args:
-        stop: `total`: fast workers take more steps where that is known to be safe. `each`: every worker takes the same
-            number. The default is `total` under `gosgd run`, otherwise `each`.
+        stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
+            same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
         options: the options of the method `gosgd`, such as `rho`.
     """
 
@@ -40,7 +40,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
-        """Check that the Trainer knows of all workers."""
+        """Check that the Trainer's world size matches the job, and that each process uses at most one GPU."""
         if args.world_size != (workers := job_size()):
             raise UserError(
                 f"TrainingArguments sees only {args.world_size} of {workers} processes; set use_cpu=True on a host"
@@ -53,7 +53,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
             )
 
     def train(self, trainer: Trainer, train: Callable[[], Any]) -> Any:
-        """Call `train`, which is the training of a Trainer with this callback."""
+        """Call `train` with gossip enabled. The patched `Trainer.train` calls this method."""
         self._trainer = trainer
         self._prepare()
         try:
@@ -63,18 +63,18 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
             self.abandon()
 
     def _restore_callbacks(self, trainer: Trainer, restore_others: Callable[[], None]) -> None:
-        """Take the options from a checkpoint. The Trainer would build a new callback, which knows no Trainer."""
+        """Restore the options from a checkpoint in place, as the Trainer would replace this callback with a new one."""
         if trainer.args.restore_callback_states_from_checkpoint:
             stored = vars(trainer.state)["stateful_callbacks"].pop(type(self).__name__, {}).get("args", {})
             self.options |= {name: value for name, value in stored.items() if name != "stop"}
         restore_others()
 
     def is_divided(self, dataset: Any) -> bool:
-        """Return whether a data set is divided among the workers; as with DDP, all are."""
+        """Return whether a data set is sharded across the workers. Always True, as with DDP."""
         return True
 
     def state(self) -> dict[str, Any]:
-        """Return the options, for a checkpoint."""
+        """Return the callback's options, which the Trainer stores in its checkpoints."""
         options = {name: value for name, value in self.options.items() if not callable(value)}
         return {"args": options, "attributes": {}}
 
@@ -82,7 +82,7 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
         """Join the gossip job."""
-        # The Trainer could not save if it continues from a checkpoint of a run without this callback.
+        # Without this entry, saving fails after resuming from a checkpoint that was written without this callback.
         vars(state)["stateful_callbacks"].setdefault(type(self).__name__, {})
         assert self._trainer is not None
         self._begin(self._trainer.model_wrapped, state.global_step)

@@ -1,1 +1,1 @@
-"""What the job of a script writes beside the script, and what a restarted script must not overwrite."""
+"""The files that `gosgd run` writes for a script: metrics, the run summary, and markers for the supervisor."""

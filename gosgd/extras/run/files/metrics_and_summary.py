@@ -1,4 +1,4 @@
-"""What a worker of a script writes to the run directory: metrics, evaluations and the summary."""
+"""Writes a script's training metrics, evaluation results and summary to the run directory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gosgd.trainers.run_files.run_summary import (
 
 
 class ScriptRecords:
-    """Writes the same files as a worker of `gosgd train`, as far as a script tells the metrics."""
+    """Writes the same files as a worker of `gosgd train`, with the metrics that are available from the script."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, rank: int, deviations: Deviations) -> None:
         self._deviations = deviations
@@ -36,7 +36,7 @@ class ScriptRecords:
         self._samples_per_step = 0
         self._announced: dict[str, int] = {}
         self._noted: dict[str, Any] = {}
-        self._final_figures: dict[str, float] = {}
+        self._final_metrics: dict[str, float] = {}
         self._written_steps = 0
         self._written_at = time.monotonic()
 
@@ -44,7 +44,7 @@ class ScriptRecords:
         """Write the metrics of this exchange from now on."""
         self._exchange = exchange
         self._deviations.present_step = lambda: exchange.steps
-        self._final_figures = {}
+        self._final_metrics = {}
         self._written_steps = 0
         self._written_at = time.monotonic()
 
@@ -55,7 +55,7 @@ class ScriptRecords:
         return self._files[series]
 
     def announce(self, steps: int = 0, samples_per_step: int = 0) -> None:
-        """Tell the launcher the steps of the job and the samples in a local step, as far as they are known."""
+        """Tell the launcher the job's planned steps and the samples per local step. A value of 0 means unknown."""
         self._samples_per_step = samples_per_step or self._samples_per_step
         facts = {name: value for name, value in (("steps", steps), ("samples_per_step", samples_per_step)) if value}
         if not facts.items() <= self._announced.items():
@@ -63,42 +63,42 @@ class ScriptRecords:
             self._directory.update_env_file(**self._announced)
 
     def note(self, **figures: Any) -> None:
-        """Add metrics to the next line of metrics. A tensor is read from its device only then."""
+        """Add values to the next metrics line. Tensors are read only when that line is written, to avoid GPU syncs."""
         self._noted |= figures
 
     def write_metrics(self, waited_s: float | None = None) -> None:
-        """Write a line about the steps since the last one."""
+        """Write a metrics line for the exchange's steps since the previous line."""
         if (exchange := self._exchange) is not None:
             waiting = {} if waited_s is None else {"waited_s": waited_s}
             steps = exchange.steps, exchange.status.process_steps, exchange.job_step
             self.write_line(*steps, lambda: exchange.stats() | waiting)
 
     def write_line(self, step: int, process_steps: int, job_step: int, stats: Callable[[], Mapping[str, Any]]) -> None:
-        """Write a line of metrics, unless this process has made no step since the last one."""
+        """Append a line to `metrics.jsonl`, unless this process has taken no step since the previous line."""
         if not (steps := process_steps - self._written_steps):
             return
         now = time.monotonic()
-        figures: dict[str, Any] = {name: float(value) for name, value in self._noted.items()}
-        figures["seconds"] = now - self._written_at
+        metrics: dict[str, Any] = {name: float(value) for name, value in self._noted.items()}
+        metrics["seconds"] = now - self._written_at
         if self._samples_per_step:
-            figures["samples_per_second"] = steps * self._samples_per_step / max(figures["seconds"], 1e-9)
-        figures["job_step"] = job_step
-        figures["exchange"] = stats()
+            metrics["samples_per_second"] = steps * self._samples_per_step / max(metrics["seconds"], 1e-9)
+        metrics["job_step"] = job_step
+        metrics["exchange"] = stats()
         path = self._directory.worker_folder(self._rank) / "metrics.jsonl"
-        self._file(path, f"worker-{self._rank}").write(step, figures)
+        self._file(path, f"worker-{self._rank}").write(step, metrics)
         self._written_steps += steps
         self._written_at = now
 
     def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool, writes: bool) -> None:
-        """Log an evaluation's metrics if this rank `writes` them, and keep final ones for the summary."""
+        """Log an evaluation's metrics if `writes` is true, and keep them for the summary if `is_final` is true."""
         if is_final:
-            self._final_figures |= figures
+            self._final_metrics |= figures
         if writes:
             line = {f"test_{name}": value for name, value in figures.items()}
             self._file(self._directory.metrics, "consensus").write(step, line)
 
     def summary(self, interrupted: bool) -> RunSummary:
-        """Collect the metrics of the job, while its shared memory exists."""
+        """Build the run summary. Call this while the job's shared memory still exists."""
         exchange = self._exchange
         assert exchange is not None
         method = exchange.Options.model_fields["method"].default
@@ -120,16 +120,16 @@ class ScriptRecords:
     def write_summary(self, summary: RunSummary) -> None:
         """Write the summary, which tells the launcher that the job is done."""
         summary["deviations"] = self._deviations.entries()
-        write_summary(self._directory, summary, self._final_figures)
+        write_summary(self._directory, summary, self._final_metrics)
 
     def write_final_summary(self, summary: RunSummary, marks: JobMarks) -> None:
-        """Write the summary of a script that has succeeded. If the disk is full, only the launcher gets it."""
+        """Write the summary of a successful script. If the disk is full, pass it to the launcher in shared memory."""
         try:
             self.write_summary(summary)
         except OSError:
-            marks.keep_unwritten_summary(summary_text(summary, self._final_figures))
+            marks.keep_unwritten_summary(summary_text(summary, self._final_metrics))
 
     def close(self) -> None:
-        """Close the metrics."""
+        """Close the metrics files and their loggers."""
         for file in self._files.values():
             file.close(self._run.run.grace_s / 4)

@@ -1,4 +1,4 @@
-"""The files through which a worker of `gosgd run` and its launcher inform each other, for both strategies."""
+"""Groups the output files of a `gosgd run` worker, for both synchronous training and local steps."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 
 
 class CheckpointFile:
-    """The file `checkpoints/consensus.safetensors` of a run directory, and whether the script has a newer one.
+    """Locates the run's `consensus.safetensors`, and detects whether the script resumes from its own checkpoint.
 
     Attributes:
-        run_began_at: the time of the run's first job, once the file has been read.
+        run_began_at: start time of the run's first job once the checkpoint has been read, and until then of this job.
     """
 
     def __init__(self, directory: RunDirectory) -> None:
@@ -27,17 +27,17 @@ class CheckpointFile:
         self._newest_loaded_at = 0.0
 
     def note_file_of_script(self, file: os.stat_result) -> None:
-        """Remember the time of a file that the script has loaded, which may be a checkpoint of its own."""
+        """Record the modification time of a file that the script has loaded, which may be its own checkpoint."""
         self._newest_loaded_at = max(self._newest_loaded_at, file.st_mtime)
 
     @property
     def has_loaded_file_of_run(self) -> bool:
-        """Whether the script has loaded a file that is newer than the run, and so resumes by itself."""
+        """Whether the script has loaded a file written since the run began, which means that it resumes by itself."""
         return self._newest_loaded_at >= self.run_began_at
 
 
 class RunFiles:
-    """The files of one worker."""
+    """Gives one worker access to its run directory, marker files, metrics and checkpoint."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job, marks: JobMarks, board: Board) -> None:
         self.run = run

@@ -1,1 +1,1 @@
-"""Notices what harms a training without an error: weights that are not finite or differ between ranks, slow data."""
+"""Detects silent training problems: non-finite weights, weights that differ between ranks, and slow data loading."""

@@ -1,4 +1,4 @@
-"""The time that a rank spends on its data."""
+"""Measures how long a rank spends loading data in each step."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import time
 
 
 class DataTime:
-    """Measures the waits for a `DataLoader`. In a step without one, it takes the time before the forward passes."""
+    """Measures the time spent waiting for a `DataLoader` or, in a step without one, the gaps before forward passes."""
 
     def __init__(self) -> None:
         self._in_loader_s = self._before_passes_s = 0.0
         self._idle_since: float | None = None
 
     def note_loading(self, seconds: float) -> None:
-        """Add the time in which a loader has made a batch."""
+        """Add the time that the script waited for a batch."""
         self._in_loader_s += seconds
 
     def end_computation(self) -> None:
@@ -21,7 +21,7 @@ class DataTime:
         self._idle_since = time.perf_counter()
 
     def begin_forward(self) -> None:
-        """Add the time since `end_computation` to the time before forward passes."""
+        """Stop timing the gap that `end_computation` started."""
         if self._idle_since is not None:
             self._before_passes_s += time.perf_counter() - self._idle_since
             self._idle_since = None

@@ -1,4 +1,4 @@
-"""Values of a device that reach the host without a wait for it."""
+"""Copies small tensors from the GPU to the CPU without synchronizing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 class LateValues:
-    """A copy of a small tensor. On a GPU it arrives when the kernels before it have run."""
+    """An asynchronous CPU copy of a small tensor. On a GPU, it completes after the kernels queued before it."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._copy = tensor.detach().to("cpu", non_blocking=tensor.is_cuda)
@@ -17,11 +17,11 @@ class LateValues:
 
     @property
     def have_arrived(self) -> bool:
-        """Whether `read` returns at once."""
+        """Whether the copy has completed, so that `read` will not block."""
         return self._event is None or bool(self._event.query())
 
     def read(self) -> Any:
-        """Return the values as `Tensor.tolist` does."""
+        """Wait for the copy to complete, and return its values as `Tensor.tolist` does."""
         if self._event is not None and not self.have_arrived:
             self._event.synchronize()
         return self._copy.tolist()

@@ -1,4 +1,4 @@
-"""Finds the first loss that is not finite and has reached the weights."""
+"""Detects the first non-finite loss whose optimizer step corrupted the weights."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ from gosgd.utils.errors import UserError
 
 
 def is_damaged(tensor: Tensor) -> bool:
-    """Return whether trained weights are not finite. Some -inf among them are a mask, as in a CRF."""
+    """Return whether a tensor contains NaN or +inf, or only -inf. Some -inf values are allowed, as in a CRF's mask."""
     local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     if not (local.is_floating_point() and local.numel() and local.layout == torch.strided):
         return False
-    return not math.isfinite(local.detach().max().item())  # unlike `isfinite`, it needs no memory
+    return not math.isfinite(local.detach().max().item())  # unlike `isfinite`, `max` allocates no full-size tensor
 
 
 def check_finite(weights: Iterable[Tensor]) -> None:
-    """Raise a `UserError` if a trained tensor is not finite, so that it does not replace the last good checkpoint."""
+    """Raise `UserError` if a trainable tensor is not finite, so that the last good checkpoint is not overwritten."""
     if any(tensor.requires_grad and is_damaged(tensor) for tensor in weights):
         raise UserError("the weights are not finite")
 
 
 class LossWatch:
-    """Watches one rank for a loss that is not finite and damages the weights.
+    """Watches one rank for a non-finite loss that corrupts the weights.
 
-    A `GradScaler` or the script may skip the update after such a loss, or repair its gradient. So the loss only makes
-    this class look at the weights after the next update.
+    A `GradScaler` or the script may skip the optimizer step after such a loss, or repair the gradients. A non-finite
+    loss therefore only triggers a check of the weights after the next optimizer step.
 
     Attributes:
-        finding: the first one; later losses are not looked at.
+        finding: the first corruption found. Later losses are not checked.
     """
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        self._on_the_way: deque[tuple[int, LateValues]] = deque()
+        self._pending: deque[tuple[int, LateValues]] = deque()
         self._suspect: tuple[int, float] | None = None
         self._optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self.finding: Finding | None = None
@@ -55,27 +55,27 @@ class LossWatch:
         if loss.is_cpu:
             self._judge(step, loss.item())
         elif loss.is_cuda and not torch.cuda.is_current_stream_capturing():
-            self._on_the_way.append((step, LateValues(loss.reshape(()))))
+            self._pending.append((step, LateValues(loss.reshape(()))))
             self._read(waits=False)
 
     def note_update(self, optimizer: torch.optim.Optimizer) -> None:
         """Check the weights after an optimizer's step, if a loss before it was not finite."""
-        if self._suspect is None and not self._on_the_way:
+        if self._suspect is None and not self._pending:
             return
-        if self._on_the_way and torch.cuda.is_current_stream_capturing():  # a capture allows no query of an event
+        if self._pending and torch.cuda.is_current_stream_capturing():  # graph capture forbids querying events
             return
         self._read(waits=False)
         self._optimizers.add(optimizer)
         self._check_weights()
 
     def finish(self) -> None:
-        """Judge the last losses, at the end of the script."""
+        """Wait for the pending GPU copies and check the remaining losses, at the end of the script."""
         self._read(waits=True)
         self._check_weights()
 
     def _read(self, waits: bool) -> None:
-        while self._on_the_way and (waits or self._on_the_way[0][1].have_arrived):
-            step, value = self._on_the_way.popleft()
+        while self._pending and (waits or self._pending[0][1].have_arrived):
+            step, value = self._pending.popleft()
             self._judge(step, value.read())
 
     def _judge(self, step: int, loss: float) -> None:

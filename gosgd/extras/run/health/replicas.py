@@ -1,7 +1,7 @@
-"""Finds weights that differ between the ranks of DDP, which only sums gradients and never looks at the weights.
+"""Detects weights that differ between DDP ranks. DDP does not notice this, because it only all-reduces gradients.
 
-Each rank puts a sketch of its weights on the board at the same steps, so none waits for another. Sketches are compared
-with a tolerance, because different GPUs round the same update differently.
+At the same steps, each rank writes a sketch of its weights (a norm and a few elements per tensor) to the board, so no
+rank has to wait. Sketches are compared with a tolerance, because different GPUs round the same update differently.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from gosgd.launch.diagnosis.findings import Finding
 from gosgd.utils.safeguard import Safeguard
 
 _PERIOD = 64
-"""Steps between two comparisons. Before the first period they are at the powers of two."""
-_SHORTEST_EPOCH = 16
+"""Number of steps between comparisons. Early in training, weights are also compared at steps 1, 2, 4, 8 and so on."""
+_MIN_EPOCH_STEPS = 16
 _TRIES = 3
-"""Steps after a sketch in which those of other hosts may arrive."""
-_ELEMENTS = 8
+"""Number of steps for which a comparison is retried, because sketches from other hosts arrive late."""
+_SAMPLED_ELEMENTS = 8
 _TOLERANCE = 1e-4
 
 Models = Sequence[tuple[nn.Module, Sequence[Tensor]]]
@@ -34,20 +34,20 @@ class ReplicaWatch:
     """Compares the weights of this rank with those of rank 0.
 
     Attributes:
-        findings: of the first comparison that has shown a difference.
+        findings: the differences found by the first comparison that failed.
     """
 
     def __init__(self, ranks: Ranks, models: Callable[[], Models]) -> None:
         self._ranks = ranks
         self._models = models
         self._step = self._epoch_step = self._tries = 0
-        self._on_the_way: list[_Sketch] = []
+        self._pending: list[_Sketch] = []
         self._own: dict[str, list[float]] = {}
         self._safeguard = Safeguard.with_warning("the comparison of the ranks' weights")
         self.findings: list[Finding] = []
 
     def begin_step(self, step: int) -> None:
-        """Compare the last sketch with those of other ranks, and make a new one if it is due at this step."""
+        """Compare the latest weight sketch with other ranks' sketches, and create a new one if it is due."""
         with self._safeguard:
             if self._tries:
                 self._tries -= 1
@@ -56,14 +56,14 @@ class ReplicaWatch:
                 self._sketch(step)
 
     def end_epoch(self, step: int) -> None:
-        """Make a sketch at the end of an epoch that is long enough, because no further step may follow."""
-        if step - self._epoch_step >= _SHORTEST_EPOCH:
+        """Sketch the weights after an epoch, which may be the last one. Very short epochs are skipped."""
+        if step - self._epoch_step >= _MIN_EPOCH_STEPS:
             self._epoch_step = step
             with self._safeguard:
                 self._sketch(step)
 
     def finish(self) -> None:
-        """Compare the last sketch, at the end of the script."""
+        """Compare the last weight sketch, at the end of the script."""
         if self._tries:
             with self._safeguard:
                 self._compare(waits=True)
@@ -74,26 +74,26 @@ class ReplicaWatch:
         by_device: dict[torch.device, dict[str, Tensor]] = defaultdict(dict)
         for name, weights in _named_weights(self._models()).items():
             by_device[weights.device][name] = weights
-        self._on_the_way = [_Sketch(named) for named in by_device.values()]
+        self._pending = [_Sketch(named) for named in by_device.values()]
         self._step, self._tries = step, _TRIES
         self._compare(waits=False)
 
     def _compare(self, waits: bool) -> None:
         board, rank = self._ranks.board, self._ranks.rank
-        if self._on_the_way:
-            if not (waits or all(one.values.have_arrived for one in self._on_the_way)):
+        if self._pending:
+            if not (waits or all(one.values.have_arrived for one in self._pending)):
                 return
-            self._own = {name: values for one in self._on_the_way for name, values in one.read().items()}
-            self._on_the_way = []
+            self._own = {name: values for one in self._pending for name, values in one.read().items()}
+            self._pending = []
             board.replace(f"sketch-{rank}", pickle.dumps((self._step, self._own)))
-        # Rank 0 compares too, because the others may have ended before it has made its last sketch.
+        # Rank 0 compares too, because the other ranks may exit before it has published its last sketch.
         others = [0] if rank else range(1, self._ranks.size) if waits else ()
         for other in others:
             step, theirs = pickle.loads(record) if (record := board.get(f"sketch-{other}")) else (None, {})
             if step == self._step:
-                self._judge(rank or other, theirs)
+                self._report_differences(rank or other, theirs)
 
-    def _judge(self, rank: int, theirs: dict[str, list[float]]) -> None:
+    def _report_differences(self, rank: int, theirs: dict[str, list[float]]) -> None:
         self._tries = 0
         names = [name for name, own in self._own.items() if _differ(own, theirs.get(name, own))]
         if names:
@@ -115,12 +115,12 @@ def _named_weights(models: Models) -> dict[str, Tensor]:
 
 
 class _Sketch:
-    """The root mean square and a few elements of each tensor on a device, by which ranks compare weights."""
+    """A cheap summary of the weights on one device: the root mean square and a few elements of each tensor."""
 
     def __init__(self, named: dict[str, Tensor]) -> None:
         self._sizes = {name: one.numel() for name, one in named.items()}
         norms = torch.stack(torch._foreach_norm(list(named.values())))
-        elements = [one.as_strided((_ELEMENTS,), (one.numel() // _ELEMENTS,)) for one in named.values()]
+        elements = [one.as_strided((_SAMPLED_ELEMENTS,), (one.numel() // _SAMPLED_ELEMENTS,)) for one in named.values()]
         self.values = LateValues(torch.cat([norms[:, None], torch.stack(elements)], dim=1))
 
     def read(self) -> dict[str, list[float]]:

@@ -1,1 +1,1 @@
-"""The attributes that gosgd replaces in other libraries. Each is replaced once, and reports to the `Strategy`."""
+"""Monkey patches for torch and other libraries. Each is installed once, and reports events to the `Strategy`."""

@@ -1,4 +1,4 @@
-"""All that gosgd replaces in Accelerate, and all its private names that this needs."""
+"""Patches for Accelerate's data loaders, checkpointing and model preparation."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _OWN_EXCHANGE = re.compile(r"gosgd\.(attach|build|GoSGD)\b|from gosgd import .*\
 
 @functools.cache
 def patch_accelerate() -> None:
-    """Prepare Accelerate, when the script imports it."""
+    """Patch Accelerate as soon as the script imports it."""
     when_imported("accelerate.data_loader", _patch_loaders)
     when_imported("accelerate.accelerator", _patch_accelerator)
 
 
 def _patch_loaders(module: Any) -> None:
-    """Report when the loop gets each batch of Accelerate's loaders, which read one batch ahead."""
+    """Report each batch when the training loop receives it, because Accelerate's loaders prefetch one batch."""
     for kind in (module.DataLoaderShard, module.DataLoaderDispatcher):
 
         @wrap("accelerate", kind, "__iter__")
@@ -33,14 +33,15 @@ def _patch_loaders(module: Any) -> None:
             process = in_main_thread()
             if process is None:
                 return original(loader)  # type: ignore[no-any-return]
-            # A dispatcher reads on one rank for all.
+            # A `DataLoaderDispatcher` loads the batches of all ranks on one rank, so they are not this rank's own.
             return process.read_through(original(loader), is_own=isinstance(loader, module.DataLoaderShard))
 
     @wrap("accelerate", module, "synchronize_rng_states")
     def synchronize(original: Any, kinds: Any, generator: Any = None) -> None:
         if not current_strategy().has_own_exchange:
             original(kinds, generator)
-        elif generator is not None and generator not in seeded:  # its workers may be in different epochs
+        elif generator is not None and generator not in seeded:
+            # Workers may be in different epochs, so seed each generator identically once instead of broadcasting.
             generator.manual_seed(len(seeded))
             seeded.append(generator)
 
@@ -50,19 +51,19 @@ def _patch_loaders(module: Any) -> None:
 def _patch_accelerator(module: Any) -> None:
     @wrap("accelerate", module.Accelerator, "save_state")
     def save_state(original: Any, accelerator: Any, output_dir: Any = None, *arguments: Any, **options: Any) -> Any:
-        """Let a script pass a numbered checkpoint that its predecessor has written. Accelerate would refuse it."""
+        """Let a restarted script overwrite a numbered checkpoint that it saved earlier. Accelerate would raise."""
         process, project = in_main_thread(), accelerator.project_configuration
         if process is not None and project.automatic_checkpoint_naming and process.is_continuation:
             folder = Path(accelerator.project_dir, "checkpoints", f"checkpoint_{accelerator.save_iteration}")
             if folder.exists():
-                accelerator.wait_for_everyone()  # as on a rank that has not found it
+                accelerator.wait_for_everyone()  # match the barrier on ranks that did not see the folder
                 with patched("accelerate", project, automatic_checkpoint_naming=False):
                     return original(accelerator, str(folder), *arguments, **options)
         return original(accelerator, output_dir, *arguments, **options)
 
     @wrap("accelerate", module.Accelerator, "prepare_model")
     def prepare_model(original: Any, accelerator: Any, model: Any, *arguments: Any, **options: Any) -> Any:
-        """Leave DDP out for a script that builds its own exchange, which takes the bare model."""
+        """Skip the DDP wrapper if the script builds its own exchange, which needs the unwrapped model."""
         process = in_main_thread()
         if process is None or not (process.strategy.has_own_exchange or _caller_builds_exchange()):
             return original(accelerator, model, *arguments, **options)

@@ -1,4 +1,4 @@
-"""Registers the modules and scalers that a script builds, so that their state can be restored."""
+"""Registers the modules and `GradScaler`s that a script creates, so that their state can be restored."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def patch_constructors() -> None:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator, unused-ignore]
     def register(built: Any) -> None:
-        """After a graph break in a constructor, Dynamo would compile this too."""
+        """Add an object to `BUILT`. Dynamo is disabled, or it would compile this after a graph break in `__init__`."""
         if in_main_thread():
             BUILT.add(built, sys._getframe())
 

@@ -1,4 +1,4 @@
-"""What gosgd replaces in Lightning's Trainer permanently. A strategy replaces more while a Trainer runs."""
+"""Permanent patches for Lightning's Trainer. The strategy adds temporary patches while a Trainer runs."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from gosgd.extras.run.process import current_strategy, in_main_thread
 from gosgd.utils.patches import patched, when_imported, wrap
 
 MODULES = {"lightning": "lightning.pytorch", "pytorch-lightning": "pytorch_lightning"}
-"""Lightning has two packages with the same content."""
+"""Maps the names of Lightning's two equivalent distributions to their import names."""
 
 
 @functools.cache
 def patch_lightning() -> None:
-    """Prepare the Trainer of each package, when the script imports it."""
+    """Patch each Lightning package as soon as the script imports it."""
     for name in MODULES.values():
         when_imported(name, _patch_package)
 
@@ -31,7 +31,7 @@ def _patch_package(package: Any) -> None:
     def build_trainer(original: Any, trainer: Any, **options: Any) -> None:
         process = in_main_thread()
         if process is not None and process.ranks.size > 1:
-            _check_whole_model(options.get("strategy", "auto"))
+            _report_model_sharding(options.get("strategy", "auto"))
         callbacks = options.get("callbacks") or []
         callbacks = callbacks if isinstance(callbacks, list | tuple) else [callbacks]
         if process is not None and any(hasattr(one, "wait_for_consensus") for one in callbacks):
@@ -47,7 +47,7 @@ def _patch_package(package: Any) -> None:
 
     @wrap("lightning", signals._SignalConnector, "_sigterm_notifier_fn")
     def note_sigterm(original: Any, *arguments: Any) -> None:
-        """Run Lightning's SIGTERM handler without its broadcast, whose receiving end gosgd has removed."""
+        """Run Lightning's SIGTERM handler without its broadcast, because gosgd has removed the matching receive."""
         process = in_main_thread()
         if process is None or process.strategy.is_plain:
             return original(*arguments)  # type: ignore[no-any-return]
@@ -63,7 +63,7 @@ def _patch_package(package: Any) -> None:
             original(loop)
 
 
-def _check_whole_model(strategy: Any) -> None:
+def _report_model_sharding(strategy: Any) -> None:
     name = (strategy if isinstance(strategy, str) else type(strategy).__name__).lower()
     for part, library in (("fsdp", "FSDP"), ("deepspeed", "DeepSpeed"), ("modelparallel", "ModelParallelStrategy")):
         if part in name:
@@ -71,7 +71,7 @@ def _check_whole_model(strategy: Any) -> None:
 
 
 def _one_device_for_each_worker(package: Any, accelerator: Any) -> dict[str, Any]:
-    """Return Trainer arguments for DDP with one device per worker, as `GossipCallback` promises."""
+    """Return Trainer arguments that select DDP with one device per worker, for use with `GossipCallback`."""
     current = torch.accelerator.current_accelerator(check_available=True)
     is_cpu = current is None or accelerator == "cpu" or type(accelerator).__name__ == "CPUAccelerator"
     device = (
@@ -82,7 +82,7 @@ def _one_device_for_each_worker(package: Any, accelerator: Any) -> dict[str, Any
 
     class Environment(environments.TorchElasticEnvironment):  # type: ignore[misc, name-defined]
         def validate_settings(self, num_devices: int, num_nodes: int) -> None:
-            """Accept any: hosts may have different numbers of workers."""
+            """Skip the validation, because hosts may have different numbers of workers."""
 
     class OneDeviceStrategy(package.strategies.DDPStrategy):  # type: ignore[misc]
         root_device = device

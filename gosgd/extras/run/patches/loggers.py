@@ -1,6 +1,7 @@
-"""What gosgd replaces in logging libraries, so that a restarted script continues their logs, with each step once.
+"""Patches logging libraries, so that a restarted script continues its existing logs without duplicate entries.
 
-Where a log can be read, a replay adds what it lacks. A logger may have lost minutes of it with its process.
+A logger can lose minutes of buffered entries when its process fails. If the log can be read back, the restarted script
+adds the missing entries while it replays those steps.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from gosgd.extras.run.strategy import Function
 from gosgd.utils.patches import when_imported, wrap
 from gosgd.utils.safeguard import Safeguard
 
-_EARLIER = "_gosgd_earlier"
-"""The attribute of a library's writer that counts the entries which earlier processes have written."""
+_LOGGED_ENTRIES = "_gosgd_earlier"
+"""Name of the attribute, added to a library's writer, that counts the entries logged before the restart."""
 _RECORD_HEADER, _RECORD_FOOTER = struct.Struct("<QI"), 4
-_UP_TO_TIME = re.compile(r"(.*?/|)[^/]*(\d\d[-_:.]\d\d[-_:.]\d\d|\d{8})[^/]*")
+_PATH_UP_TO_TIMESTAMP = re.compile(r"(.*?/|)[^/]*(\d\d[-_:.]\d\d[-_:.]\d\d|\d{8})[^/]*")
 _LIGHTNING = ("lightning.fabric", "lightning.pytorch", "lightning_fabric", "pytorch_lightning")
 
 
 def patch_loggers(logs: LogFiles) -> None:
-    """Prepare each library, when the script imports it."""
+    """Patch each logging library as soon as the script imports it."""
     for name in ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer"):
         when_imported(name, functools.partial(_patch_tensorboard, logs))
     for package in _LIGHTNING:
@@ -45,8 +46,8 @@ def patch_loggers(logs: LogFiles) -> None:
     when_imported("mlflow.tracking._tracking_service.client", functools.partial(_patch_mlflow, logs))
 
 
-def _take(earlier: Counter[Any], entry: Any) -> bool:
-    """Return whether an earlier process has written an entry that no other one of this process has matched."""
+def _consume_duplicate(earlier: Counter[Any], entry: Any) -> bool:
+    """Return whether `entry` was already logged before the restart, and if so decrement its count in `earlier`."""
     if earlier[entry] > 0:
         earlier[entry] -= 1
         return True
@@ -60,8 +61,8 @@ def _patch_tensorboard(logs: LogFiles, module: Any) -> None:
     folders: dict[str, str] = {}
 
     def continued(folder: str) -> str:
-        """Return the folder of the first start in place of one that is named by the time."""
-        if (match := _UP_TO_TIME.match(folder)) is None:
+        """If `folder` contains a timestamp, return the folder that was used before the first restart instead."""
+        if (match := _PATH_UP_TO_TIMESTAMP.match(folder)) is None:
             return folder
         if match[0] not in folders:
             kind = f"folder-{zlib.crc32(os.fsencode(match[1])):x}"
@@ -75,23 +76,23 @@ def _patch_tensorboard(logs: LogFiles, module: Any) -> None:
             logdir, began_at = continued(os.fspath(logdir)), logs.time_of_first_start()
             files = [path for path in Path(logdir).glob("*tfevents*") if path.stat().st_mtime >= began_at]
             events = (module.event_pb2.Event.FromString(data) for path in files for data in _records(path))
-            earlier.update(map(_name_of_event, events))
-        vars(writer)[_EARLIER] = earlier
+            earlier.update(map(_event_key, events))
+        vars(writer)[_LOGGED_ENTRIES] = earlier
         original(writer, logdir, *arguments, **options)
 
     @wrap("tensorboard", module.EventFileWriter, "add_event")
     def add_event(original: Function, writer: Any, event: Any) -> None:
-        earlier = vars(writer).get(_EARLIER) if logs.may_repeat else None
-        if not earlier or not event.HasField("summary") or not _take(earlier, _name_of_event(event)):
+        earlier = vars(writer).get(_LOGGED_ENTRIES) if logs.may_repeat else None
+        if not earlier or not event.HasField("summary") or not _consume_duplicate(earlier, _event_key(event)):
             original(writer, event)
 
 
-def _name_of_event(event: Any) -> tuple[Any, ...]:
+def _event_key(event: Any) -> tuple[Any, ...]:
     return event.step, *(sys.intern(value.tag) for value in event.summary.value)
 
 
 def _records(path: Path) -> Iterator[bytes]:
-    """Yield the complete records of a file. TensorBoard's own reader needs minutes for the checksums of a long run."""
+    """Yield the complete records of an event file, skipping the checksums, which take minutes for a long run."""
     with path.open("rb") as file:
         while len(header := file.read(_RECORD_HEADER.size)) == _RECORD_HEADER.size:
             size = _RECORD_HEADER.unpack(header)[0] + _RECORD_FOOTER
@@ -103,7 +104,7 @@ def _records(path: Path) -> Iterator[bytes]:
 
 
 def _keep_version(logs: LogFiles, kind: Any) -> None:
-    """Let a class of loggers use the folder `version_N` of the first start."""
+    """Make a Lightning logger class reuse its original `version_N` folder after a restart."""
 
     @wrap("lightning", kind, "_get_next_version")
     def next_version(original: Function, logger: Any) -> Any:
@@ -113,7 +114,7 @@ def _keep_version(logs: LogFiles, kind: Any) -> None:
 def _patch_checkpoint_names(logs: LogFiles, module: Any) -> None:
     @wrap("lightning", module.ModelCheckpoint, "file_exists")
     def exists(original: Function, callback: Any, filepath: Any, trainer: Any) -> Any:
-        """Hide a checkpoint that a recomputed step has written before, or Lightning would add `-v1` to its name."""
+        """Hide a checkpoint that this step saved before the restart, or Lightning would save a `-v1` duplicate."""
         path, began_at = Path(filepath), logs.time_of_first_start() if logs.is_followed else math.inf
         is_forgotten = path.exists() and path.stat().st_mtime >= began_at and filepath not in callback.best_k_models
         if is_forgotten and logs.is_step_logged:
@@ -127,7 +128,7 @@ def _patch_csv_logger(logs: LogFiles, module: Any) -> None:
 
     @wrap("lightning", kind, "_check_log_dir_exists")
     def keep_rows(original: Function, writer: Any) -> None:
-        """Keep the CSV file of an earlier process, which Lightning would remove, and count its rows."""
+        """Keep the CSV file from before the restart, which Lightning would delete, and count its rows."""
         path = Path(writer.metrics_file_path)
         began_at = logs.time_of_first_start() if logs.is_followed else math.inf
         if logs.is_followed:
@@ -137,15 +138,17 @@ def _patch_csv_logger(logs: LogFiles, module: Any) -> None:
             return
         with path.open(newline="") as file:
             rows = csv.DictReader(file)
-            vars(writer)[_EARLIER] = Counter((row["step"], *sorted(filter(row.get, row))) for row in rows)
+            vars(writer)[_LOGGED_ENTRIES] = Counter((row["step"], *sorted(filter(row.get, row))) for row in rows)
             writer.metrics_keys = list(rows.fieldnames or ())
         if not writer.metrics_keys:
             path.unlink()
 
     @wrap("lightning", kind, "save")
     def save(original: Function, writer: Any) -> None:
-        if logs.may_repeat and (earlier := vars(writer).get(_EARLIER)):
-            writer.metrics = [row for row in writer.metrics if not _take(earlier, (str(row["step"]), *sorted(row)))]
+        if logs.may_repeat and (earlier := vars(writer).get(_LOGGED_ENTRIES)):
+            writer.metrics = [
+                row for row in writer.metrics if not _consume_duplicate(earlier, (str(row["step"]), *sorted(row)))
+            ]
         original(writer)
 
 
@@ -176,7 +179,7 @@ def _patch_wandb(logs: LogFiles, module: Any) -> None:
 
     @wrap("wandb", module.sdk.wandb_run.Run, "log")
     def log(original: Function, run: Any, data: Any, step: Any = None, commit: Any = None, **options: Any) -> None:
-        """Leave out a call that an earlier process has made, unless its row was lost."""
+        """Skip a `log` call that was already made before the restart, unless its data was lost."""
         is_lost = bool(rows) and run.id in rows and not rows[run.id].is_stored(step, commit)
         if not logs.is_followed or logs.is_new_call() or is_lost:
             original(run, data, step, commit, **options)
@@ -195,7 +198,7 @@ def _patch_mlflow(logs: LogFiles, module: Any) -> None:
             return False
         if (run, key) not in earlier:
             earlier[run, key] = Counter(one.step for one in client.get_metric_history(run, key))
-        return _take(earlier[run, key], step or 0)
+        return _consume_duplicate(earlier[run, key], step or 0)
 
     @wrap("mlflow", kind, "create_run")
     def create_run(original: Function, client: Any, *arguments: Any, **options: Any) -> Any:
@@ -227,7 +230,7 @@ def _patch_mlflow(logs: LogFiles, module: Any) -> None:
     def log_param(
         original: Function, client: Any, run_id: str, key: str, value: Any, *arguments: Any, **options: Any
     ) -> Any:
-        """Log the first process's value of a parameter again, because MLflow refuses another one."""
+        """Log the parameter's value from before the restart, because MLflow rejects a changed value."""
         if key in parameters.get(run_id, ()):
             value = client.get_run(run_id).data.params[key]
         return original(client, run_id, key, value, *arguments, **options)

@@ -1,4 +1,4 @@
-"""What gosgd replaces in torch.distributed: process groups, distributed checkpoints, other kinds of parallelism."""
+"""Patches for torch.distributed: process groups, distributed checkpoints, and detection of non-DDP parallelism."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from gosgd.utils.patches import when_imported, wrap
 
 
 def _wrap(target: Any, name: str) -> Callable[[Function], None]:
-    """Return `wrap` for torch. A function of distributed_c10d is replaced in torch.distributed too."""
+    """Return a decorator that patches `target.name`, and also its alias in `torch.distributed` if there is one."""
 
     def replace(wrapper: Function) -> None:
         wrap("torch", target, name)(wrapper)
@@ -42,7 +42,7 @@ def _wrap(target: Any, name: str) -> Callable[[Function], None]:
 
 @functools.cache
 def register_backend() -> None:
-    """Let torch make a `ScriptGroup` for the backend `gosgd`."""
+    """Register the torch.distributed backend `gosgd`, whose process groups are `ScriptGroup`s."""
     asked_backends: list[str] = []
 
     def create(options: Any, _: Any) -> ScriptGroup:
@@ -61,7 +61,7 @@ def register_backend() -> None:
             return process.begin_operation(state, call, sys._getframe())
 
         group = ScriptGroup(options.group_rank, len(members), begin)
-        group.barrier().wait()  # as in torch, the members connect now
+        group.barrier().wait()  # as in torch, creating a group waits for all its members
         return group
 
     dist.Backend.register_backend(BACKEND, create, extended_api=True, devices=["cpu"])  # type: ignore[no-untyped-call, unused-ignore]
@@ -70,19 +70,21 @@ def register_backend() -> None:
     @_wrap(distributed_c10d, "_new_process_group_helper")
     def new_group(original: Function, *arguments: Any, **options: Any) -> Any:
         given = signature.bind(*arguments, **options).arguments
-        asked = given["backend"]
+        requested_backend = given["backend"]
         process = current_process()
-        if asked != BACKEND and (process is None or not process.collectives.replaces_groups):
+        if requested_backend != BACKEND and (process is None or not process.collectives.replaces_groups):
             return original(*arguments, **options)
-        shown = dist.get_backend() if asked == BACKEND and dist.is_initialized() else asked
-        if "nccl" in shown and not can_use_nccl():  # a script for GPUs is tried without them
-            shown = dist.Backend("gloo")
-        asked_backends[:] = [shown]
+        reported_backend = (
+            dist.get_backend() if requested_backend == BACKEND and dist.is_initialized() else requested_backend
+        )
+        if "nccl" in reported_backend and not can_use_nccl():  # lets a GPU script run on a host without NCCL
+            reported_backend = dist.Backend("gloo")
+        asked_backends[:] = [reported_backend]
         group, store = original(
             **given | {"backend": dist.Backend(BACKEND), "device_id": None, "backend_options": None}
         )
-        if isinstance(group, ScriptGroup):  # scripts choose the device of their tensors by the name of the backend
-            distributed_c10d._world.pg_map[group] = shown, store
+        if isinstance(group, ScriptGroup):  # report the requested backend, as scripts choose devices by its name
+            distributed_c10d._world.pg_map[group] = reported_backend, store
             group.is_registered = True
             if process is not None:
                 process.collectives.newest_group.options = given.get("backend_options")
@@ -101,11 +103,11 @@ def register_backend() -> None:
 
 
 def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool) -> None:
-    """Let every process group of the script be a `ScriptGroup`, which a restarted process can enter.
+    """Make every process group that the script creates a `ScriptGroup`, which a restarted process can rejoin.
 
     Args:
-        store: through which the processes of this worker find each other.
-        may_run_plain: whether a script may build a job of its own, as with `torch.multiprocessing.spawn`.
+        store: the store through which the processes of this worker find each other.
+        may_run_plain: whether the script may create its own distributed job, as with `torch.multiprocessing.spawn`.
     """
     register_backend()
     numbers = itertools.count()
@@ -128,7 +130,7 @@ def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool
                 " WORLD_SIZE and RANK from the environment, as for torchrun"
             )
         backend, device = given.get("backend"), given.get("device_id")
-        if device is not None and torch.accelerator.is_available():  # the real groups connect on this device
+        if device is not None and torch.accelerator.is_available():  # the underlying NCCL groups use this device
             torch.accelerator.set_device_index(device)
             process.collectives.device_id = torch.device(device)
             backend = backend or dist.get_default_backend_for_device(torch.accelerator.current_accelerator() or "cpu")
@@ -147,7 +149,7 @@ def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool
 
 
 def own_processes_error(name: str) -> UserError:
-    """Return the error for a script with local steps that starts processes which train, with the function `name`."""
+    """Return the error for a script that uses local steps but starts its own training processes with `name`."""
     return UserError(
         f"the script starts its own processes with {name}, but gosgd run starts one for each worker; call the function"
         " directly, with RANK, LOCAL_RANK and WORLD_SIZE from the environment, as for torchrun"
@@ -155,7 +157,7 @@ def own_processes_error(name: str) -> UserError:
 
 
 def patch_checkpoints() -> None:
-    """Let a restarted script pass the calls of torch.distributed.checkpoint that the other ranks have behind them."""
+    """Let a restarted script replay torch.distributed.checkpoint calls that the other ranks have already completed."""
 
     def patch_saving(module: Any) -> None:
         @_wrap(module, "_save_state_dict")
@@ -184,7 +186,7 @@ def patch_checkpoints() -> None:
     def patch_background(module: Any) -> None:
         @_wrap(module._ThreadBasedAsyncCheckpointExecutor, "execute_save")
         def save_now(original: Function, *arguments: Any, **options: Any) -> Any:
-            """Wait for the thread. A restart could not tell at which step its operations have taken place."""
+            """Wait for the async save, or a restarted rank could not tell at which step its collectives ran."""
             future = original(*arguments, **options)
             concurrent.futures.wait([future])
             return future
@@ -200,7 +202,7 @@ def _status_of_metadata(storage: Any) -> os.stat_result | None:
 
 @contextlib.contextmanager
 def script_group_as_default() -> Iterator[None]:
-    """Replace the default group of a process under torchrun in a block."""
+    """Under torchrun, replace the default process group with a `ScriptGroup` for the duration of the block."""
     original = dist.group.WORLD
     dist.group.WORLD = new_script_group(list(range(dist.get_world_size())))
     try:
@@ -213,7 +215,7 @@ def script_group_as_default() -> Iterator[None]:
 
 
 def patch_other_parallelism() -> None:
-    """Notice, before its first step, a script that does not train whole models in the processes of the job."""
+    """Report FSDP, ZeRO, DeepSpeed and `torch.multiprocessing.spawn` to the strategy before training starts."""
 
     def spawn(original: Function, *arguments: Any, **options: Any) -> Any:
         if process := current_process():

@@ -1,6 +1,6 @@
-"""What gosgd replaces in torch to follow a training: loaders, optimizers, DDP, autograd, and the uses of a model.
+"""Patches that let gosgd observe training in torch: loaders, optimizers, DDP, autograd, evaluation and saving.
 
-The replacements stay for the life of the process, and act only while it has a `ScriptProcess`.
+The patches stay installed for the life of the process, but have an effect only while a `ScriptProcess` exists.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _wrap = functools.partial(wrap, "torch")
 
 
 def _uncompiled(function: Function) -> Function:
-    """Keep torch.compile out of a function that a compiled step of the script may call."""
+    """Exclude a function from `torch.compile`, because the script's compiled training step may call it."""
     return _disable_dynamo(function)  # type: ignore[no-any-return, unused-ignore]
 
 
@@ -50,7 +50,7 @@ class _WatchedSampler:
 
     def __init__(self, loader: DataLoader[Any], sampler: Any) -> None:
         self._sampler = sampler
-        self._loader = weakref.ref(loader)  # a loader with persistent processes keeps its iterator
+        self._loader = weakref.ref(loader)  # avoids a cycle, as persistent_workers keeps the iterator
         is_indexed = not isinstance(loader.dataset, IterableDataset) and getattr(loader, "in_order", True)
         self._samples = length_of(loader.dataset) if is_indexed and length_of(sampler) is not None else None
 
@@ -61,7 +61,7 @@ class _WatchedSampler:
         process = in_main_thread()
         if process is None:
             return iter(self._sampler)
-        begin = getattr(self._sampler, "begin_pass", None)  # that of a JobSampler
+        begin = getattr(self._sampler, "begin_pass", None)  # only a `JobSampler` has this method
         return (begin and begin()) or process.strategy.new_pass(
             self._sampler, self._samples, self._loader(), sys._getframe()
         )
@@ -69,7 +69,7 @@ class _WatchedSampler:
 
 @functools.cache
 def patch_loaders() -> None:
-    """Let every iteration over a `DataLoader` be a `WatchedPass`."""
+    """Patch `DataLoader`, so that each iteration draws its batch indices from a `WatchedPass`."""
     beginning: list[DataLoader[Any]] = []
     own_sampler = vars(DataLoader)["_index_sampler"].fget
 
@@ -130,7 +130,7 @@ def patch_loaders() -> None:
 
 @functools.cache
 def patch_optimizers() -> None:
-    """Report the steps of optimizers, of `GradScaler` and of torch's schedulers."""
+    """Report each `step` call of optimizers, `GradScaler`s and torch's LR schedulers to the strategy."""
 
     @_uncompiled
     def before(optimizer: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -169,7 +169,7 @@ def patch_optimizers() -> None:
 
 @functools.cache
 def patch_models() -> None:
-    """Report how the script builds, trains and uses its models."""
+    """Report DDP construction, forward and backward passes, evaluation, saving and loading to the strategy."""
     _patch_ddp()
     _patch_autograd()
     _patch_uses_of_models()
@@ -177,8 +177,8 @@ def patch_models() -> None:
 
 @functools.cache
 def patch_calls() -> None:
-    """Let the strategy intercept modules, compiled functions and clipping, so that a replay can skip them."""
-    patch("torch", nn.Module, _compiled_call_impl=_CallOfModule())
+    """Let the strategy intercept module calls, compiled functions and gradient clipping, so a replay can skip them."""
+    patch("torch", nn.Module, _compiled_call_impl=_ModuleCall())
 
     def on_gradients(original: Function, *arguments: Any, **options: Any) -> Any:
         if torch.compiler.is_compiling():
@@ -190,7 +190,7 @@ def patch_calls() -> None:
     _wrap(torch.amp.GradScaler, "_unscale_grads_")(on_gradients)
 
     def unwatched(original: Function, *arguments: Any, **options: Any) -> Any:
-        """Call a function without the journal, which would only slow down its loop over all parameters."""
+        """Call `zero_grad` with the journal disabled, as recording would only slow its loop over the parameters."""
         with contextlib.nullcontext() if torch.compiler.is_compiling() else current_strategy().unwatched():
             return original(*arguments, **options)
 
@@ -199,10 +199,11 @@ def patch_calls() -> None:
     when_imported("torch._dynamo.eval_frame", _patch_compiler)
 
 
-class _CallOfModule:
-    """Takes the place of the attribute through which `Module.compile` redirects calls.
+class _ModuleCall:
+    """Intercepts module calls by replacing `_compiled_call_impl`, the attribute that `Module.compile` sets.
 
-    Unlike a new `__call__`, it adds no frame to the calls inside a module, and Dynamo still traces them directly.
+    Unlike a patched `__call__`, this descriptor adds no stack frame to submodule calls, and Dynamo still traces them
+    directly.
     """
 
     def __get__(self, module: nn.Module | None, kind: type) -> Function | None:
@@ -212,9 +213,9 @@ class _CallOfModule:
 
 
 def _patch_compiler(module: Any) -> None:
-    # After a graph break, Dynamo would compile the attribute anew for each class of module.
+    # Skip the descriptor's `__get__`, which Dynamo would recompile for each module class after a graph break.
     skip = module.FrameAction.SKIP
-    module.set_code_exec_strategy(_CallOfModule.__get__.__code__, module.FrameExecStrategy(skip, skip))
+    module.set_code_exec_strategy(_ModuleCall.__get__.__code__, module.FrameExecStrategy(skip, skip))
 
     @_wrap(module._TorchDynamoContext, "__call__")
     def compile_function(original: Function, context: Any, function: Any) -> Any:
@@ -230,7 +231,7 @@ def _patch_compiler(module: Any) -> None:
                 return compiled(*arguments, **options)
             return current_strategy().call_compiled(compiled, arguments, options)
 
-        vars(call)["_torchdynamo_wrapper_id"] = id(call)  # so that a further `compile` finds the function behind it
+        vars(call)["_torchdynamo_wrapper_id"] = id(call)  # lets a second `torch.compile` unwrap this function
         return call
 
 
@@ -310,7 +311,7 @@ def _patch_autograd() -> None:
 
 
 def _captures_module(frame: FrameType) -> bool:
-    """Return whether a frame is of a function of torch whose CUDA graphs contain only the passes of a module."""
+    """Return whether `frame` is in torch code whose CUDA graphs capture only a module's forward and backward passes."""
     return frame.f_code.co_name == "make_graphed_callables" or "/torch/_inductor/" in frame.f_code.co_filename
 
 
@@ -352,7 +353,7 @@ def _patch_uses_of_models() -> None:
 
 
 def status_of(file: Any) -> os.stat_result | None:
-    """Return the status of a file that is given by its path or is open, or None if there is none."""
-    with contextlib.suppress(OSError, ValueError, AttributeError):  # it is missing, or is a buffer in memory
+    """Return the `os.stat` result for a path or an open file, or None if there is no such file."""
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # a missing file, or an in-memory buffer
         return os.stat(file if isinstance(file, str | os.PathLike) else file.fileno())  # noqa: PTH116
     return None

@@ -1,4 +1,4 @@
-"""What gosgd replaces in transformers' Trainer permanently. A strategy replaces more while a Trainer runs."""
+"""Permanent patches for the transformers Trainer. The strategy adds temporary patches while a Trainer runs."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from gosgd.utils.patches import patched, when_imported, wrap
 
 @functools.cache
 def patch_transformers() -> None:
-    """Prepare the Trainer, when the script imports it."""
+    """Patch the Trainer as soon as the script imports it."""
     patch_accelerate()
     when_imported("transformers.trainer", lambda module: _patch_trainer(module.Trainer))
-    for name in ("transformers.trainer_utils", "transformers.trainer"):  # the latter may have imported it already
-        when_imported(name, _patch_search)
+    for name in ("transformers.trainer_utils", "transformers.trainer"):  # each has its own reference to the function
+        when_imported(name, _patch_last_checkpoint)
 
 
-def _patch_search(module: Any) -> None:
+def _patch_last_checkpoint(module: Any) -> None:
     @wrap("transformers", module, "get_last_checkpoint")
     def get_last_checkpoint(original: Any, folder: Any) -> Any:
-        """Pass over the folders that the other ranks have made while rank 0, which fills them, was dead."""
+        """After a restart, ignore incomplete checkpoint folders, which other ranks create while rank 0 is down."""
         last, process = original(folder), in_main_thread()
         if last is None or process is None or not process.is_continuation:
             return last
@@ -44,12 +44,12 @@ def _patch_trainer(kind: Any) -> None:
         def run() -> Any:
             process = in_main_thread()
             if process is not None and process.ranks.size > 1:
-                _check_whole_model(trainer)
-            elif process is not None and trainer.accelerator.distributed_type != "MULTI_CPU":  # that has DDP
+                _report_model_sharding(trainer)
+            elif process is not None and trainer.accelerator.distributed_type != "MULTI_CPU":  # MULTI_CPU uses DDP
                 process.note_trainer_without_ddp()
             resumes = (arguments[0] if arguments else options.get("resume_from_checkpoint")) is True
             with (
-                _with_folders_of_workers(trainer) if resumes else contextlib.nullcontext(),
+                _loading_worker_checkpoints(trainer) if resumes else contextlib.nullcontext(),
                 current_strategy().transformers_train(trainer),
             ):
                 result = original(trainer, *arguments, **options)
@@ -57,11 +57,11 @@ def _patch_trainer(kind: Any) -> None:
                 _check_best_model(trainer)
             return result
 
-        # No event of a callback has the Trainer.
+        # Callback events do not receive the Trainer, so pass it to the `GossipCallback` here.
         callbacks = [one for one in trainer.callback_handler.callbacks if hasattr(one, "wait_for_consensus")]
         return callbacks[0].train(trainer, run) if callbacks else run()
 
-    if not hasattr(kind, "_run_epoch"):  # in transformers 4 the loop is one function, of which local steps warn
+    if not hasattr(kind, "_run_epoch"):  # transformers 4 lacks this method; `LocalSteps` logs a warning
         return
 
     @wrap("transformers", kind, "_run_epoch")
@@ -72,7 +72,7 @@ def _patch_trainer(kind: Any) -> None:
 
 
 def _check_best_model(trainer: Any) -> None:
-    """Warn on the terminal if a restarted script has not found the best checkpoint, which the Trainer then skips."""
+    """Warn if the best checkpoint is missing after a restart, because the Trainer then keeps the last model."""
     state = trainer.state
     is_expected = trainer.args.load_best_model_at_end and state.best_metric is not None
     if is_expected and not Path(state.best_model_checkpoint or "", "trainer_state.json").is_file():
@@ -83,14 +83,14 @@ def _check_best_model(trainer: Any) -> None:
         )
 
 
-def _check_whole_model(trainer: Any) -> None:
+def _report_model_sharding(trainer: Any) -> None:
     if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
         current_strategy().note_other_parallelism("FSDP" if trainer.is_fsdp_enabled else "DeepSpeed")
 
 
 @contextlib.contextmanager
-def _with_folders_of_workers(trainer: Any) -> Iterator[None]:
-    """Let a Trainer resume from an output folder of gosgd 0.2.0, in which worker K has saved to `worker-K`.
+def _loading_worker_checkpoints(trainer: Any) -> Iterator[None]:
+    """Let a Trainer resume from an output folder of gosgd 0.2.0, in which worker K saved to `worker-K`.
 
     The model gets the mean of the workers' weights, and each worker its own optimizer state.
     """
@@ -99,9 +99,9 @@ def _with_folders_of_workers(trainer: Any) -> Iterator[None]:
     def load_mean(checkpoint: str, model: Any = None) -> None:
         load_weights(checkpoint, model)
         for count, folder in enumerate(_checkpoints_of_workers(Path(checkpoint)).values(), 2):
-            mean = [tensor.to("cpu", copy=True) for tensor in _changing_tensors(trainer.model)]
+            mean = [tensor.to("cpu", copy=True) for tensor in _averaged_tensors(trainer.model)]
             load_weights(str(folder), model)
-            for tensor, earlier in zip(_changing_tensors(trainer.model), mean, strict=True):
+            for tensor, earlier in zip(_averaged_tensors(trainer.model), mean, strict=True):
                 between = tensor.lerp(earlier.to(tensor.device), 1 - 1 / count)
                 tensor.copy_(tensor.where(tensor.isinf(), between))
 
@@ -116,21 +116,21 @@ def _with_folders_of_workers(trainer: Any) -> Iterator[None]:
 
 
 def _checkpoints_of_workers(first: Path) -> dict[str, Path]:
-    """Return the checkpoints that belong to that of worker 0, by the names of the workers' folders."""
-    if (first / "rng_state_0.pth").exists():  # a later run has written it again, with all its ranks
+    """Return the other workers' checkpoints for the same step as worker 0's checkpoint `first`, by folder name."""
+    if (first / "rng_state_0.pth").exists():  # a later run overwrote this checkpoint in the multi-rank format
         return {}
     complete = sorted(first.parent.glob(f"worker-*/{first.name}/trainer_state.json"))
     return {file.parent.parent.name: file.parent for file in complete}
 
 
-def _changing_tensors(model: nn.Module) -> list[Tensor]:
+def _averaged_tensors(model: nn.Module) -> list[Tensor]:
     trained = [parameter.detach() for parameter in model.parameters() if parameter.requires_grad]
     return [tensor for tensor in (*trained, *model.buffers()) if tensor.is_floating_point()]
 
 
 @contextlib.contextmanager
 def restoring_callbacks_with(trainer: Any, restore: Callable[[Callable[[], None]], None]) -> Iterator[None]:
-    """Let the Trainer call `restore` with its own function, when it restores its callbacks from a checkpoint."""
+    """Make the Trainer call `restore(original_method)` when it restores its callbacks from a checkpoint."""
     with patched(
         "transformers", trainer, _load_callback_state=functools.partial(restore, trainer._load_callback_state)
     ):
