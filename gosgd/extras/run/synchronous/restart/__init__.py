@@ -1,1 +1,1 @@
-"""Recovery after a death or a stop: checkpoints, the replay of the script, and state from a peer."""
+"""Recovery from a worker failure or preemption: checkpoints, replay of the script, and state transfer from a peer."""

@@ -1,8 +1,8 @@
-"""The requests of a process that replays the script until it reaches the members. recovery_server.py answers them.
+"""The client side of a restart: a replaying process requests state from the active ranks (see recovery_server.py).
 
-The process never passes the members. If they wait for it, it computes their present step and joins their all-reduce.
-Otherwise it applies when it is near, and they admit it at the start of their next step. Until then it asks them for
-their state wherever the script needs real weights.
+The process never overtakes the active ranks. If they are waiting for it, it computes their current step and joins their
+all-reduce. Otherwise it requests admission once it has nearly caught up, and they admit it at the start of their next
+step. Until then, it requests their state whenever the script needs real weights.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from gosgd.gossip.communication.queue.first_weights import JobOverError
 
 
 class NoMemberLeftError(RuntimeError):
-    """No process has the state of the training."""
+    """No surviving process has the training state."""
 
 
 class PeerAnswer(NamedTuple):
-    """The state that a member has sent for a step.
+    """The state that an active rank has sent for a step.
 
     Attributes:
-        admits: whether the receiver is a member from now on.
+        admits: whether the receiver has also been admitted as an active rank.
     """
 
     snapshot: StateSnapshot
@@ -47,13 +47,13 @@ class PeerAnswer(NamedTuple):
 
 
 class CatchUp:
-    """Asks the members for their state and waits for it, in a process that is not one of them.
+    """Requests the training state from the active ranks and waits for it, in a process that is catching up.
 
     Args:
-        read_checkpoint: returns the state in the run directory, if there is one.
+        read_checkpoint: returns the checkpoint in the run directory, or None.
 
     Attributes:
-        has_newer_state: whether its last state is of a later place in the script, for lack of the right one.
+        has_newer_state: whether the last state received is from a later position, as the right one was unavailable.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class CatchUp:
         self.has_newer_state = False
 
     def _members(self) -> list[Status | None]:
-        """Return the status of each process that has the state of the training, or has yet to begin with it."""
+        """Return the status of each peer that has the training state, or is an initial rank that is still starting."""
         ranks, found = self._ranks, []
         for rank, status in ranks.others().items():
             is_starting = rank < ranks.size and (status is None or max(status.position, status.earlier) == START)
@@ -80,17 +80,17 @@ class CatchUp:
         return found
 
     def position_of_weights(self, fingerprint: str) -> Position:
-        """Return where the members have had the weights with which this script begins, or their first position."""
+        """Return the position at which the job's weights had this fingerprint, or the first position if none did."""
         record = self._board.get(weights_record(fingerprint))
         position: Position = FIRST_POSITION.for_status() if record is None else pickle.loads(record)
         return position
 
     def has_members(self) -> bool:
-        """Return whether another process has the state of the training."""
+        """Return whether any other process has the training state."""
         return bool(self._members())
 
     def wait_for_first_step(self) -> None:
-        """Wait until a member has begun a step, or none is left."""
+        """Wait until an active rank has begun a step, or until no active rank is left."""
 
         def has_begun() -> bool:
             members = self._members()
@@ -99,28 +99,28 @@ class CatchUp:
         self._ranks.wait(has_begun)
 
     def members_are_past(self, position: Position) -> bool:
-        """Return whether the training has gone on after a position."""
+        """Return whether the active ranks have trained beyond `position`."""
         reached = [status.position for status in self._members() if status is not None]
-        # A member that has completed the script is at `NEVER` until its process ends.
+        # A rank that has finished the script reports the position `NEVER` until it exits.
         return any(position < other < NEVER for other in [*reached, self.end])
 
     @property
     def end(self) -> Position:
-        """The position at which the members have completed the script, or `NEVER`."""
+        """The position at which the other ranks finished the script, or `NEVER` if they have not."""
         record = self._board.get(COMPLETE)
         return NEVER if record is None else pickle.loads(record)
 
-    def _check_job(self) -> None:
-        """With no member left, raise an error unless this is rank 0 and the training is complete."""
+    def _raise_unless_rank_0_can_finish(self) -> None:
+        """Handle the case that no active rank is left: raise unless training is complete and this is rank 0."""
         if self.end == NEVER:
             raise NoMemberLeftError
-        if self._ranks.rank:  # scripts save on rank 0
+        if self._ranks.rank:  # only rank 0 still has to save the model
             raise JobOverError("the other ranks have completed the script")
 
     def wait_at_step_start(self, may_apply: bool, lead: int) -> PeerAnswer | None:
-        """Wait until the members are past this step, and return None, or until they send a state for it.
+        """Wait for the active ranks to send their state for this step. Return None if they pass the step instead.
 
-        The arguments are those of `StateMachine.on_members_seen`.
+        See `StateMachine.on_members_seen` for the arguments.
         """
         machine, ranks, own = self._machine, self._ranks, self._ranks.own
         admission = admission_record(ranks.rank, own, own.position)
@@ -129,7 +129,7 @@ class CatchUp:
         found: list[PeerAnswer] = []
 
         def is_decided() -> bool:
-            members = self._members()  # first, because a member moves on only after it has admitted
+            members = self._members()  # read before the admission record, which a peer writes before it advances
             met = max((status.met for status in members if status is not None), default=START)
             name = admission if self._board.has(due_record(admission)) else answer if own.needs is not None else None
             if name is not None and (snapshot := self._snapshots.read(name)) is not None:
@@ -137,7 +137,7 @@ class CatchUp:
                 found.append(PeerAnswer(snapshot, admits=name == admission))
                 return True
             if not members:
-                self._check_job()
+                self._raise_unless_rank_0_can_finish()
                 return True
             rejoin = machine.on_members_seen(met, is_admitted=name == admission, may_apply=may_apply, lead=lead)
             needs = own.position if rejoin is Rejoin.AWAIT_STATE else None
@@ -155,7 +155,7 @@ class CatchUp:
         return found[0]
 
     def wait_for_invitation(self) -> GroupMembership | None:
-        """Wait until the members invite this process to its next all-reduce. Return None once they are past that."""
+        """Wait for an invitation to the pending all-reduce. Return None if the active ranks move past it first."""
         position = self._ranks.own.position
         name = invitation_record(position)
 
@@ -168,14 +168,14 @@ class CatchUp:
         return None if are_past() else pickle.loads(self._board.get(name) or b"")
 
     def kept_state(self) -> StateSnapshot | None:
-        """Return the weights that the members have kept at the current position."""
+        """Return the weights that the active ranks stored at the current position, or None."""
         return self._snapshots.kept(self._ranks.own.position)
 
     def states_for_use(self, warns: bool) -> list[StateSnapshot]:
-        """Return the snapshots to load in this order, because the script is about to evaluate or save its model.
+        """Return the snapshots to load, in order, before the script evaluates or saves its model.
 
         Args:
-            warns: whether newer weights would change what the script sees.
+            warns: whether to warn if only newer weights are available, because they would change the script's results.
         """
         ranks, own = self._ranks, self._ranks.own
         if self._used_at == own.position:
@@ -184,11 +184,11 @@ class CatchUp:
         has_been_here = own.position < own.earlier
         found, kept = [], self._snapshots.kept(own.position)
         if (kept is None or "optimizers" not in kept.state) and not (has_been_here and self._has_whole_state):
-            found.append(self._ask())
+            found.append(self._request_state())
             self._has_whole_state = True
             kept = self._snapshots.kept(own.position)
         found += [] if kept is None else [kept]
-        self.has_newer_state = not found or not _is_of(found[-1], own.position)
+        self.has_newer_state = not found or not _has_weights_of(found[-1], own.position)
         if kept is None and has_been_here and warns and self._board.put(f"warned-of-weights-{ranks.rank}"):
             deviations.warn(
                 f"the restarted rank {ranks.rank} repeats early evaluations with newer weights, because the original"
@@ -200,7 +200,7 @@ class CatchUp:
         ranks.announce()
         return found
 
-    def _ask(self) -> StateSnapshot:
+    def _request_state(self) -> StateSnapshot:
         ranks, own = self._ranks, self._ranks.own
         name = answer_record(ranks.rank, own, own.position, at_once=True)
         self._board.remove(due_record(name))
@@ -213,17 +213,17 @@ class CatchUp:
         return snapshot or self.final_state()
 
     def final_state(self) -> StateSnapshot:
-        """Return the state with which the members have completed the script."""
-        self._check_job()
+        """Return the state that the other ranks had when they finished the script."""
+        self._raise_unless_rank_0_can_finish()
         snapshot = self._read_checkpoint()
-        if snapshot is None or snapshot.position != self.end:  # they are on other hosts
+        if snapshot is None or snapshot.position != self.end:  # the checkpoint was written on another host
             snapshot = self._snapshots.kept(self.end)
         if snapshot is None:
             raise NoMemberLeftError
         return snapshot
 
 
-def _is_of(snapshot: StateSnapshot, position: Position) -> bool:
-    """Return whether a snapshot has the weights of a position. Its sender may have accumulated batches since."""
+def _has_weights_of(snapshot: StateSnapshot, position: Position) -> bool:
+    """Return whether a snapshot has the weights of `position`, even if it was sent during gradient accumulation."""
     membership = snapshot.membership
     return snapshot.position == position or (membership is not None and membership.is_at(position))

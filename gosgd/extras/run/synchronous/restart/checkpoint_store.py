@@ -1,4 +1,4 @@
-"""Writes and reads the checkpoint in the run directory, and the weights of earlier evaluations beside it."""
+"""Writes and reads the checkpoint in the run directory, and the stored weights of earlier evaluations."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ _log = logging.getLogger("gosgd")
 
 
 class Saved(NamedTuple):
-    """Content of the checkpoint.
+    """The contents of a checkpoint.
 
     Attributes:
-        state: from `ScriptState.read`.
-        obstacle: why all ranks start again with equal parts, or an empty text.
-        short_of_memory: see `Plan`.
-        reached: the `LoopPosition.number` of each rank that was dead or behind.
-        journals: see `Archive`; None if one has failed, and in the runs of gosgd 0.4.0.
+        state: the result of `ScriptState.read`.
+        obstacle: the reason why all ranks restart with load balancing disabled, or an empty string.
+        short_of_memory: the ranks that ran out of memory while computing other ranks' samples; see `Plan`.
+        reached: the last `LoopPosition.number` of each rank that had failed or was catching up.
+        journals: the ranks' journals (see `Archive`). None if a journal failed, or if gosgd 0.4.0 wrote the checkpoint.
     """
 
     at: SavedAt
@@ -62,7 +62,7 @@ class Saved(NamedTuple):
 
 
 class ScriptCheckpointStore:
-    """The checkpoint files of a run, as one process sees them."""
+    """One process's access to the checkpoint files of a run."""
 
     def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
         self._run = files.run
@@ -84,7 +84,7 @@ class ScriptCheckpointStore:
     # ---- the checkpoint
 
     def begin_period(self) -> bool:
-        """Return True once in each period of `--checkpoint-every`, but not while a checkpoint is being written."""
+        """Return True once per `--checkpoint-every` interval, but not while a checkpoint is being written."""
         every_s = self._run.run.checkpoint_every_s
         if self._writer is not None and self._writer.is_alive():
             return False
@@ -97,23 +97,23 @@ class ScriptCheckpointStore:
         return host == self._ranks.own.host or os.access(self._marks.spill_of(host), os.F_OK)
 
     def claims_checkpoint(self, position: LoopPosition) -> bool:
-        """Return whether this process is the first with its run directory to ask for the checkpoint of a position."""
+        """Claim the checkpoint of `position`. Of the processes that share a run directory, only the first gets True."""
         name = f"saves-{position.number}"
         if not self._job.directory.claim(name):
             return False
         hosts = {self._ranks.own.host, *(status.host for status in self._ranks.others().values() if status)}
         try:
             (self._marks.spill_of(min(filter(self.shares_directory, hosts))) / name).touch(exist_ok=False)
-        except OSError as error:  # after any other error, two checkpoints are better than none
+        except OSError as error:  # if the claim cannot be written, a duplicate checkpoint is better than none
             return not isinstance(error, FileExistsError)
         return True
 
     def save(self, read: Callable[[], Saved], evaluated: Sequence[StateSnapshot], in_background: bool) -> bool:
-        """Write the checkpoint, and return whether that has worked or is under way.
+        """Write the checkpoint. Return whether it was written, or is being written in the background.
 
         Args:
-            evaluated: the weights that the script has copied or saved so far.
-            in_background: whether a thread may write a copy of the state, if the host has room for one.
+            evaluated: snapshots of the weights that the script has copied or saved so far.
+            in_background: whether to write a copy of the state from a thread, if the host has enough memory.
         """
         self.wait_for_checkpoint()
         try:
@@ -121,8 +121,8 @@ class ScriptCheckpointStore:
             check_finite(saved.state["weights"].values())
             tensors = [one for one in tree_leaves(saved.state) if isinstance(one, Tensor)]
             in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
-            file = self._file_of(saved, copies=in_background)
-        except Exception as error:  # the script needs no checkpoint of ours
+            file = self._to_tensor_file(saved, copies=in_background)
+        except Exception as error:  # a failed checkpoint must not crash the script
             return self._warn_unwritten(error)
 
         def write() -> bool:
@@ -150,13 +150,13 @@ class ScriptCheckpointStore:
             self._writer.join()
             self._writer = None
 
-    def _file_of(self, saved: Saved, copies: bool = False) -> TensorFile:
+    def _to_tensor_file(self, saved: Saved, copies: bool = False) -> TensorFile:
         state = dict(saved.state)
         weights = state["weights"]
         trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
         state["weights"] = {name: one for name, one in weights.items() if name not in trained}
         state["trained"] = {name: one.shape for name, one in trained.items()}
-        vector = _joined(list(trained.values()))
+        vector = _as_flat_vector(list(trained.values()))
         about = file_format.CheckpointMetadata(
             step=saved.at.updates,
             worker=self._ranks.rank,
@@ -185,13 +185,13 @@ class ScriptCheckpointStore:
         return file_format.to_tensor_file(about, content, copy=copies)
 
     def read(self, verifies: bool = True) -> Saved | None:
-        """Return the checkpoint, or None if there is none of this method.
+        """Return the checkpoint, or None if there is none or it was not written by synchronous training.
 
         Args:
-            verifies: False skips the checksum. The state must not be used then.
+            verifies: whether to verify the checksum. If False, the returned `state` must not be used.
 
         Raises:
-            UserError: it is damaged.
+            UserError: the checkpoint is corrupt.
         """
         return self._read(self._checkpoint.path, verifies)
 
@@ -212,12 +212,12 @@ class ScriptCheckpointStore:
         between_steps = SavePoint.AFTER_UPDATE if collective is None else SavePoint.IN_COLLECTIVE
         point = SavePoint.STEP_START if script["is_at_step"] else between_steps
         at = SavedAt(LoopPosition.from_number(script["position"]), about.step, point, collective)
-        # gosgd 0.4.0 has other entries here, about batches that it cut in the loader.
+        # Checkpoints of gosgd 0.4.0 lack these keys, because that release split batches in the `DataLoader`.
         division = script.get("equal_parts", ""), script.get("short_of_memory", [])
         return Saved(at, state, about.workers, *division, script["reached"], script.get("journals"))
 
     def check_ranks(self, saved: Saved) -> None:
-        """Raise a `UserError` unless this job can continue from a checkpoint."""
+        """Raise a `UserError` if the checkpoint was saved with a different world size."""
         if saved.ranks != self._ranks.size:
             raise UserError(
                 f"got {self._ranks.size} ranks, expected {saved.ranks} as in {self.path}, because the script's steps"
@@ -231,18 +231,18 @@ class ScriptCheckpointStore:
 
     @property
     def has_own_checkpoint(self) -> bool:
-        """Whether the script has loaded a file that this run has written, and so resumes by itself."""
+        """Whether the script has loaded a file that this run wrote, which means that it resumes on its own."""
         return self._checkpoint.has_loaded_file_of_run
 
     @property
     def path(self) -> os.PathLike[str]:
-        """The file of the checkpoint."""
+        """The path of the checkpoint file."""
         return self._checkpoint.path
 
-    # ---- the weights of earlier evaluations, with which a resumed script repeats its decisions
+    # ---- weights of earlier evaluations, which let a resumed script select the same best model
 
     def _save_evaluated(self, kept: Sequence[StateSnapshot]) -> None:
-        """Write these snapshots to the run directory, and remove all others."""
+        """Write the `kept` snapshots to the run directory, and delete any other evaluation snapshots there."""
         paths = {self._path_of_evaluated(snapshot.position): snapshot for snapshot in kept}
         try:
             for path in set(self._evaluated.glob("*.safetensors")) - paths.keys():
@@ -251,7 +251,7 @@ class ScriptCheckpointStore:
                 if not path.exists():
                     self._evaluated.mkdir(mode=0o700, exist_ok=True)
                     at = SavedAt(LoopPosition.from_number(snapshot.position.step), 0, SavePoint.AFTER_UPDATE)
-                    self._file_of(Saved(at, snapshot.state, self._ranks.size, "", [], {})).write(path)
+                    self._to_tensor_file(Saved(at, snapshot.state, self._ranks.size, "", [], {})).write(path)
         except (OSError, UserError) as error:
             _log.warning(
                 "the weights of earlier evaluations could not be written, so a resumed run may repeat them with newer"
@@ -260,12 +260,12 @@ class ScriptCheckpointStore:
             )
 
     def read_evaluated(self, position: Position) -> StateSnapshot | None:
-        """Return the weights that an earlier job has had at a position, or None if they are not kept."""
+        """Return the evaluation weights that were saved for `position` before the resume, or None."""
         saved = self._read(self._path_of_evaluated(position))
         return None if saved is None else saved.snapshot
 
     def forget_evaluated(self) -> None:
-        """Remove the weights of all evaluations, because the script is complete or begins anew."""
+        """Delete all saved evaluation weights, because the script has finished or is starting over."""
         self.wait_for_checkpoint()
         shutil.rmtree(self._evaluated, ignore_errors=True)
 
@@ -273,8 +273,8 @@ class ScriptCheckpointStore:
         return self._evaluated / f"position-{position.step}.safetensors"
 
 
-def _joined(tensors: Sequence[Tensor]) -> ShardedTensorSlices:
-    """Return tensors as one vector of a type that holds all their values. Only those of other types are copied."""
+def _as_flat_vector(tensors: Sequence[Tensor]) -> ShardedTensorSlices:
+    """Present tensors as one flat vector of their promoted dtype. Only tensors of another dtype are copied."""
     dtype = functools.reduce(torch.promote_types, {one.dtype for one in tensors} or {torch.float32})
     starts = list(itertools.accumulate((one.numel() for one in tensors), initial=0))
     of_one_type = (one.detach() if one.dtype == dtype else one.detach().to("cpu").to(dtype) for one in tensors)

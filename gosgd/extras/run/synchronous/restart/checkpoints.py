@@ -1,4 +1,4 @@
-"""Saves the state of a synchronous training, and resumes a job from it."""
+"""Saves checkpoints of synchronous training, and resumes a job from them."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from gosgd.utils.errors import UserError
 _log = logging.getLogger("gosgd")
 
 _RESTORED = "restored-journals"
-_JOURNALS_S, _PAUSE_S = 10.0, 0.002
-"""How long a checkpoint waits for the journals of the other ranks. Without them a resume computes a little more."""
+_JOURNAL_TIMEOUT_S, _PAUSE_S = 10.0, 0.002
+"""Timeout and polling interval of a checkpoint's wait for the peers' journals. A resume recomputes what is missing."""
 
 
 class Checkpointer:
-    """The checkpoint of the run, for one process.
+    """Saves and restores the run's checkpoint in one process.
 
     Attributes:
-        resumed_at: the optimizer steps in it, if there was one when this process began.
-        script_resumes: whether the script has loaded a checkpoint of its own instead.
+        resumed_at: the number of optimizer steps in the checkpoint that existed when this process started, if any.
+        script_resumes: whether the script has loaded its own checkpoint, which takes precedence.
     """
 
     def __init__(self, context: RankContext, server: RecoveryServer) -> None:
@@ -47,7 +47,7 @@ class Checkpointer:
         self._division = context.division
         self._server = server
         self._saved: Saved | None = None
-        self._first_weights: str | None = None
+        self._initial_fingerprint: str | None = None
         self.resumed_at: int | None = None
         self.script_resumes = False
         context.replay.operations.on_begin = lambda key: self.restore(self._machine.on_collective(key.name))
@@ -55,30 +55,30 @@ class Checkpointer:
     # ---- resuming
 
     def read(self) -> None:
-        """Read the checkpoint, if there is one, and apply what an earlier job has learned about moving rows."""
-        may_resume = not self._machine.starts_late  # a late process gets its state from a member
+        """Read the checkpoint, if there is one, and apply the load-balancing restrictions that are stored in it."""
+        may_resume = not self._machine.starts_late  # a restarted or additional worker gets its state from a peer
         saved = self._store.read(verifies=may_resume)
         if saved is None:
             return
         self._saved = saved if may_resume else None
         self.resumed_at = saved.at.updates
         self._division.plan.short_of_memory = set(saved.short_of_memory)
-        if saved.obstacle and self._run.may_be_new_start:  # otherwise the user may have corrected the script
+        if saved.obstacle and self._run.may_be_new_start:  # after a manual resume, the script may have been fixed
             self._division.request_equal_split(saved.obstacle)
             self._division.plan.mode = Mode.EQUAL
 
     def agree_on_resume(self, has_members: Callable[[], bool]) -> None:
-        """Find the newest checkpoint of all initial ranks, and begin to resume from it if there is one.
+        """Find the newest checkpoint among all initial ranks, and start resuming from it if there is one.
 
-        A host with a run directory of its own may have an older one. Its ranks leave the group, and catch up like
-        restarted ones.
+        A host that does not share the run directory may have an older checkpoint. Its ranks leave the process group and
+        catch up like restarted ranks.
         """
         ranks = self._ranks
         saved, self._saved = self._saved, None
         own = 0 if saved is None else saved.at.position.number
-        # The weights also reveal a checkpoint that the script has loaded without `torch.load`.
-        self._first_weights = fingerprint(model.module for model in self._models)
-        has_loaded_own = self._store.has_own_checkpoint or self._first_weights == self._logs.stopped_with
+        # Comparing fingerprints also detects a checkpoint that the script has loaded without `torch.load`.
+        self._initial_fingerprint = fingerprint(model.module for model in self._models)
+        has_loaded_own = self._store.has_own_checkpoint or self._initial_fingerprint == self._logs.stopped_with
         found = self._group.gather((ranks.rank, own, has_loaded_own))
         newest = max((position for _, position, _ in found), default=0)
         self.script_resumes = bool(newest) and any(has_own for _, _, has_own in found)
@@ -94,25 +94,26 @@ class Checkpointer:
             self._begin_resume(saved)
 
     def note_own_stop(self) -> None:
-        """Record the weights with which the script has ended after a stop signal, and which it has probably saved."""
+        """Record the fingerprint of the weights when the script exits on a signal, since it has probably saved them."""
         weights = fingerprint(model.module for model in self._models)
-        if self._first_weights not in (None, weights):  # otherwise a script that has loaded nothing would have them too
+        # Skip unchanged weights, which the next start would match even if the script loaded no checkpoint.
+        if self._initial_fingerprint not in (None, weights):
             self._logs.note_own_stop(weights)
 
     def _restore_journals(self, saved: Saved, resuming: list[int]) -> None:
-        """Put the checkpoint's journals on the board, and begin to replay this rank's as far as all of them reach."""
+        """Put the checkpoint's journals on the board, and start replaying as far as all ranks' journals reach."""
         ranks = self._ranks
         self._publish_journals(saved, [ranks.rank])
         if ranks.rank == min(resuming):
             self._publish_journals(saved, set(range(ranks.size)) - set(resuming))
             ranks.board.put(_RESTORED)
-        # A rank may have died before it wrote its last entries. All have to make the operations after them again.
+        # A rank may have failed before writing its last entries. All ranks must rerun the collectives after that point.
         end = self._journal.end_of(ranks.rank)
         ends = self._group.gather(END if ranks.rank in saved.reached or end == OPEN else end)
         if self._group.members and (dead := set(resuming) - self._group.members.keys()):
             if ranks.rank == min(self._group.members):
                 self._publish_journals(saved, dead)
-            self._group.gather(None)  # their successors open them as soon as any member begins its first step
+            self._group.gather(None)  # barrier: restarted ranks open these journals once any peer begins a step
         self._journal.begin_replay(horizon=min(tick_of_step(saved.at.position.number), *ends))
 
     def _publish_journals(self, saved: Saved, of_ranks: Iterable[int]) -> None:
@@ -140,10 +141,10 @@ class Checkpointer:
         return self._saved is not None and bool(self._saved.journals)
 
     def restore(self, load: Load | None) -> None:
-        """Copy the checkpoint into the script's models and optimizers, if the state machine has returned a load.
+        """Load the checkpoint into the script's models and optimizers, unless `load` is None.
 
         Raises:
-            UserError: it is that of another model.
+            UserError: the checkpoint belongs to a different model.
         """
         if load is None:
             return
@@ -162,7 +163,10 @@ class Checkpointer:
     # ---- saving
 
     def is_writer(self, among: Iterable[int]) -> bool:
-        """Return whether this is the lowest living rank with its run directory. Scripts keep some state on rank 0."""
+        """Return whether this rank should write the checkpoint, as the lowest live rank that uses its run directory.
+
+        The lowest rank is preferred because scripts keep some state only on rank 0.
+        """
         ranks = self._ranks
         for rank in among:
             status = ranks.status(rank) if rank < ranks.rank else None
@@ -173,35 +177,35 @@ class Checkpointer:
         return True
 
     def save(self, in_background: bool = False) -> bool:
-        """Write the checkpoint, unless another process does. Return False if the writing has failed."""
+        """Write the checkpoint, unless another process has claimed it. Return False if writing fails."""
         self.flush_journal()
-        at = self._place()
+        at = self._save_point()
         return not self._store.claims_checkpoint(at.position) or self._write(at, in_background=in_background)
 
     def save_final(self) -> None:
-        """Write the checkpoint at the end of the script, and remove the weights of earlier evaluations.
+        """Write the checkpoint at the end of the script, and delete the weights of earlier evaluations.
 
-        These stay if rank 0 is missing, because a resume may then have to write the script's files.
+        They are kept if rank 0 is missing, because a resume may then have to write the script's files.
         """
         self.flush_journal()
-        at, has_rank_0 = self._place(has_script_ended=True), 0 in self._group.members
+        at, has_rank_0 = self._save_point(has_script_ended=True), 0 in self._group.members
         if self._store.claims_checkpoint(at.position):
             self._write(at, with_evaluated=not has_rank_0)
         if has_rank_0:
             self._store.forget_evaluated()
 
     def save_to_restart_all(self, reason: str, obstacle: str = "") -> bool:
-        """Write the checkpoint from which all ranks start again, with equal parts if there is an `obstacle`."""
+        """Write the checkpoint from which all ranks restart. An `obstacle` is a reason to disable load balancing."""
         _log.warning("%s; all ranks start again from step %d", reason, self._machine.updates)
         self.flush_journal()
-        return self._write(self._place(), obstacle=obstacle)
+        return self._write(self._save_point(), obstacle=obstacle)
 
     def flush_journal(self) -> None:
         """Put all entries of this rank's journal on the board, where the writer of a checkpoint collects them."""
         self._journal.publish()
         self._journal.write(waits=True)
 
-    def _place(self, has_script_ended: bool = False) -> SavedAt:
+    def _save_point(self, has_script_ended: bool = False) -> SavedAt:
         awaited = self._replay.operations.awaited
         collective = awaited.name if awaited and awaited.position == self._machine.position.number else None
         return self._machine.place_of_checkpoint(collective, has_script_ended)
@@ -223,8 +227,8 @@ class Checkpointer:
             return self._store.save(read, server.all_kept() if with_evaluated else [], in_background)
 
     def _wait_for_journals(self, members: list[int], position: LoopPosition) -> None:
-        """Give the other members some time to write their journals up to the step that starts at a position."""
-        ranks, deadline = self._ranks, time.monotonic() + _JOURNALS_S
+        """Wait, with a timeout, until `members` have written their journals up to the step at `position`."""
+        ranks, deadline = self._ranks, time.monotonic() + _JOURNAL_TIMEOUT_S
         for rank in members:
             while self._journal.will_reach(rank, tick_of_step(position.number)) and time.monotonic() < deadline:
                 if not ranks.responds(rank, status := ranks.status(rank)) or (status and not status.in_exchange):

@@ -1,4 +1,4 @@
-"""The objects of one process that all parts of the recovery work with."""
+"""The per-process objects that all recovery components share."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gosgd.extras.run.synchronous.step.step_group import StepGroup
 
 
 class RankContext(NamedTuple):
-    """The state machine, and the objects through which its decisions reach other ranks, the script and files."""
+    """A rank's state machine, and the objects that apply its decisions to the process group, the script and files."""
 
     machine: StateMachine
     ranks: Ranks

@@ -1,7 +1,7 @@
-"""The weights that a script evaluates, copies or saves between two steps. Members keep them, and others load them.
+"""The weights that a script evaluates, copies or saves between steps. Active ranks store them, and replays load them.
 
-A replay takes the results of an evaluation from the journal. So it needs weights only where the script reads them,
-where a value was too large to record, where the rank has missed the step, and after the end of the journal.
+A replay normally takes evaluation results from the journal. It needs real weights only if the script reads them
+directly, a result was too large to record, the rank missed the step, or the journal has ended.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from gosgd.extras.run.synchronous.restart.state_machine import Load
 
 
 class EvaluationWeights:
-    """Gives the script of one process the weights that the job has had at its position."""
+    """Provides a replaying script with the weights that the job had at the script's current position."""
 
     def __init__(
         self, context: RankContext, checkpoints: Checkpointer, catch_up: CatchUp, server: RecoveryServer
@@ -36,10 +36,10 @@ class EvaluationWeights:
         self._recorder.on_use, self._journal.on_overflow = self.before_use, self._keep_after_overflow
 
     def before_use(self, reads: bool = False) -> None:
-        """Load the weights of this position in a replay, and keep them for later replays in a member.
+        """Load this position's weights during a replay, or store them for later replays on an active rank.
 
         Args:
-            reads: whether the script copies or saves them, instead of computing with them.
+            reads: whether the script copies or saves the weights, as opposed to running a forward pass.
         """
         machine, journal, recorder = self._machine, self._journal, self._recorder
         machine.on_step_left()
@@ -57,10 +57,10 @@ class EvaluationWeights:
         for load in loads:
             self._load(load)
         is_needed = reads or journal.is_incomplete
-        # A resumed job keeps them again, for its own checkpoints.
+        # A resumed job stores the weights again, so that its own checkpoints include them.
         if machine.trains or (machine.is_member and not recorder.has_stale_weights):
             with recorder.safeguard:
-                if machine.is_at_checkpoint:  # the model may now have weights that the script had swapped in
+                if machine.is_at_checkpoint:  # the checkpoint may hold swapped-in evaluation weights
                     self._server.keep_again(self._store.read_evaluated(self._ranks.own.position))
                 self._server.keep_weights(is_needed or not (machine.trains or journal.replays))
         if is_needed:
@@ -100,7 +100,7 @@ class EvaluationWeights:
             self._replay.note_stale_weights()
 
     def before_new_file(self) -> None:
-        """Warn if a replay is about to save weights that are not those of its step, and give it trained ones."""
+        """Load trained weights before a replay saves a new file, and warn if they are not those of the current step."""
         machine, rank = self._machine, self._ranks.rank
         if machine.trains or self._read_at != machine.position:
             return
@@ -113,7 +113,7 @@ class EvaluationWeights:
             )
 
     def _keep_after_overflow(self) -> None:
-        """Keep the weights of an evaluation whose values do not fit into the journal. A replay will compute it."""
+        """Store the weights of an evaluation whose outputs overflow the journal, so that a replay can rerun it."""
         if self._machine.trains and not self._machine.is_in_step:
             self._journal.mark_incomplete()
             with self._replay.unwatched:

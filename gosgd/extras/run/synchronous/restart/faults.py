@@ -1,4 +1,4 @@
-"""Carries out what the state machine decides about a stop signal, and about a rank that is missing in an operation."""
+"""Carries out the state machine's decisions about shutdown signals and about ranks that are missing in a collective."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _NO_BACKUP = "its GPU has no room for a backup of the gradient during the all-re
 
 
 class StepAbandonedError(RuntimeError):
-    """Ends a backward pass whose all-reduce cannot be right, so that the state of the step's start can be saved."""
+    """Aborts a backward pass whose all-reduce would be wrong, so that the state from the step's start can be saved."""
 
 
 class FaultHandler:
-    """The `GroupListener` of the group, and the handler of stop signals.
+    """Handles shutdown signals, and the failures that the process group reports to it as a `GroupListener`.
 
     Attributes:
         is_in_backward: whether the script is inside `backward_pass`.
@@ -47,10 +47,10 @@ class FaultHandler:
         self._handlers = handlers
         self.is_in_backward = False
 
-    # ---- stopping
+    # ---- graceful shutdown
 
     def handle_signal(self, number: int, frame: FrameType | None) -> None:
-        """Request a stop and call the script's own handlers, or end a process that has nothing to save."""
+        """Request a graceful shutdown and call the script's own handlers. Exit at once if there is nothing to save."""
         if self._machine.on_stop_signal() is RecoveryAction.EXIT:
             raise Stopped(0)
         self._handlers.call_script(number, frame)
@@ -58,7 +58,7 @@ class FaultHandler:
             self._handlers.end_unless_handled()
 
     def stop(self, saves: bool = True) -> NoReturn:
-        """Write the journal and, if this rank `saves`, the checkpoint. Then leave the group and end the script."""
+        """Flush the journal, write the checkpoint if `saves` is true, then leave the process group and exit."""
         self._checkpoints.flush_journal()
         has_saved = not saves or self._checkpoints.save()
         self._group.leave()
@@ -69,7 +69,7 @@ class FaultHandler:
         self._run.stop(has_saved)
 
     def stop_if_rank_is_missing(self) -> None:
-        """After a stop signal, end a wait in an operation of the script if another rank has stopped or is dead."""
+        """During a shutdown, stop waiting in a collective of the script if another rank has exited or failed."""
         ranks = self._ranks
         if self._run.has_stopped:
             self._exit(has_saved=True)
@@ -77,15 +77,15 @@ class FaultHandler:
             self.stop_if_requested()
 
     def stop_if_requested(self) -> None:
-        """After a stop signal, save and stop instead of giving the script a result that lacks a rank."""
+        """During a shutdown, save and exit instead of giving the script a collective's result that lacks a rank."""
         if self._machine.action_without_rank() is RecoveryAction.SAVE_AND_STOP:
             self.stop()
 
-    # ---- the all-reduce of the gradients
+    # ---- the gradient all-reduce
 
     @contextlib.contextmanager
     def backward_pass(self) -> Iterator[None]:
-        """Run a backward pass. If its step is abandoned, save and end the script before that can catch the error."""
+        """Wrap a backward pass. If the step is abandoned, save and exit before the script can catch the exception."""
         was_in_backward, self.is_in_backward = self.is_in_backward, True
         try:
             yield
@@ -106,7 +106,7 @@ class FaultHandler:
         return will_return and self.is_in_backward and self._run.can_start_all_again
 
     def may_wait_for(self, rank: int, has_gradient: bool) -> bool:
-        """Return whether the all-reduce waits for a rank that is being restarted, and if so invite it."""
+        """Return whether the all-reduce should wait for a restarting rank, and if so invite that rank to join it."""
         self._run.end_if_all_start_again()
         self._abandon_step_if_stopping()
         action = self._machine.action_for_restarting_rank(has_gradient, self._can_restart_all([rank]))
@@ -122,10 +122,10 @@ class FaultHandler:
         return True
 
     def on_member_lost(self, rank: int) -> None:
-        """Count the death of a member.
+        """Count the failure of an active rank.
 
         Raises:
-            LostRankError: it has not died, but has completed its script with fewer steps.
+            LostRankError: the rank did not fail, but finished its script after fewer steps than this one.
         """
         self._run.end_if_all_start_again()
         self._abandon_step_if_stopping()
@@ -140,11 +140,11 @@ class FaultHandler:
             )
 
     def on_incomplete_group(self) -> None:
-        """After a stop signal, abandon the step. A resume makes it with the samples of all ranks."""
+        """Abandon the step if the job is shutting down, so that a resume takes it with the samples of all ranks."""
         self._abandon_step_if_stopping()
 
     def on_minority(self, unreachable: Sequence[int]) -> None:
-        """Warn that the step waits for ranks that may be training on the other side of a split network."""
+        """Warn that the step is waiting for ranks that may be training on the other side of a network partition."""
         self._abandon_step_if_stopping()
         if all(self._ranks.is_out_of_reach(rank) for rank in unreachable):
             step, names = self._machine.updates, ", ".join(map(str, unreachable))
@@ -152,7 +152,7 @@ class FaultHandler:
             self._run.log(line, logging.WARNING, key=f"minority-{step}")
 
     def on_gradient_lost(self, missing: Sequence[int]) -> None:
-        """Abandon the step if all ranks can make it again, and otherwise warn that it lacks this rank's gradient."""
+        """Abandon the step if all ranks can repeat it. Otherwise warn that it lacks this rank's gradient."""
         if self._machine.action_for_lost_gradient(self._can_restart_all(missing)) is not RecoveryAction.CONTINUE:
             raise StepAbandonedError(self._lost_gradient)
         step, rank = self._machine.updates, self._ranks.rank

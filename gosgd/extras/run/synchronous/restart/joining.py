@@ -1,4 +1,4 @@
-"""How a process comes to train: with the job's first step, from the checkpoint, or with the state of a member."""
+"""The ways in which a process starts training: from the first step, from a checkpoint, or from a peer's state."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _log = logging.getLogger("gosgd")
 
 ADVICE_TO_JOIN = "start the job with --exchange method=gosgd"
 _POLL_S = 0.2
-"""Time between two polls of a replay that is far from its end."""
+"""Interval at which a replay polls the other ranks while it is far from catching up."""
 
 
 class Joining:
-    """Carries out the changes of role of one process, and publishes them in its status."""
+    """Carries out the role transitions of one process, and publishes them in its status."""
 
     def __init__(
         self,
@@ -60,18 +60,18 @@ class Joining:
     # ---- the start of the training
 
     def prepare_training(self) -> None:
-        """At the script's first DDP, read the checkpoint, and open the journal or connect the initial ranks."""
+        """Read the checkpoint, then open the journal or connect the initial ranks. Called for the first DDP model."""
         self._checkpoints.read()
         self._logs.prepare_training()
         if self._machine.starts_late:
             if self._checkpoints.resumed_at and self._ranks.own.earlier == FIRST_POSITION.for_status():
-                self._catch_up.wait_for_first_step()  # the members may still be restoring the journal of this rank
+                self._catch_up.wait_for_first_step()  # the active ranks may still be restoring this rank's journal
             self._journal.begin_replay()
         else:
             self._group.connect_initial_ranks()
 
     def first_position(self) -> LoopPosition:
-        """Return where this process starts. A restarted script may have loaded a checkpoint of its own."""
+        """Return this process's start position, which is later if a restarted script has loaded its own checkpoint."""
         if not self._machine.starts_late:
             return FIRST_POSITION
         weights = fingerprint(model.module for model in self._models)
@@ -80,10 +80,10 @@ class Joining:
         )
 
     def begin_training(self) -> None:
-        """At the first forward pass, begin to train, to resume from the checkpoint, or to replay behind the members."""
+        """Start training, resuming from the checkpoint, or catching up with peers. Called at the first forward pass."""
         machine, ranks, own = self._machine, self._ranks, self._ranks.own
         self._run.begin()
-        self._models.prepare_state()  # it has to see the models before they change
+        self._models.prepare_state()  # must record the models before they change
         machine.on_training_start(self.first_position())
         own.position = machine.position.for_status()
         if machine.is_member:
@@ -107,21 +107,24 @@ class Joining:
             self._run.log(
                 "the script has already finished once; it overwrites no file unless it trains for more steps", key="end"
             )
-        # Without a replay, the script may have resumed by itself in a way that gosgd cannot see.
+        # If gosgd does not replay, the script may have resumed on its own in a way that gosgd cannot detect.
         replays = resume is not None or not (self._machine.trains and self._group.members)
         self._logs.begin_training(replays and not self._checkpoints.script_resumes, logged_until)
 
     # ---- the replay
 
     def is_near_end_of_replay(self) -> bool:
-        """Return whether this process may train within a few steps, so that its loader has to load real batches."""
+        """Return whether this process may train within a few steps, so that its `DataLoader` must load real batches."""
         machine = self._machine
         if machine.resume is not None:
             return machine.resume.saved_at.position.number - machine.position.number <= self._replay.batches.lead
         return machine.role is not Role.REPLAYING or machine.is_near_members
 
     def is_poll_due(self) -> bool:
-        """Return whether a replay has to publish its position and read those of the others. If so, log its progress."""
+        """Return whether it is time for a replay to exchange positions with the other ranks.
+
+        If so, log its progress.
+        """
         journal, now = self._journal, time.monotonic()
         is_far = journal.replays and self._models.are_warm and journal.to_last_step > self._replay.batches.lead
         if is_far and now < self._next_poll:
@@ -136,7 +139,7 @@ class Joining:
         return max([(resume.saved_at.position if resume else self._machine.position).number, *others])
 
     def check_membership(self) -> None:
-        """Begin to replay if the members have gone on without this process."""
+        """Start replaying if the active ranks have continued without this process."""
         if self._group.members or not self._machine.is_member:
             return
         ranks = self._ranks
@@ -153,7 +156,7 @@ class Joining:
         ranks.announce()
 
     def check_extra_worker(self) -> None:
-        """Raise a `UserError` if this process has joined a job in which it would get no rows."""
+        """Raise a `UserError` if this is an additional worker that would get no samples, as load balancing is off."""
         if self._ranks.is_extra_worker and (reason := self._ranks.board.get(EQUAL_PARTS)) is not None:
             self._group.leave()
             raise UserError(f"an additional worker would get no samples, because {reason.decode()}; {ADVICE_TO_JOIN}")
@@ -161,7 +164,7 @@ class Joining:
     # ---- the end of the replay
 
     def load_state_for_step(self) -> None:
-        """At the start of a replayed step, load the job's state if this is the step that the job has to make next."""
+        """At the start of a replayed step, load the current training state if the replay has caught up."""
         machine = self._machine
         if machine.resume is None:
             self._ask_members()
@@ -173,7 +176,7 @@ class Joining:
         has_journals, updates = self._checkpoints.has_journals, resume.saved_at.updates
         self._checkpoints.release()
         inexact = self._end_replay(updates)
-        if inexact and has_journals:  # otherwise the first line of the resume has said it
+        if inexact and has_journals:  # without journals, the message at the start of the resume said so
             self._run.log(f"rank {self._ranks.rank} trains from step {updates} on{inexact}")
 
     def _ask_members(self) -> None:
@@ -201,14 +204,15 @@ class Joining:
             self._join(membership)
 
     def rejoin_pending_all_reduce(self) -> None:
-        """Become a member before an all-reduce of gradients, if the members wait in it with the same weights."""
+        """Join the gradient all-reduce in which the active ranks are waiting, if they have the same weights."""
         machine, ranks = self._machine, self._ranks
         static = (one for one in self._models if one.has_static_graph and not one.is_warm)
-        if any(one.syncs < machine.updates_of_peer for one in static):  # its operations still differ from theirs
+        # DDP's warm-up would issue different collectives here than on the peers.
+        if any(one.syncs < machine.updates_of_peer for one in static):
             return
         membership = self._catch_up.wait_for_invitation()
         if membership is not None and machine.may_rejoin_all_reduce(membership.updates):
-            # The members count this death when they form the next group.
+            # Count this rank's failure, as the active ranks do when they form the next process group.
             membership.plan.account.deaths[ranks.rank] += ranks.rank in membership.seats
             self._join(membership)
             machine.on_step_joined()
@@ -222,7 +226,7 @@ class Joining:
         self._run.log(line + self._end_replay(membership.updates))
 
     def _end_replay(self, updates: int) -> str:
-        """Begin to train. Return what has not been restored exactly, as the end of a line for the user."""
+        """Start training. Return a suffix for the log message that says what was not restored exactly."""
         ranks, own = self._ranks, self._ranks.own
         self._machine.on_recovered(updates)
         inexact = self._replay.end()

@@ -1,4 +1,4 @@
-"""Passes the events of a step to the state machine, and carries out what it returns."""
+"""Feeds the events of each training step to the state machine, and carries out its decisions."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ from gosgd.gossip.communication.membership.member import StopReason
 
 _POLL_S = 0.02
 _POLL_IN_STEPS_S = 0.2
-"""A poll between two steps or in a healthy all-reduce delays the training, unlike one during any other wait."""
-_SLOW_LINK = 1 / 3
+"""Longer polling interval between steps and during a healthy all-reduce, where polling delays the training."""
+_SLOW_LINK_FRACTION = 1 / 3
 
 
 class ScriptMember:
-    """One process, whether or not it takes part in the all-reduces at present.
+    """Handles membership and recovery for one process, whether it is an active rank or still catching up.
 
     Attributes:
-        reduced: the models whose gradients the current backward pass has all-reduced.
+        reduced: the models whose gradients have been all-reduced in the current backward pass.
     """
 
     def __init__(self, context: RankContext, process: ScriptProcess, handlers: SignalHandlers) -> None:
@@ -74,7 +74,7 @@ class ScriptMember:
     # ---- the start of a step
 
     def begin_step(self) -> None:
-        """Begin a step. A replay may end here, and a member may admit a process, save or stop."""
+        """Begin a step. A replay may end here, and an active rank may admit a process, checkpoint or shut down."""
         machine, own = self._machine, self._ranks.own
         has_journaled_step = machine.trains and self._group.has_all_initial_ranks
         previous_start = machine.step_start.for_status() if has_journaled_step else None
@@ -101,9 +101,9 @@ class ScriptMember:
         self._ranks.announce()
 
     def _begin_training_step(self) -> None:
-        """Do what needs a state that no step is changing: admit a process, write metrics and checkpoints, stop."""
+        """Do the work that needs a consistent state: admit a process, write metrics and checkpoints, or shut down."""
         machine, group = self._machine, self._group
-        self._logs.ended_at = None  # the script trains on
+        self._logs.ended_at = None  # the script continues to train
         agreed = machine.on_member_step()
         if agreed.applicant is not None and agreed.applicant.rank not in group.members:
             self._clock.is_timed = False
@@ -127,18 +127,18 @@ class ScriptMember:
         ):
             self._clock.is_timed = False
             self.checkpoints.save(in_background=True)
-        if agreed.stopping:  # an all-reduce in place that began without the leaving rank might destroy the gradient
+        if agreed.stopping:  # an in-place all-reduce that starts without the departing rank could corrupt the gradient
             group.expect_departure()
 
     def _advise_on_slow_link(self) -> None:
-        if (fraction := self._division.plan.account.link_fraction) > _SLOW_LINK:
+        if (fraction := self._division.plan.account.link_fraction) > _SLOW_LINK_FRACTION:
             advice = "on a slow link, --exchange method=async_diloco needs far fewer bytes"
             self._run.log(f"the all-reduce takes {fraction:.0%} of a step; {advice}", key="link")
 
     # ---- the rest of a step
 
     def _report(self) -> bytes:
-        """Write the journal, and return what this member tells the others with a commit."""
+        """Flush the journal, and return the `StepReport` that this rank sends to its peers after an all-reduce."""
         self._journal.write()
         self._ranks.drain()
         rank, generation = self._server.applicant or (-1, 0)
@@ -156,13 +156,13 @@ class ScriptMember:
         return report.encode()
 
     def end_backward(self) -> None:
-        """Advance the position past a backward pass, and begin to replay if its all-reduce has left this rank out."""
+        """Advance the position past a backward pass, and start replaying if the all-reduce excluded this rank."""
         self._machine.on_backward_end()
         self._store_position()
         self.joining.check_membership()
 
     def read_reports(self) -> None:
-        """Pass the reports of the last commit on, and correct the gradient if a rank has died with moved rows."""
+        """Process all ranks' step reports, and correct the gradient if a rank failed during load balancing."""
         reports = {rank: StepReport.decode(data) for rank, data in self._group.reports.items()}
         self._clock.restart()
         self._division.add_reports(reports)
@@ -208,7 +208,7 @@ class ScriptMember:
                 )
 
     def _store_position(self) -> None:
-        """Copy the machine's position to this rank's status. In a replay, that may end the protection of files."""
+        """Copy the position to this rank's status. During a replay, this may turn off `FileProtection`."""
         self._ranks.own.position = self._machine.position.for_status()
         if self._machine.role is not Role.TRAINING:
             self._ranks.on_announcement()
@@ -216,7 +216,7 @@ class ScriptMember:
     # ---- waits
 
     def while_waiting(self) -> None:
-        """Answer the requests of other processes. After a stop signal, end a wait for a rank that will not come."""
+        """Serve other processes' requests. After a shutdown signal, stop waiting for a rank that will not arrive."""
         ranks, group, now = self._ranks, self._group, time.monotonic()
         if now < self._next_poll:
             return
@@ -225,7 +225,7 @@ class ScriptMember:
         self._journal.write()
         if not self._machine.is_member or self._server.is_admitting:
             return
-        # A healthy all-reduce polls too, because an admitted process may evaluate on its way there.
+        # Poll during a healthy all-reduce too, because a newly admitted process may first need weights to evaluate.
         is_blocked = not group.is_waiting or group.awaits_restart
         if is_blocked:
             ranks.announce()
@@ -242,7 +242,10 @@ class ScriptMember:
             self.faults.stop_if_rank_is_missing()
 
     def _log_remote_replays(self, returning: list[int], others: dict[int, Status]) -> None:
-        """In the lowest rank of a host, log the progress of replays on other hosts, whose own lines appear there."""
+        """Log the progress of replays on other hosts, whose output is not shown here.
+
+        Only the lowest local rank logs.
+        """
         own = self._ranks.own
         if any(rank < self._ranks.rank and status.host == own.host for rank, status in others.items()):
             return
@@ -254,16 +257,16 @@ class ScriptMember:
         self._next_poll = time.monotonic() + _POLL_S
         self._server.poll(is_blocked)
 
-    # ---- the end
+    # ---- the end of the script
 
     def complete(self) -> None:
         """Write the final checkpoint and the summary, after the script has ended without an error.
 
         Raises:
-            LostRankError: the script has ended before it had replayed its earlier steps.
+            LostRankError: the script exited before its replay caught up.
         """
         ending = self._machine.on_script_end(self._handlers.were_called)
-        self._collectives.publish_last_results()  # if this rank dies from here on, no restart may repeat them
+        self._collectives.publish_last_results()  # a restart after this point must not repeat them
         self._store.wait_for_checkpoint()
         is_too_early = ending is Ending.IN_REPLAY and self.catch_up.members_are_past(self._ranks.own.position)
         if is_too_early or ending is Ending.BEFORE_CHECKPOINT:

@@ -1,4 +1,4 @@
-"""Names for places in the training loop of a script, and for those at which a checkpoint is saved."""
+"""Identifies positions in a script's training loop, and the points at which a checkpoint can be saved."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gosgd.extras.run.ranks.status import Position
 
 
 class Phase(IntEnum):
-    """The last thing that the loop has done."""
+    """Whether the training loop last ran a backward pass or an optimizer step."""
 
     AFTER_BACKWARD = 0
     AFTER_UPDATE = 1
@@ -19,10 +19,10 @@ _PHASES = tuple(Phase)
 
 
 class LoopPosition(NamedTuple):
-    """A place in the loop. It is the same in all processes, and later places are greater.
+    """A position in the training loop. It has the same value on all ranks, and later positions compare greater.
 
     Attributes:
-        passes: the backward passes through DDP so far.
+        passes: the number of backward passes through DDP so far.
     """
 
     passes: int
@@ -30,16 +30,16 @@ class LoopPosition(NamedTuple):
 
     @classmethod
     def from_number(cls, number: int) -> LoopPosition:
-        """Return the position that has this `number`."""
+        """Decode a position from its `number`."""
         return cls(number // 2, _PHASES[number % 2])
 
     @property
     def number(self) -> int:
-        """The position as one integer, in which form journals, checkpoints and `Position.step` store it."""
+        """The position encoded as one integer, as stored in journals, checkpoints and `Position.step`."""
         return 2 * self.passes + self.phase
 
     def for_status(self) -> Position:
-        """Return the position in the form in which a rank publishes it."""
+        """Convert to the `Position` that a rank publishes in its status."""
         return Position(1, 0, self.number)
 
     def after_backward(self) -> LoopPosition:
@@ -47,7 +47,7 @@ class LoopPosition(NamedTuple):
         return LoopPosition(self.passes + 1, Phase.AFTER_BACKWARD)
 
     def after_update(self) -> LoopPosition:
-        """Return the position after the next optimizer step. One without a backward pass counts as that pass."""
+        """Return the position after the next optimizer step. If no backward pass preceded it, it counts as one."""
         if self.phase is Phase.AFTER_UPDATE:
             return self.after_backward()
         return LoopPosition(self.passes, Phase.AFTER_UPDATE)
@@ -57,26 +57,26 @@ FIRST_POSITION = LoopPosition(0, Phase.AFTER_BACKWARD)
 
 
 class SavePoint(Enum):
-    """The line at which a checkpoint is saved.
+    """Where in the training loop a checkpoint was saved.
 
-    Between an optimizer step and the next forward pass the position stays the same, but the script still changes its
-    state: it steps a scheduler, or updates a moving average. A resume has to count each such change once.
+    The position does not change between an optimizer step and the next forward pass, but the script may still step a
+    scheduler or update an EMA there. A resume must apply each such change exactly once.
     """
 
     STEP_START = auto()
-    """At the first forward pass of a step, or later in that step before its update. All changes are complete."""
+    """In a step, from its first forward pass until its optimizer step. All changes between steps have been applied."""
     IN_COLLECTIVE = auto()
-    """Between two steps, in a collective operation of the script that a resume can find again."""
+    """Between two steps, inside one of the script's collective operations, which a replay can identify."""
     AFTER_UPDATE = auto()
-    """At any other line between two steps, such as the end of the script."""
+    """Anywhere else between two steps, such as at the end of the script."""
 
 
 class SavedAt(NamedTuple):
-    """The place of a checkpoint in the script.
+    """The point in the script at which a checkpoint was saved.
 
     Attributes:
-        updates: the optimizer steps that its weights contain.
-        collective: with `SavePoint.IN_COLLECTIVE`, the name of that operation in the journal.
+        updates: the number of optimizer steps applied to the checkpoint's weights.
+        collective: for `SavePoint.IN_COLLECTIVE`, the name of the collective operation in the journal.
     """
 
     position: LoopPosition

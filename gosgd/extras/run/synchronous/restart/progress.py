@@ -1,4 +1,4 @@
-"""Tells the user how far a replay has come, and how long it will still take."""
+"""Logs the progress and the estimated remaining time of a replay."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 5.0, 60.0
 
 
 class _ProgressSample(NamedTuple):
-    """The position of a replay at its last line, and the time of its next line."""
+    """The time and replay position of the last progress message, and the time at which the next one is due."""
 
     at: float
     position: int
@@ -19,14 +19,14 @@ class _ProgressSample(NamedTuple):
 
 
 class ReplayProgress:
-    """Estimates the remaining time of a replay from its speed since the last line."""
+    """Estimates the remaining time of a replay from its speed since the last progress message."""
 
     def __init__(self, log: Callable[[str], None]) -> None:
         self._log = log
         self._samples: dict[int, _ProgressSample] = {}
 
     def update(self, rank: int, position: int, goal: Callable[[], int]) -> None:
-        """Log a line if one is due. `position` and the result of `goal` are a `LoopPosition.number`."""
+        """Log the progress if a message is due. `position` and `goal()` are encoded as `LoopPosition.number`."""
         now, last = time.monotonic(), self._samples.get(rank)
         if last is None or position < last.position:  # the rank has been restarted again
             self._samples[rank] = _ProgressSample(now, position, now + _SHORTEST_PAUSE_S)

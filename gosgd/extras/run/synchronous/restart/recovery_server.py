@@ -1,4 +1,4 @@
-"""The members' side of a restart: they send their state, and admit the process. catch_up.py is the other."""
+"""The server side of a restart: active ranks send their state to a process and admit it (see catch_up.py)."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from gosgd.extras.run.synchronous.restart.snapshots import (
 from gosgd.extras.run.synchronous.restart.state_machine import Applicant
 
 _ALWAYS_KEPT_BYTES = 2**28
-"""A larger model is kept at an evaluation only while a rank is missing, because the others wait for the disk."""
+"""Above this size, evaluation weights are stored only while a rank is missing, as writing them stalls all ranks."""
 
 
 class RecoveryServer:
-    """Sends this member's state to processes that are not members, admits them, and keeps weights for them.
+    """Sends this rank's state to processes that are catching up, admits them, and stores evaluation weights for them.
 
     Attributes:
-        applicant: a process that has asked for admission at the last poll.
-        is_admitting: whether this member waits until a new one has been sent its state.
+        applicant: a process that was requesting admission at the last poll.
+        is_admitting: whether this rank is waiting for the state to be sent to a newly admitted process.
     """
 
     def __init__(self, context: RankContext) -> None:
@@ -41,15 +41,15 @@ class RecoveryServer:
         self._models = context.models
         self._division = context.division
         self._snapshots = Snapshots(context.ranks.board)
-        self._first_use: tuple[Position, str] | None = None
+        self._fingerprint_at_first_use: tuple[Position, str] | None = None
         self.applicant: Applicant | None = None
         self.is_admitting = False
 
     def poll(self, is_blocked: bool) -> None:
-        """Read the status of all other processes, and send the state to those whose request is due.
+        """Read the status of all other processes, and answer the state requests that can be served now.
 
         Args:
-            is_blocked: whether this member waits, perhaps for one of them.
+            is_blocked: whether this rank is waiting, possibly for one of the requesters.
         """
         for rank, status in self._read_requests():
             assert status.needs is not None
@@ -61,7 +61,10 @@ class RecoveryServer:
                     self._send(name)
 
     def _read_requests(self) -> list[tuple[int, Status]]:
-        """Set `applicant`, and return the processes that need state. Leave the group if another one is ahead."""
+        """Set `applicant`, and return the processes that request state.
+
+        Leave the group if another group is ahead.
+        """
         ranks, group = self._ranks, self._group
         group.serve()
         self.applicant = None
@@ -71,14 +74,14 @@ class RecoveryServer:
             if status is None:
                 continue
             if rank in group.members and group.members[rank].generation in (None, status.generation):
-                if status.needs is not None and status.needs_at_once:  # it is admitted, and has not arrived yet
+                if status.needs is not None and status.needs_at_once:  # admitted, but has not reached the step yet
                     asking.append((rank, status))
                 continue
             if not ranks.responds(rank, status):
                 continue
             is_ahead = LoopPosition.from_number(status.met.step) > one_pass_later
             if status.in_exchange and is_ahead and not group.is_waiting:
-                group.leave()  # a network has been split, and the other side is further
+                group.leave()  # the other side of a network partition has trained further
             if status.wants is not None:
                 self.applicant = self.applicant or Applicant(rank, status.generation)
             if status.needs is not None:
@@ -86,7 +89,7 @@ class RecoveryServer:
         return asking
 
     def _senders(self, rank: int, process: Status) -> list[tuple[int, Status]]:
-        """Return the members that could send a process the state: first those of its host, and then the lowest."""
+        """Return the active ranks that could send state to `process`, those on its host first, then by rank."""
         ranks, found = self._ranks, []
         for member, seat in self._group.members.items():
             status = ranks.own if member == ranks.rank else ranks.status(member)
@@ -117,8 +120,8 @@ class RecoveryServer:
         self._snapshots.write(name, StateSnapshot(self._ranks.own.position, state, membership))
 
     def warn_of_changed_weights(self, receiver: str) -> None:
-        """Warn if the script has changed its weights for an evaluation, and the trained ones are not kept."""
-        position, weights = self._first_use or (None, "")
+        """Warn if the script has swapped in other weights for evaluation, and the training weights were not stored."""
+        position, weights = self._fingerprint_at_first_use or (None, "")
         if position != self._ranks.own.position:
             return
         if not self._snapshots.has_kept(position) and weights != self._fingerprint():
@@ -132,13 +135,13 @@ class RecoveryServer:
         return fingerprint(model.module for model in self._models)
 
     def invite_to_all_reduce(self) -> None:
-        """Publish what a restarted process needs to join the all-reduce in which this member waits."""
+        """Publish what a restarted process needs to join the all-reduce in which this rank is waiting."""
         name = invitation_record(self._ranks.own.position)
         if not self._ranks.board.has(name):
             self._ranks.board.put(name, pickle.dumps(self._membership()))
 
     def admit(self, applicant: Applicant) -> None:
-        """Make a process a member. The first of `_senders` sends it the state."""
+        """Admit a process as an active rank. The first rank in `_senders` sends it the training state."""
         rank, generation = applicant
         ranks, process = self._ranks, self._ranks.status(rank)
         self._group.admit(rank, generation)
@@ -159,7 +162,7 @@ class RecoveryServer:
             ranks.board.put(f"sent-{name}")
 
     def keep_weights(self, is_needed: bool) -> None:
-        """Put the weights of this evaluation on the board, if a rank is missing or if a replay would need them."""
+        """Store this evaluation's weights on the board if a rank is missing, or if a replay would need them."""
         ranks, position, state = self._ranks, self._ranks.own.position, self._models.state
         self.publish_fingerprint()
         lacks_rank = not self._group.has_all_initial_ranks
@@ -169,27 +172,30 @@ class RecoveryServer:
             self._snapshots.keep(StateSnapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
 
     def keep_again(self, kept: StateSnapshot | None) -> None:
-        """Put weights that an earlier job has kept on the board, so that `keep_weights` keeps no others there."""
+        """Put weights stored before a resume back on the board, so that `keep_weights` does not store others."""
         if kept is not None and not self._snapshots.has_kept(kept.position):
             self._snapshots.keep(kept, is_news=not self._group.has_all_initial_ranks)
 
     def publish_fingerprint(self) -> None:
-        """Publish this position under a hash of the weights, for a restarted script that loads them from its file."""
+        """Publish the current position under a hash of the weights.
+
+        A restarted script that loads these weights from its own checkpoint uses the hash to find its position.
+        """
         position, weights = self._ranks.own.position, self._fingerprint()
         self._ranks.board.put(weights_record(weights), pickle.dumps(position))
-        if self._first_use is None or self._first_use[0] != position:
-            self._first_use = position, weights
+        if self._fingerprint_at_first_use is None or self._fingerprint_at_first_use[0] != position:
+            self._fingerprint_at_first_use = position, weights
 
     def positions_of_missing_ranks(self) -> dict[int, int]:
-        """Return how far the ranks have come that are not members. They have not written the files of later steps."""
+        """Return the last position of each inactive rank. Such a rank has not written the files of later steps."""
         missing = (rank for rank in range(self._ranks.size) if rank not in self._group.members)
         statuses = {rank: self._ranks.status(rank) for rank in missing}
         return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
 
     def all_kept(self) -> list[StateSnapshot]:
-        """Return what `keep_weights` has kept on this host."""
+        """Return the snapshots that `keep_weights` has stored on this host."""
         return self._snapshots.all_kept()
 
     def publish_end(self) -> None:
-        """Tell a process that returns later where the training has ended."""
+        """Publish the position at which training ended, for processes that restart later."""
         self._ranks.board.put(COMPLETE, pickle.dumps(self._ranks.own.position))

@@ -1,4 +1,4 @@
-"""Connects the journal with the steps of a script: its cuts, the state of the models, and the gradients."""
+"""Connects the journal to a script's steps: records and restores module state, and fakes the skipped gradients."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ _GRAPHS, _STEP = "graphs", "step"
 
 
 class StepReplay:
-    """What a process records in its steps, and what takes the place of their work when it replays them.
+    """Records each training step in the journal, and substitutes the recorded values for computation during a replay.
 
     Args:
-        log: shows a line on the terminal, with a level.
-        members_are_near: returns whether the members may admit this process within a few steps.
+        log: prints a message on the terminal at a given log level.
+        members_are_near: returns whether this process may rejoin the active ranks within a few steps.
 
     Attributes:
-        can_skip: False if the script needs real graphs in all its steps.
+        can_skip: False if the script needs a real autograd graph in every step, so that no pass can be skipped.
     """
 
     def __init__(
@@ -72,27 +72,27 @@ class StepReplay:
         self._updates_at_start = -1
         self._has_begun_pass = False
         self.can_skip = True
-        self._hollow: dict[int, Tensor] = {}
+        self._placeholder_gradients: dict[int, Tensor] = {}
         self._local_gradients: list[weakref.ref[Any]] = []
 
     def add_model(self, model: DDPModel) -> None:
-        """Prepare for a new DDP. From the first one on, the journal sees the operations of the script."""
+        """Prepare for a new DDP model. The first call makes the journal start intercepting torch operations."""
         self.recorder.generators.device = self._slots.device = model.device
         self.unwatched.install(ValueRecorder(self.recorder))
         self.recorder.has_stale_weights = False
-        self._hollow.clear()
+        self._placeholder_gradients.clear()
         if self._machine.is_behind:
             self.note_stale_weights()
 
     def is_near(self) -> bool:
-        """Return whether the script may be preparing a step that will be real."""
+        """Return whether the replay is so close to its end that the script may be prefetching for a real step."""
         journal = self.journal
         return self._members_are_near() if journal.is_past_end else journal.to_last_step <= self.batches.lead
 
-    # ---- cuts
+    # ---- recording and restoring module state
 
     def begin_step(self) -> None:
-        """Record or restore the generators and the modules' state, before the role in this step is known."""
+        """Record or restore the RNG and module state. This runs before it is known whether the step is a replay."""
         journal, machine = self.journal, self._machine
         for model in self._models:
             model.buffers.take_received()
@@ -106,33 +106,38 @@ class StepReplay:
             if machine.trains:
                 self._slots.changes.begin_step(journal.position, scans)
                 self._check.report_divergence()
-            self._cut(tick_of_step(journal.position), begins_step=True)
+            self._record_or_restore_state(tick_of_step(journal.position), begins_step=True)
 
     def begin_pass(self) -> None:
-        """Remember that the modules may no longer have their state of the beginning of the step."""
+        """Record that a forward pass has begun, so module state may differ from that at the start of the step."""
         machine, self._has_begun_pass = self._machine, True
         if (
             machine.role is Role.REJOINING
             and machine.updates_in_step
             and machine.may_rejoin_all_reduce(machine.updates)
         ):
-            self._accept_weights()  # the peer's state has the first update of a GAN, which this rank has skipped
+            # The peer's state already includes the GAN's first optimizer step, which this rank skipped.
+            self._mark_weights_current()
 
     def end_pass(self, sums: bool) -> None:
-        """Record or restore the modules' state after a backward pass. One that `sums` calls this before its commit."""
+        """Record or restore module state after a backward pass.
+
+        Args:
+            sums: whether the pass all-reduces gradients. If so, call this before the all-reduce is committed.
+        """
         journal, machine = self.journal, self._machine
-        if machine.is_behind and not journal.replays:  # the job has made this pass without this rank
+        if machine.is_behind and not journal.replays:  # the job ran this pass without this rank
             self._slots.own.clear()
-        if sums or journal.replays:  # a skipped pass does not show whether it would have summed
+        if sums or journal.replays:  # it is unknown whether a skipped pass would have all-reduced
             with self.recorder.safeguard:
                 if machine.trains:
                     self._slots.changes.poll_in_step(has_updated=machine.updates_in_step > 0)
-                self._cut(tick_of_all_reduce(journal.position), begins_step=False)
+                self._record_or_restore_state(tick_of_all_reduce(journal.position), begins_step=False)
 
     def _is_mid_step(self) -> bool:
         return self._machine.trains and self._has_begun_pass and not self._machine.updates_in_step
 
-    def _cut(self, tick: int, begins_step: bool) -> None:
+    def _record_or_restore_state(self, tick: int, begins_step: bool) -> None:
         journal, slots = self.journal, self._slots
         if journal.replays:
             slots.restore_own(*self._find_values(journal.find_recent, f"{{}} {tick}"))
@@ -145,7 +150,11 @@ class StepReplay:
     def _find_values(
         self, find: Callable[[Key], Entry | None], name: str
     ) -> tuple[dict[str, RecordedValue], list[str]]:
-        """Return the values and the omissions of an `OwnRecord`. The `name` of its key has {} for the word "state"."""
+        """Look up an `OwnRecord` in the journal, and return its values and the names of the slots that it omits.
+
+        Args:
+            name: a template for the journal key, in which {} stands for "state" (or "buffers N" in gosgd 0.5.0).
+        """
         position, values = self.journal.position, dict[str, RecordedValue]()
         if (entry := find(Key(position, name.format("state")))) is not None:
             record = OwnRecord.of(entry)
@@ -156,7 +165,7 @@ class StepReplay:
         return values, []
 
     def _expect_buffers(self, of_rank_0: Mapping[str, RecordedValue]) -> None:
-        """Give the models the buffers of rank 0 where DDP would broadcast them."""
+        """Arrange for the models to get rank 0's recorded buffers at the point where DDP would broadcast them."""
         for number, model in enumerate(self._models):
             if model.broadcasts_buffers:
                 ignored = {f"{number}.{name}" for name in model.ddp().parameters_to_ignore}
@@ -165,49 +174,49 @@ class StepReplay:
                 model.buffers.expect(functools.partial(self._slots.restore, buffers))
 
     def follow_saved_buffers(self) -> None:
-        """Record or restore the buffers where the script copies or saves its models. A snapshot has one rank's."""
+        """Record or restore this rank's buffers when the script saves a model. A snapshot has only one rank's."""
         journal = self.journal
         if journal.replays:
             self._slots.restore(self._find_values(journal.find, "saved {}")[0])
         elif (record := self._slots.record_buffers()) and journal.has_room(sum(one.nbytes for one in record.vectors)):
             journal.add(Key(journal.position, "saved state"), record.entry(journal.part_of))
 
-    # ---- steps that are skipped
+    # ---- skipped steps
 
     @property
     def needs_graphs(self) -> bool:
-        """Whether the step that has just begun calls `torch.autograd.grad`."""
+        """Whether the current step needs a real autograd graph, for example for `torch.autograd.grad`."""
         return not self.can_skip or self.journal.find(Key(self.journal.position, _GRAPHS)) is not None
 
     def note_gradient_call(self) -> None:
-        """Record that this step calls `torch.autograd.grad`, so that a replay computes its passes."""
+        """Record that this step calls `torch.autograd.grad`, so that a replay does not skip its passes."""
         if not self.journal.replays and self.journal.key(_GRAPHS).name.endswith(".1"):
             with self.recorder.safeguard:
                 self.journal.add(Key(self._machine.step_start.number, _GRAPHS), Entry(None))
 
     def note_stale_weights(self) -> None:
-        """Mark the trained parameters as stand-ins, because the job had other values here."""
+        """Mark the trained parameters as placeholders, because their values differ from the job's at this position."""
         self._slots.skip_update()
         if not self.recorder.has_stale_weights:
             self.recorder.has_stale_weights = True
-            self._stand_ins.mark(self._trained(self._models), Origin.COMMON)
+            self._stand_ins.mark(self._trained_parameters(self._models), Origin.COMMON)
 
-    def _trained(self, models: Iterable[DDPModel]) -> list[Tensor]:
+    def _trained_parameters(self, models: Iterable[DDPModel]) -> list[Tensor]:
         in_ddp = [one for model in models for one in model.parameters if one.requires_grad]
         return in_ddp + self._slots.index.local_parameters
 
     def skip_backward(self, models: Iterable[DDPModel]) -> None:
-        """Give parameters a gradient, which the script may look at."""
-        for parameter in self._trained(models):
+        """Assign placeholder gradients instead of running a backward pass, because the script may read `.grad`."""
+        for parameter in self._trained_parameters(models):
             if parameter.grad is None:
-                if id(parameter) not in self._hollow:
+                if id(parameter) not in self._placeholder_gradients:
                     layout = parameter.shape, parameter.dtype, parameter.device
-                    self._hollow[id(parameter)] = self._stand_ins.new(*layout, Origin.COMMON)
-                parameter.grad = self._hollow[id(parameter)]
+                    self._placeholder_gradients[id(parameter)] = self._stand_ins.new(*layout, Origin.COMMON)
+                parameter.grad = self._placeholder_gradients[id(parameter)]
 
     @contextlib.contextmanager
     def real_backward(self, roots: Any) -> Iterator[None]:
-        """Prepare a backward pass that is computed, and check its loss. In a replay it only orders DDP's buckets."""
+        """Wrap a backward pass that really runs, and check its loss. A replay runs one to order DDP's buckets."""
         self.make_gradients_writable()
         loss = roots[0] if isinstance(roots, tuple | list) and roots else roots
         is_real = not self.journal.replays and not self._machine.is_behind and not self.recorder.has_stale_weights
@@ -221,50 +230,50 @@ class StepReplay:
             self.recorder.is_discarded = False
 
     def make_gradients_writable(self) -> None:
-        """Give the stand-ins for gradients memory, before real work on them."""
-        for parameter in self._trained(self._models) if self._hollow else ():
+        """Allocate real memory for the placeholder gradients, so that they can be modified in place."""
+        for parameter in self._trained_parameters(self._models) if self._placeholder_gradients else ():
             if parameter.grad is not None and is_hollow(parameter.grad):
                 parameter.grad = parameter.grad.contiguous()
                 self.note_local_gradients([parameter])
 
     def note_local_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """Mark some gradients as stand-ins, because they have had no all-reduce."""
+        """Mark the gradients of `parameters` as placeholders, because they have not been all-reduced."""
         gradients = [one.grad for one in parameters if one.grad is not None]
         self._stand_ins.mark(gradients, Origin.COMMON)
         self._local_gradients += [weakref.ref(one.untyped_storage()) for one in gradients if is_plain(one)]
 
     def forget_gradients(self) -> None:
-        """Remove the stand-ins for gradients before a real step, whose buckets use the same memory."""
+        """Remove the placeholder gradients before a real step, whose DDP buckets reuse the same memory."""
         self._stand_ins.clear_memory(memory() for memory in self._local_gradients)
         self._local_gradients = []
-        for parameter in self._trained(self._models) if self._hollow else ():
-            if parameter.grad is not None and parameter.grad is self._hollow.get(id(parameter)):
+        for parameter in self._trained_parameters(self._models) if self._placeholder_gradients else ():
+            if parameter.grad is not None and parameter.grad is self._placeholder_gradients.get(id(parameter)):
                 parameter.grad = None
 
-    # ---- the state of the job
+    # ---- loading state and ending the replay
 
     def load(self, state: Mapping[str, Any], with_schedules: bool) -> None:
-        """Take a state that the job has had; see `ScriptState.write`."""
+        """Load the state from a peer or a checkpoint; see `ScriptState.write`."""
         self._models.state.write(state, with_schedules)
-        self._accept_weights()
+        self._mark_weights_current()
 
-    def _accept_weights(self) -> None:
-        self._stand_ins.clear(self._trained(self._models))
+    def _mark_weights_current(self) -> None:
+        self._stand_ins.clear(self._trained_parameters(self._models))
         self.recorder.has_stale_weights = False
 
     def end_script(self) -> None:
-        """Report the deviations of a rank that was restarted after the last step, and so has never called `end`."""
+        """Report inexactly restored state for a rank that restarted after the last step, and so never called `end`."""
         if not self._machine.is_member and not self._ranks.is_extra_worker:
             self._check.report_flaws(self._slots.flaws)
 
     def end(self) -> str:
-        """Report the deviations of the replay, and free its memory. Return the end of a line for the user."""
+        """End the replay, report inexactly restored state and free memory. Return a suffix for the log message."""
         self.journal.end_replay()
         flaws = self._slots.end_replay(is_after_update=self._machine.updates_in_step > 0)
         for part in (self.journal, self._stand_ins, self._layouts, self.batches, self.calls):
             part.forget()
         self.forget_gradients()
-        self._hollow.clear()
+        self._placeholder_gradients.clear()
         if self._ranks.is_extra_worker:
             return ""
         self._check.end_replay(flaws)

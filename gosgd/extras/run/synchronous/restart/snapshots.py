@@ -1,4 +1,4 @@
-"""States of the training on the board, for a rank that is restarted or joins."""
+"""Snapshots of the training state, stored on the board for ranks that restart or join."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from gosgd.gossip.methods.balanced_sync.commits import CommitState
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 
 COMPLETE = "training-complete"
-"""The record with the position at which the members have completed the script."""
+"""Name of the board record that holds the position at which the active ranks finished the script."""
 
 
 class GroupMembership(NamedTuple):
-    """What a process needs beside the state of the script to continue as the members do.
+    """What a process needs, besides the script's state, to continue in sync with the active ranks.
 
     Attributes:
-        updates: the optimizer steps in that state.
-        used: the numbers of the models that have been trained.
-        step_start: the position at which the members have begun their present step.
-        is_of_step_start: whether that step has had no update yet.
+        updates: the number of optimizer steps applied to the state that is sent.
+        used: the indices of the DDP models that have been trained.
+        step_start: the position at which the active ranks began their current step.
+        is_of_step_start: whether no optimizer step has run since `step_start`.
     """
 
     updates: int
@@ -36,16 +36,16 @@ class GroupMembership(NamedTuple):
     is_of_step_start: bool
 
     def is_at(self, position: Position) -> bool:
-        """Return whether the state is the one with which a step begins at a position."""
+        """Return whether the state is that of the start of the step at `position`."""
         return self.is_of_step_start and self.step_start == position
 
 
 class StateSnapshot(NamedTuple):
-    """A state and its place in the script.
+    """The training state at one position in the script.
 
     Attributes:
-        state: from `ScriptState.read`.
-        membership: what else a rank needs to go on as the members do, if the snapshot is sent to it.
+        state: the result of `ScriptState.read`.
+        membership: what the receiver needs to join the active ranks; set only in snapshots sent to one process.
     """
 
     position: Position
@@ -54,20 +54,20 @@ class StateSnapshot(NamedTuple):
 
 
 class Snapshots:
-    """Stores snapshots: those *kept* at an evaluation, and those *sent* to one process, which removes them."""
+    """Stores snapshots on the board. They are either kept for an evaluation, or sent to a process that deletes them."""
 
     def __init__(self, board: Board) -> None:
         self._board = board
         self._history = History(board, "kept-state-")
 
     def write(self, name: str, snapshot: StateSnapshot, is_news: bool = True) -> None:
-        """Write a snapshot, unless its name exists. Without `is_news` it stays on this host."""
+        """Write a snapshot unless one with this name exists. It is copied to other hosts only if `is_news` is true."""
         tree, tensors = to_tree(snapshot.state)
         about = snapshot.position, tree, list(tensors), snapshot.membership
         self._board.put_parts(name, *encode(about, list(tensors.values())), is_news)  # type: ignore[arg-type]
 
     def read(self, name: str) -> StateSnapshot | None:
-        """Return a snapshot whose tensors are views of its record, or None if there is none."""
+        """Return a snapshot whose tensors are views of the memory-mapped record, or None if it does not exist."""
         record = self._board.map(name)
         if record is None:
             return None
@@ -75,30 +75,30 @@ class Snapshots:
         return StateSnapshot(position, from_tree(tree, dict(zip(names, tensors, strict=True))), membership)
 
     def has_kept(self, position: Position) -> bool:
-        """Return whether the state of a position is kept."""
+        """Return whether a snapshot is stored for `position`."""
         return self._board.has(self._history.record(position))
 
     def keep(self, snapshot: StateSnapshot, is_news: bool) -> None:
-        """Keep a snapshot, and remove the oldest ones if they take too much space."""
+        """Store a snapshot under its position, and evict the oldest snapshots if they take too much space."""
         self.write(self._history.record(snapshot.position), snapshot, is_news)
         self._history.remove_oldest()
 
     def kept(self, position: Position) -> StateSnapshot | None:
-        """Return the snapshot of a position, or None if it is not kept."""
+        """Return the snapshot stored for `position`, or None."""
         return self.read(self._history.record(position))
 
     def all_kept(self) -> list[StateSnapshot]:
-        """Return the snapshots of all positions."""
+        """Return all snapshots that `keep` has stored and not evicted."""
         return [snapshot for snapshot in map(self.kept, self._history.positions()) if snapshot is not None]
 
 
 def answer_record(rank: int, process: Status, position: Position, at_once: bool) -> str:
-    """Return the name of the snapshot that a process has asked for at a position, for use at once or for a step."""
+    """Return the record name for a requested snapshot. `at_once` means that it is for an evaluation, not a step."""
     return only_for(process.host, f"state-{'now' if at_once else 'of-step'}-for-{rank}.{process.generation}-{position}")
 
 
 def admission_record(rank: int, process: Status, position: Position) -> str:
-    """Return the name of the snapshot with which a process becomes a member at a position."""
+    """Return the record name for the snapshot that admits a process as an active rank at `position`."""
     return only_for(process.host, f"admission-of-{rank}.{process.generation}-{position}")
 
 
@@ -108,10 +108,10 @@ def due_record(snapshot: str) -> str:
 
 
 def invitation_record(position: Position) -> str:
-    """Return the name of the record with which a restarted process joins the all-reduce at a position."""
+    """Return the name of the record that invites a restarted process to the all-reduce at `position`."""
     return f"invitation-at-{position}"
 
 
 def weights_record(fingerprint: str) -> str:
-    """Return the name of the record with the position at which the members have had some weights."""
+    """Return the name of the record that maps a fingerprint of the weights to the position at which they occurred."""
     return f"weights-{fingerprint}"

@@ -1,10 +1,10 @@
-"""The state machine of a rank: its role, its place in the loop, and when state is saved, sent and loaded.
+"""The state machine of a rank: its role, its position in the training loop, and when it saves, sends or loads state.
 
-A method `on_...` is an event. It changes the state, and returns what the caller has to do. Only these methods change
-the state. Nothing here waits, or uses torch, a socket, a file or a clock; facts about other ranks come as arguments.
+Each `on_...` method handles an event: it updates the state and returns what the caller must do. No other method changes
+the state. Nothing here blocks or uses torch, sockets, files or clocks. Facts about other ranks are passed as arguments.
 
-A *step* begins with the first forward pass after an optimizer step. A *member* is a process that takes part in the
-all-reduces of the gradients. The roles follow each other like this:
+A *step* begins with the first forward pass after an optimizer step. An *active rank* (a "member" in identifiers) is a
+process that takes part in the gradient all-reduce. The role transitions are:
 
     STARTING --initial rank--> TRAINING --the run has a checkpoint--> RESUMING --reaches it--> TRAINING
         |                         |                                      |
@@ -12,7 +12,7 @@ all-reduces of the gradients. The roles follow each other like this:
      an extra worker              v
         +--------------------> REPLAYING <--> REJOINING --is admitted, or joins the waiting all-reduce--> TRAINING
 
-    STARTING or TRAINING --the script does what gosgd cannot follow--> PLAIN
+    STARTING or TRAINING --the script uses an unsupported feature--> PLAIN
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from gosgd.extras.run.synchronous.restart.positions import FIRST_POSITION, LoopP
 
 
 class Role(Enum):
-    """What the steps of this process do."""
+    """Whether this process is training, recovering, or running without gosgd's involvement."""
 
     STARTING = auto()
-    """It has made no forward pass through DDP."""
+    """The process has not yet run a forward pass through DDP."""
     TRAINING = auto()
-    """It has the job's state. In all of the next three roles, its optimizers change nothing."""
+    """The process has the current training state. In the next three roles, its optimizer steps have no effect."""
     RESUMING = auto()
-    """All ranks replay the script together, up to the checkpoint of the run."""
+    """All ranks replay the script together until they reach the run's checkpoint."""
     REPLAYING = auto()
-    """It is behind the members, and replays the script alone."""
+    """The process is behind the active ranks, and replays the script alone to catch up."""
     REJOINING = auto()
-    """It computes this step with the state of a member, and joins the all-reduce if the members wait for it there."""
+    """The process computes this step with a peer's state, and joins the all-reduce if the peers are waiting in it."""
     PLAIN = auto()
-    """The script does something that gosgd cannot follow, and runs as under torchrun."""
+    """The script uses a feature that gosgd does not support, so it runs unmodified, as under torchrun."""
 
 
 TRANSITIONS: dict[Role, set[Role]] = {
@@ -56,83 +56,86 @@ class Gradients(Enum):
     """What the gradients of the current step contain."""
 
     LOCAL = auto()
-    """At most this rank's own work."""
+    """Only this rank's local gradients, if any. They have not been all-reduced."""
     REDUCED = auto()
     """The result of an all-reduce that no optimizer has used yet."""
     APPLIED = auto()
-    """Nothing new since the last optimizer step, so that the next forward pass may begin a step."""
+    """No backward pass has run since the last optimizer step, so the next forward pass may begin a new step."""
 
 
 class Load(Enum):
-    """A state that the script has to get now."""
+    """Which saved state the caller must load into the script's models and optimizers."""
 
     CHECKPOINT = auto()
-    """The checkpoint without its schedules. The script's own schedulers have been stepped up to this line."""
+    """The checkpoint, except for learning rates and scheduler state, which the replay has already advanced."""
     CHECKPOINT_WITH_SCHEDULES = auto()
     PEER_STATE = auto()
-    """The state of a member without its schedules."""
+    """An active rank's state, except for learning rates and scheduler state."""
     PEER_STATE_WITH_SCHEDULES = auto()
     FINAL_STATE = auto()
-    """The state with which the members have completed the script."""
+    """The state that the other ranks had when they finished the script."""
     EARLIER_WEIGHTS = auto()
-    """The weights that the job has kept at this position, if any."""
+    """The weights that were stored for an evaluation or save at the current position, if there are any."""
     WEIGHTS_BEFORE_EVALUATION = auto()
-    """The same at the position of the checkpoint, which may have weights that the script has swapped in to evaluate."""
+    """The stored weights of the checkpoint's position. The checkpoint itself may hold swapped-in evaluation weights."""
 
 
 class Rejoin(Enum):
     """What a replaying process does at the start of a step."""
 
     LATER = auto()
-    """It replays the step, because the members are past it."""
+    """Replay the step, because the active ranks have already passed it."""
     AWAIT_STATE = auto()
-    """It requests the members' state for this step, and waits, because it must never overtake them."""
+    """Request the state for this step from the active ranks and wait, because a replay must never overtake them."""
 
 
 class RecoveryAction(Enum):
-    """What a process does about a stop signal or a missing rank."""
+    """How a process responds to a shutdown signal or a missing rank."""
 
     CONTINUE = auto()
     WAIT_FOR_RESTART = auto()
     SAVE_IF_DUE = auto()
-    """It writes the periodic checkpoint if its time has come, and continues."""
+    """Write the periodic checkpoint if it is due, then continue."""
     SAVE_AND_STOP = auto()
     SAVE_AND_RESTART_ALL = auto()
     EXIT = auto()
-    """It ends without a checkpoint."""
+    """Exit without saving a checkpoint."""
 
 
 class Ending(Enum):
-    """What it means that the script has ended without an error."""
+    """The situation in which the script exited without an error."""
 
     NO_TRAINING = auto()
     PLAIN = auto()
     COMPLETE = auto()
     """The training is complete, and this process saves the final checkpoint."""
     STOPPED_BY_SCRIPT = auto()
-    """It has handled a stop signal. Nothing is saved, because a resume would replay its decision to end."""
+    """The script handled a shutdown signal and exited. Nothing is saved, because a resume would replay that exit."""
     BEFORE_CHECKPOINT = auto()
-    """The resumed script has not reached the checkpoint, which is an error."""
+    """The resumed script exited before it reached the checkpoint, which is an error."""
     IN_REPLAY = auto()
-    """The restarted script has not become a member. That is an error if the members have trained further."""
+    """The restarted script exited before it rejoined. This is an error if the other ranks have trained further."""
 
 
 class Restored(Enum):
-    """Where a resuming process has loaded a checkpoint from between two steps."""
+    """Where a resuming process has loaded a checkpoint that was saved between two steps."""
 
     NOT_YET = auto()
     AFTER_UPDATE = auto()
-    """Before the line at which it was saved. The script repeats changes that it has, so it will be loaded again."""
+    """Before the line that saved it.
+
+    The script may redo updates that the checkpoint contains, so it is loaded again later.
+    """
     IN_COLLECTIVE = auto()
-    """At the line at which it was saved. A further load would undo the changes that follow."""
+    """In the collective operation that saved it. Loading it again would undo the script's subsequent changes."""
 
 
 class Resume(NamedTuple):
-    """What a resuming process knows about the earlier job.
+    """What a resuming process knows about the job that wrote the checkpoint.
 
     Attributes:
-        reached: how far this rank had come, if it was dead or behind when the checkpoint was saved.
-        had_ended: whether its script has run to its end after the checkpoint's step.
+        reached: this rank's last position, if it had failed or was catching up when the checkpoint was saved.
+        had_ended: whether this rank's script ran to completion after the checkpoint's step.
     """
 
     saved_at: SavedAt
@@ -141,17 +144,17 @@ class Resume(NamedTuple):
 
 
 class Applicant(NamedTuple):
-    """A process that has caught up with members who do not wait for it, and asks to be admitted."""
+    """A process that has caught up with the active ranks, which did not wait for it, and asks to join them."""
 
     rank: int
     generation: int
 
 
 class Agreed(NamedTuple):
-    """What all members have learned from the commits of a step, and carry out at the start of the next one.
+    """Requests that all active ranks received during a step, and act on at the start of the next step.
 
     Attributes:
-        stopping: the ranks that have got a stop signal.
+        stopping: the ranks that have received a shutdown signal.
     """
 
     applicant: Applicant | None = None
@@ -162,27 +165,27 @@ _NOTHING_AGREED = Agreed()
 
 
 class StateMachine:
-    """The state of one process.
+    """Tracks the role of one process and its progress through the training loop.
 
     Args:
-        starts_late: whether the job has trained before this process began, as for a restarted rank or an extra worker.
+        starts_late: whether the job was already training when this process started (a restarted or additional worker).
 
     Attributes:
-        is_followed: whether the training has begun, and does not run as under torchrun. Like the next three, it
-            follows from the role.
-        trains: whether this process has the job's weights, and updates them.
-        is_member: whether it takes part in the all-reduces.
-        is_behind: whether the job has already made the present step.
-        updates: the optimizer steps that the weights contain.
-        updates_in_step: those since `step_start`. A GAN has two in a step.
-        updates_of_peer: those in the state with which this process is `REJOINING`.
-        is_in_step: False once the script evaluates or saves, or its loader has ended.
-        skips_work: whether the journal takes the place of the passes of this step.
-        resume: is set while the role is `RESUMING`.
-        behind_until: the position before which its steps have no effect.
-        is_near_members: whether the members may admit it within a few steps, so that it has to load real batches.
-        applies_at: the position at which it asks to be admitted.
-        last_member_step: the position of the last step that it has begun as a member.
+        is_followed: whether training has begun under gosgd's control. This and the next three derive from `role`.
+        trains: whether this process has the job's current weights and updates them.
+        is_member: whether this process takes part in the gradient all-reduce.
+        is_behind: whether the job has already taken the step that this process is in.
+        updates: the number of optimizer steps applied to the weights.
+        updates_in_step: the number of optimizer steps since `step_start`. A GAN takes two per step.
+        updates_of_peer: the number of optimizer steps in the peer's state that this process loaded for `REJOINING`.
+        is_in_step: False once the script starts to evaluate or save, or its `DataLoader` is exhausted.
+        skips_work: whether this step's forward and backward passes are skipped, and their results read from the
+            journal.
+        resume: set only while the role is `RESUMING`.
+        behind_until: steps before this position are replayed and must have no side effects.
+        is_near_members: whether this process may rejoin within a few steps, and so must load real batches.
+        applies_at: the position at which this process asks to join the active ranks.
+        last_member_step: the position of the last step that this process began as an active rank.
     """
 
     def __init__(self, starts_late: bool) -> None:
@@ -203,45 +206,45 @@ class StateMachine:
         self.applies_at: Position | None = None
         self.last_member_step = START
 
-    # ---- the role
+    # ---- role transitions
 
     def _become(self, role: Role) -> None:
         assert role is self.role or role in TRANSITIONS[self.role], f"{self.role} cannot become {role}"
         self.role = role
         self.resume = None
-        # These are no properties, because the journal reads them in each operation of torch.
+        # Attributes are faster than properties, and the journal reads these on every torch operation.
         self.is_followed = role is not Role.PLAIN
         self.trains = role is Role.TRAINING
         self.is_member = role in (Role.TRAINING, Role.RESUMING)
         self.is_behind = role in (Role.REPLAYING, Role.RESUMING)
 
     def on_training_start(self, position: LoopPosition) -> None:
-        """Take the first role. A late script that has loaded a checkpoint of its own starts at that one's position."""
+        """Start training or replaying. A restarted script that loaded its own checkpoint starts at that `position`."""
         self._become(Role.REPLAYING if self.starts_late else Role.TRAINING)
         self.position = position
 
     def on_resume(self, resume: Resume) -> None:
-        """Begin to replay up to the checkpoint on which the members have agreed before their first step."""
+        """Start replaying up to the checkpoint that the ranks agreed on before their first step."""
         self._become(Role.RESUMING)
         self.resume = resume
 
     def on_left_behind(self) -> None:
-        """Begin to replay, because the members have gone on without this process."""
+        """Start replaying, because the active ranks have continued without this process."""
         self._become(Role.REPLAYING)
         self.behind_until = NEVER
 
     def on_rejoin_attempt(self) -> None:
-        """Treat any state that a member has sent as outdated, because it was for an earlier step."""
+        """Mark any state received from a peer as outdated, because it belongs to an earlier step."""
         self.behind_until = NEVER
 
     def on_members_seen(self, farthest: Position, *, is_admitted: bool, may_apply: bool, lead: int) -> Rejoin:
-        """Decide at the start of a replayed step whether to rejoin in it, and whether to apply for admission.
+        """Decide at the start of a replayed step whether to rejoin in this step, and whether to request admission.
 
         Args:
-            farthest: the latest step that a member has begun.
-            is_admitted: whether the members have admitted this process to this step, and their state is on its way.
-            may_apply: whether DDP is past its first iterations, so that this process could be admitted.
-            lead: the distance from the members, in positions, that counts as near.
+            farthest: the position of the latest step that an active rank has begun.
+            is_admitted: whether the active ranks have admitted this process to this step and are sending their state.
+            may_apply: whether DDP has finished its warm-up iterations, which is required for admission.
+            lead: the largest distance to the active ranks, in positions, that counts as nearly caught up.
         """
         here = self.position.for_status()
         self.is_near_members = farthest.step - here.step <= lead
@@ -249,22 +252,22 @@ class StateMachine:
         return Rejoin.LATER if farthest > here and not is_admitted else Rejoin.AWAIT_STATE
 
     def on_evaluation_weights(self, position: Position) -> None:
-        """Let the script have effects from here on, because it has the job's weights to evaluate or save."""
+        """Allow side effects from `position` on, because the script now has trained weights to evaluate or save."""
         self.behind_until = position
 
     def on_peer_state(self, position: Position, updates: int, is_of_step_start: bool) -> Load:
-        """Compute the current step with the state that a member had at `position`."""
+        """Switch to computing the current step with the state that a peer had at `position`. Return what to load."""
         self._become(Role.REJOINING)
         self.behind_until = position
         self.updates_of_peer = updates
         return Load.PEER_STATE_WITH_SCHEDULES if is_of_step_start else Load.PEER_STATE
 
     def may_rejoin_all_reduce(self, updates_of_members: int) -> bool:
-        """Return whether this process has computed its gradient with the weights that the waiting members have."""
+        """Return whether this process computed its gradient with the same weights as the ranks that wait for it."""
         return updates_of_members == self.updates_of_peer
 
     def on_recovered(self, updates: int) -> None:
-        """Begin to train, now that this process has the job's state and is a member."""
+        """Start training, now that this process has the current state and is an active rank."""
         self._become(Role.TRAINING)
         self.updates = updates
         self.behind_until, self.applies_at = START, None
@@ -272,14 +275,14 @@ class StateMachine:
 
     @property
     def can_become_plain(self) -> bool:
-        """Whether the script could go on without gosgd. It cannot in a replay, where it lacks the job's weights."""
+        """Whether the script could continue as under torchrun. During a replay it cannot, as its weights are stale."""
         return Role.PLAIN in TRANSITIONS[self.role]
 
     def on_unsupported_feature(self) -> None:
-        """Leave the rest of the script to torch."""
+        """Run the rest of the script unmodified, as under torchrun."""
         self._become(Role.PLAIN)
 
-    # ---- one step, in the order of its events
+    # ---- the events of one step, in order
 
     @property
     def has_updated(self) -> bool:
@@ -287,7 +290,7 @@ class StateMachine:
         return self.gradients is Gradients.APPLIED
 
     def on_new_model(self) -> None:
-        """End the current step, because the script has built another DDP."""
+        """End the current step, because the script has wrapped another model in DDP."""
         self.gradients = Gradients.APPLIED
 
     def on_step_start(self) -> None:
@@ -304,14 +307,14 @@ class StateMachine:
         return self.resume is not None and self.position >= self.resume.saved_at.position
 
     def load_to_end_resume(self) -> Load | None:
-        """Return what to load at the start of the first step after the checkpoint."""
+        """Return the state to load, if any, at the start of the first step after the checkpoint."""
         assert self.resume is not None
         if self._restored is Restored.IN_COLLECTIVE:
             return None
         return Load.CHECKPOINT_WITH_SCHEDULES if self.resume.saved_at.point is SavePoint.STEP_START else Load.CHECKPOINT
 
     def on_member_step(self) -> Agreed:
-        """Return what the members do at the start of this step, and forget it."""
+        """Return and clear the admission and shutdown requests that the active ranks agreed on in the last step."""
         agreed, self._agreed = self._agreed, _NOTHING_AGREED
         return agreed
 
@@ -320,17 +323,17 @@ class StateMachine:
         self.last_member_step = self.step_start.for_status()
 
     def action_at_step_start(self, agreed: Agreed) -> RecoveryAction:
-        """Return whether to save or stop. A rank stops only after a commit has told the others that one does."""
+        """Return whether to save or shut down. A rank shuts down only once all ranks know that a signal has arrived."""
         if not self.is_stop_requested:
             return RecoveryAction.SAVE_IF_DUE
         return RecoveryAction.SAVE_AND_STOP if agreed.stopping else RecoveryAction.CONTINUE
 
     def on_passes_planned(self, needs_real_passes: bool) -> None:
-        """Decide whether the rest of this step is skipped."""
+        """Decide whether to skip the forward and backward passes of this step."""
         self.skips_work = self.is_behind and not needs_real_passes
 
     def on_all_reduce(self) -> None:
-        """Mark the gradients as reduced."""
+        """Record that the gradients have been all-reduced."""
         self.gradients = Gradients.REDUCED
 
     def on_backward_end(self) -> None:
@@ -341,36 +344,38 @@ class StateMachine:
         self.position = self.position.after_backward()
 
     def on_commit(self, farthest: LoopPosition, applicant: Applicant | None, stopping: Sequence[int]) -> None:
-        """Store what the members have reported with the all-reduce of the last backward pass.
+        """Store the positions and requests that the ranks exchanged with the last gradient all-reduce.
 
         Args:
-            farthest: the greatest position before that pass. Ranks may accumulate different numbers of batches.
+            farthest: the highest position of any rank before that backward pass. Positions can differ, because ranks
+                may accumulate different numbers of micro-batches.
         """
         self.position = farthest.after_backward()
         if applicant or stopping:
             self._agreed = Agreed(applicant or self._agreed.applicant, stopping or self._agreed.stopping)
 
     def on_optimizer(self, is_running: bool) -> None:
-        """Mark the time in which an optimizer changes the weights, and nothing may be saved."""
+        """Record whether an optimizer step is running. No checkpoint may be saved while the weights are changing."""
         self.is_in_optimizer = is_running
 
     @property
     def expects_update(self) -> bool:
-        """Whether an optimizer step would be the first after a backward pass. Only that one is counted."""
+        """Whether the next optimizer step is the first since a backward pass. Additional ones are not counted."""
         return self.gradients is not Gradients.APPLIED and self.position != FIRST_POSITION
 
     def on_update(self, final_position: LoopPosition | None) -> Load | None:
-        """Count an optimizer step, and return the state to load if it was the last one that the job has made.
+        """Count an optimizer step. If a replay has now reached the job's last optimizer step, return the state to load.
 
         Args:
-            final_position: where the members have completed the script, if they have and the journal has ended.
+            final_position: where the other ranks finished the script. None if they have not, or if this rank is still
+                replaying its journal.
         """
         self.gradients = Gradients.APPLIED
         self.updates += 1
         self.updates_in_step += 1
         self.position = self.position.after_update()
         if self.resume and self.is_at_checkpoint and self.resume.saved_at.point is not SavePoint.STEP_START:
-            # The role stays until the next step, because a second optimizer may follow and has to be skipped too.
+            # Keep the role until the next step, because a second optimizer may follow and must be skipped too.
             self._restored = Restored.AFTER_UPDATE
             return Load.CHECKPOINT
         if self.role is Role.REPLAYING and self.position == final_position:
@@ -379,10 +384,10 @@ class StateMachine:
 
     @property
     def has_skipped_unsaved_update(self) -> bool:
-        """Whether a resume has skipped an optimizer step that its checkpoint lacks.
+        """Whether the replay has skipped an optimizer step that is not in the checkpoint.
 
-        A rank that saves after an update cannot know that the step has another one, and a resume ends only at the start
-        of a step.
+        This happens if the checkpoint was saved between two optimizer steps of one iteration. The saving rank cannot
+        know that a second one follows, and the replay ends only at the start of the next iteration.
         """
         if self.resume is None:
             return False
@@ -391,11 +396,11 @@ class StateMachine:
     # ---- between two steps
 
     def on_step_left(self) -> None:
-        """Mark that the script evaluates, saves or builds a model, or that its loader has ended."""
+        """Record that the script is evaluating, saving or building a model, or that its `DataLoader` is exhausted."""
         self.is_in_step = False
 
     def on_collective(self, name: str) -> Load | None:
-        """Return the checkpoint if it was saved in the collective operation that the script begins."""
+        """Return `Load.CHECKPOINT` if the checkpoint was saved in the collective operation that is about to start."""
         if self.resume is None:
             return None
         saved_at = self.resume.saved_at
@@ -405,13 +410,13 @@ class StateMachine:
         return Load.CHECKPOINT
 
     def on_model_use(self, *, computes: bool, reads: bool, is_first: bool, is_stale: bool) -> list[Load]:
-        """Return what to load, in this order, before the script uses its model between two steps.
+        """Return the states to load, in order, before the script uses its model between two steps.
 
         Args:
-            computes: whether its forward passes are computed here, because the journal cannot answer them.
-            reads: whether it copies or saves the weights.
-            is_first: whether this is the first use at this position.
-            is_stale: whether it has skipped an update since its last load.
+            computes: whether forward passes must really run, because the journal does not have their outputs.
+            reads: whether the script copies or saves the weights.
+            is_first: whether this is the first use of the model at this position.
+            is_stale: whether the replay has skipped an optimizer step since it last loaded weights.
         """
         if self.trains:
             return []
@@ -425,20 +430,20 @@ class StateMachine:
             if not is_stale:
                 return []
             self._restored = Restored.AFTER_UPDATE
-        # Since the last load the script may have updated a moving average, whose update the checkpoint has already.
+        # Reload, because the script may since have repeated an EMA update that the checkpoint already contains.
         loads = [Load.CHECKPOINT] if is_first or is_stale else []
         return [*loads, Load.WEIGHTS_BEFORE_EVALUATION] if reads else loads
 
     @property
     def replays_earlier_job(self) -> bool:
-        """Whether this rank has run the current line in the job that it resumes, and so must not overwrite files."""
+        """Whether this rank already ran the current line before the resume, and so must not overwrite files."""
         if self.resume is None:
             return False
         has_been_here = self.resume.reached is None or self.position < self.resume.reached
         return self.resume.had_ended or (has_been_here and self._restored is Restored.NOT_YET)
 
     def on_script_end(self, has_handled_signal: bool) -> Ending:
-        """Return what the end of the script means. A resume whose checkpoint has the last update is complete now."""
+        """Classify the script's exit. A resume that has loaded the checkpoint of the last step counts as complete."""
         if self.resume is not None and self._restored is not Restored.NOT_YET:
             self.on_recovered(self.resume.saved_at.updates)
         return {
@@ -454,66 +459,69 @@ class StateMachine:
 
     @property
     def can_save(self) -> bool:
-        """Whether the weights are those of the step's start, or of an update that no backward pass has followed."""
+        """Whether the weights are consistent enough to save.
+
+        They are not during an optimizer step, or after a backward pass between two optimizer steps, as in a GAN.
+        """
         return not self.is_in_optimizer and (self.has_updated or not self.updates_in_step)
 
     @property
     def saves_after_error(self) -> bool:
-        """Whether the weights are worth keeping if the job fails now."""
+        """Whether to save a checkpoint if the job fails now."""
         return self.trains and not self.is_in_optimizer
 
     def place_of_checkpoint(self, collective: str | None, has_script_ended: bool) -> SavedAt:
-        """Return the place of a checkpoint that is saved now.
+        """Return where in the script a checkpoint that is saved now must be restored.
 
         Args:
-            collective: the name of the blocking operation in which the script waits, if any.
+            collective: the name of the collective operation in which the script is blocked, if any.
         """
-        if not self.has_updated:  # the state is still that of the step's start
+        if not self.has_updated:  # no optimizer step has followed the step's start
             point = SavePoint.AFTER_UPDATE if has_script_ended else SavePoint.STEP_START
             return SavedAt(self.step_start, self.updates, point)
         point = SavePoint.AFTER_UPDATE if collective is None else SavePoint.IN_COLLECTIVE
         return SavedAt(self.position, self.updates, point, collective)
 
     def should_send_state(self, wanted: LoopPosition, at_once: bool, is_blocked: bool) -> bool:
-        """Return whether to answer a process that asks for the state of a position.
+        """Return whether to send this rank's state to a process that requests the state at position `wanted`.
 
         Args:
-            at_once: whether it needs weights for an evaluation. Otherwise it wants to compute a step with them, which
-                helps only if the members wait for it.
-            is_blocked: whether this member waits, perhaps for that process.
+            at_once: whether the requester needs weights for an evaluation. Otherwise it wants to compute a training
+                step, which is useful only if the active ranks are waiting for it.
+            is_blocked: whether this rank is waiting, possibly for the requester.
         """
         return wanted <= self.position if at_once else is_blocked and wanted <= self.step_start
 
-    # ---- stop signals and deaths
+    # ---- shutdown signals and worker failures
 
     def on_stop_signal(self) -> RecoveryAction:
-        """Store the request to stop. A replay ends at once, or the script might save weights that are not the job's."""
+        """Record a shutdown request. A replay must exit immediately, or the script might save stale weights."""
         if self.role not in (Role.TRAINING, Role.PLAIN):
             return RecoveryAction.EXIT
         self.is_stop_requested = True
         return RecoveryAction.CONTINUE
 
     def action_without_rank(self) -> RecoveryAction:
-        """Return what to do before an operation goes on without a rank. A job that stops restarts no rank."""
+        """Return what to do before a collective continues without a rank. No rank is restarted during a shutdown."""
         return RecoveryAction.SAVE_AND_STOP if self.is_stop_requested and self.can_save else RecoveryAction.CONTINUE
 
     def action_for_restarting_rank(self, has_gradient: bool, can_restart_all: bool) -> RecoveryAction:
-        """Return what to do in an all-reduce of gradients that lacks a rank which is being restarted.
+        """Return what to do when a gradient all-reduce is missing a rank that is being restarted.
 
         Args:
             has_gradient: False if a failed all-reduce has overwritten this rank's gradient.
-            can_restart_all: whether the launcher could start all ranks again.
+            can_restart_all: whether the launcher can restart all ranks.
         """
         if self.is_stop_requested or not self.trains:
             return RecoveryAction.CONTINUE
-        # The restarted rank would lack the result of an earlier all-reduce in its gradient.
+        # After an earlier all-reduce in this step, the restarted rank's accumulated gradient would lack its result.
         can_rejoin = self.gradients is not Gradients.REDUCED
         if not (can_rejoin and has_gradient) and can_restart_all and self.can_save:
             return RecoveryAction.SAVE_AND_RESTART_ALL
         return RecoveryAction.WAIT_FOR_RESTART if can_rejoin else RecoveryAction.CONTINUE
 
     def action_for_lost_gradient(self, can_restart_all: bool) -> RecoveryAction:
-        """Return what to do before an all-reduce is repeated with zeros for this rank's gradient."""
+        """Return what to do before an all-reduce is retried with zeros in place of this rank's lost gradient."""
         if not (can_restart_all and self.can_save):
             return RecoveryAction.CONTINUE
         return RecoveryAction.SAVE_AND_STOP if self.is_stop_requested else RecoveryAction.SAVE_AND_RESTART_ALL
