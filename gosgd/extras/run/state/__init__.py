@@ -1,6 +1,6 @@
-"""The state of a script's modules: what it consists of, and how a restarted or resumed rank gets it back.
+"""Tracks the state of a script's modules, and restores it on a restarted or resumed rank.
 
-The state is every parameter, buffer and attribute of every module that the script has built. What never changes is not
-stored. What is equal on all ranks comes from a peer or the checkpoint. The rest is in the rank's own journal, or is
-reported as a deviation.
+The state consists of every parameter, buffer and attribute of every module that the script has built. Each of these is
+called a *slot*. Constant values are not stored. Values that are equal on all ranks come from a peer or the checkpoint.
+Per-rank values come from the rank's own journal. Anything else is reported to the user as an inexact recovery.
 """

@@ -1,4 +1,4 @@
-"""The modules and scalers that a script has built, with names that are the same in all of its processes."""
+"""Tracks the modules and `GradScaler`s that a script builds, under names that are the same in all processes."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ _NAMING_LINES = 2
 
 
 class BuiltObjects:
-    """Names each object by its class and the lines that have built it, and keeps none alive.
+    """Names each object by its class and the source lines that built it, and holds only weak references.
 
-    A running number alone would not do, because some modules exist only on rank 0.
+    A counter alone would give different names on different ranks, because some modules exist only on rank 0.
 
     Attributes:
-        recent: the living objects that have been added since this was last cleared.
+        recent: the live objects that have been added since `recent` was last cleared.
     """
 
     def __init__(self) -> None:
         self._objects: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self.recent: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
-        self._places: dict[int, int] = {}
+        self._call_site_hashes: dict[int, int] = {}
         self._counts: Counter[str] = Counter()
 
     def add(self, built: Any, frame: FrameType) -> None:
-        """Register an object whose constructor is running in a frame."""
-        calls = hash(tuple((id(one.f_code), one.f_lasti) for one in stack(frame)))
-        if calls not in self._places:
-            own = [one for one in frames_of_script(frame) if not is_installed(one.f_code)][:_NAMING_LINES]
-            lines = [linecache.getline(one.f_code.co_filename, one.f_lineno).strip() for one in own]
-            self._places[calls] = zlib.crc32(ascii(lines).encode())
-        place = f"{type(built).__name__}@{self._places[calls]:x}"
-        self._counts[place] += 1
-        name = f"{place}-{self._counts[place]}"
+        """Register an object whose constructor is running in `frame`."""
+        stack_hash = hash(tuple((id(one.f_code), one.f_lasti) for one in stack(frame)))
+        if stack_hash not in self._call_site_hashes:
+            user_frames = [one for one in frames_of_script(frame) if not is_installed(one.f_code)][:_NAMING_LINES]
+            lines = [linecache.getline(one.f_code.co_filename, one.f_lineno).strip() for one in user_frames]
+            self._call_site_hashes[stack_hash] = zlib.crc32(ascii(lines).encode())
+        prefix = f"{type(built).__name__}@{self._call_site_hashes[stack_hash]:x}"
+        self._counts[prefix] += 1
+        name = f"{prefix}-{self._counts[prefix]}"
         self._objects[name] = self.recent[name] = built
 
     def of_type(self, kind: type[T]) -> dict[str, T]:
@@ -48,4 +48,4 @@ class BuiltObjects:
 
 
 BUILT = BuiltObjects()
-"""Those of this process; see patches/constructors.py."""
+"""The objects that this process has built. patches/constructors.py registers them."""

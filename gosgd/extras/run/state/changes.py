@@ -1,7 +1,7 @@
-"""Learns which slots change, when in a step they do, and whether the ranks have the same values.
+"""Detects which slots change, whether they change mid-step, and whether their values are equal on all ranks.
 
-A *scan* reads all values, and waits for the device. All ranks make one at the same few steps, and put the digests on
-the board, so that none waits for another.
+A *scan* computes a checksum of every value, which synchronizes with the device. All ranks scan at the same few steps
+and publish their checksums on the board, so no rank has to wait for another.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from gosgd.extras.run.state.slots import Slot, SlotKind
 
 _FIRST_SCANS, _PERIOD = (0, 1, 16, 64), 256
 _SCANNED_ALL_REDUCES = 3
-"""In a step that begins with a scan. SAM changes its weights before the second."""
-_SEARCHES = 8
-"""For new modules between two scans. A script may build some in each step."""
+"""How many all-reduces of a scanned step get their own scan. The SAM optimizer perturbs weights before the second."""
+_MAX_SEARCHES = 8
+"""Limit on searches for new modules between two scans, because a script may build modules in every step."""
 _COMPARING_STEPS = 3
-"""Steps after a scan in which the digests of other hosts may arrive."""
+"""Number of steps after a scan during which checksums from other hosts are still accepted."""
 
 
 def is_scan_due(before: int, now: int) -> bool:
-    """Return whether a step begins with a scan, given the numbers of updates before the last step and this one."""
+    """Return whether a scan is due, given the optimizer step counts at the start of the previous and current step."""
     return before // _PERIOD != now // _PERIOD or any(before < count <= now for count in _FIRST_SCANS)
 
 
 class Changes:
-    """Keeps the observations in the slots of an index up to date.
+    """Keeps the fields `has_changed`, `changes_in_step`, `is_shared` etc. of all slots in an index up to date.
 
     Attributes:
-        version: grows whenever an observation changes.
-        first_in_step: the slots that had their first value until the current step began.
-        diverged: the names of slots that a comparison has found different, although they counted as shared.
+        version: incremented whenever those fields may have changed.
+        first_in_step: the slots that changed for the first time during the current step.
+        diverged: the names of parameters that were assumed equal on all ranks, but were found to differ.
     """
 
     def __init__(self, index: SlotIndex, board: Board, rank: int, ranks: int) -> None:
@@ -55,7 +55,7 @@ class Changes:
         self.first_in_step: set[Slot] = set()
         self.diverged: list[str] = []
 
-    def _mark(self, slots: Iterable[Slot], in_step: bool) -> None:
+    def _mark_changed(self, slots: Iterable[Slot], in_step: bool) -> None:
         for slot in slots:
             if in_step and not slot.has_changed:
                 self.first_in_step.add(slot)
@@ -68,20 +68,20 @@ class Changes:
         self.version += 1
 
     def search(self, in_step: bool = False) -> None:
-        """Update the index, and take the first digests of new slots."""
+        """Update the index, and compute the initial checksums of new slots."""
         if self._constant is not None:
-            self._mark(self._constant.changes()[0], in_step)
-        self._mark(self._index.update(), in_step)
+            self._mark_changed(self._constant.changes()[0], in_step)
+        self._mark_changed(self._index.update(), in_step)
         self.scan([slot for slot in self._index.slots.values() if slot.digest is None])
 
     def search_if_rare(self) -> None:
-        """Call `search`, unless the script builds new modules or optimizers all the time."""
-        if self._searches < _SEARCHES:
+        """Call `search`, unless the script keeps building new modules or optimizers and has hit the search limit."""
+        if self._searches < _MAX_SEARCHES:
             self._searches += 1
             self.search()
 
     def scan(self, slots: Iterable[Slot], in_step: bool = False) -> None:
-        """Mark the slots whose digests have changed."""
+        """Recompute the checksums of `slots`, and mark the slots whose values have changed."""
         values, changed = {slot: slot.flatten() for slot in slots}, []
         for (slot, value), digest in zip(values.items(), digests_of(list(values.values())), strict=True):
             if slot.digest is not None and digest.checksum != slot.digest.checksum:
@@ -89,20 +89,23 @@ class Changes:
                 changed.append(slot)
             slot.digest, slot.tensors = digest, list(map(weakref.ref, value.tensors))
         if changed:
-            self._mark(changed, in_step)
+            self._mark_changed(changed, in_step)
 
     def poll(self, in_step: bool) -> None:
-        """Mark the changes that show without a scan."""
+        """Mark the changes that can be detected without reading tensor contents; see `ConstantSlots`."""
         if self._constant is not None:
             changed, has_grown = self._constant.changes()
             if changed:
-                self._mark(changed, in_step)
+                self._mark_changed(changed, in_step)
             if has_grown:
                 self.search(in_step)
         self._constant = self._constant or ConstantSlots(self._index.modules.values())
 
     def begin_step(self, position: int, scans: bool) -> None:
-        """Mark the changes since the last all-reduce. With `scans`, also begin a comparison of the ranks."""
+        """Mark changes since the last all-reduce.
+
+        If `scans` is true, also scan and start comparing with other ranks.
+        """
         self.first_in_step.clear()
         self._steps_since_scan += 1
         self.compare()
@@ -119,24 +122,24 @@ class Changes:
         return any(one is not None for own in modules for one in (*own._parameters.values(), *own._buffers.values()))
 
     def _scan_all(self) -> None:
-        self._mark(self._index.update(), in_step=False)
+        self._mark_changed(self._index.update(), in_step=False)
         self.scan(self._index.slots.values())
         for slot in self._index.slots.values():
-            if slot not in self._since_scan:  # such as a cache that the first pass has filled
+            if slot not in self._since_scan:  # e.g. a cache that only the first forward pass wrote
                 slot.is_active = slot.changes_in_step = False
         self._since_scan, self._searches = set(), 0
 
     def poll_in_step(self, has_updated: bool) -> None:
-        """Mark the changes since the step began. Once a GAN `has_updated` a model, its weights have to differ."""
+        """Mark changes since the step began. If `has_updated`, as in a GAN, parameters are expected to differ."""
         self.poll(in_step=True)
         if self._scans_left:
             self._scans_left -= 1
             slots = (slot for slot in self._index.slots.values() if not (has_updated and slot.is_parameter))
-            is_first = not self._published  # later it is known which frozen parameters are constant
+            is_first = not self._published  # later scans skip frozen parameters that are known to be constant
             self.scan([one for one in slots if is_first or one.is_active or one.kind is not SlotKind.FROZEN], True)
             self.poll(in_step=True)
 
-    # ---- the comparison of the ranks
+    # ---- comparing values across ranks
 
     def _publish(self, position: int) -> None:
         slots = self._index.slots.values()
@@ -158,7 +161,7 @@ class Changes:
         return None
 
     def compare(self) -> None:
-        """Set `Slot.is_shared` from the digests of the last scan that have arrived."""
+        """Set `Slot.is_shared` by comparing the last scan's checksums with those that other ranks have published."""
         if not self._awaited or self._steps_since_scan > _COMPARING_STEPS:
             return
         own = self._published
@@ -171,6 +174,7 @@ class Changes:
                 was_shared = slot.is_shared or (slot.is_shared is None and slot.kind is SlotKind.TRAINED)
                 self.diverged += [slot.name] if was_shared and slot.is_parameter else ()
                 slot.is_shared = False
-            elif not self._awaited and slot.is_shared is None:  # a hidden state is equal just after it has been reset
+            # False is final, since an RNN's hidden state is equal on all ranks just after a reset.
+            elif not self._awaited and slot.is_shared is None:
                 slot.is_shared = True
         self.version += 1

@@ -1,4 +1,4 @@
-"""Notices in each step when a buffer or an attribute changes that has been constant, without reading any tensor."""
+"""Detects in every step, without reading tensor contents, when a previously constant buffer or attribute changes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ _BUFFERS = operator.itemgetter("_buffers")
 
 
 class ConstantSlots:
-    """Compares the identities of values and the versions of tensors. Only a scan finds a write through `data`.
+    """Detects changes by comparing object identities and tensor version counters. Writes through `.data` are missed.
 
-    A model has thousands of attributes, so the usual case has no loop in Python.
+    The periodic scans find those writes. A model has thousands of attributes, so the common case avoids Python loops.
     """
 
     def __init__(self, modules: Iterable[ModuleSlots]) -> None:
@@ -43,17 +43,17 @@ class ConstantSlots:
         self._versions = list(map(_VERSION, self._tensors.values()))
 
     def _read(self) -> tuple[list[Any], int]:
-        """Return the values of the slots, and the number of all attributes and buffers."""
+        """Return the current values of the slots, and the total number of attributes and buffers in their modules."""
         try:
             holders = list(map(vars, map(weakref.ref.__call__, self._references)))
-        except TypeError:  # the script has dropped a module
+        except TypeError:  # a module has been garbage-collected
             holders = [getattr(reference(), "__dict__", {"_buffers": {}}) for reference in self._references]
         holders[self._first_of_buffers :] = map(_BUFFERS, holders[self._first_of_buffers :])
         values = map(dict.get, map(holders.__getitem__, self._holders), self._keys, itertools.repeat(ABSENT))
         return list(values), sum(map(len, holders))
 
     def changes(self) -> tuple[list[Slot], bool]:
-        """Return the slots that have changed, and whether the modules may have new ones."""
+        """Return the slots that have changed, and whether the modules may have gained attributes or buffers."""
         values, count = self._read()
         changed = []
         if any(map(operator.is_not, values, self._values)):
@@ -63,7 +63,7 @@ class ConstantSlots:
                     changed.append(slot)
         if (versions := list(map(_VERSION, self._tensors.values()))) != self._versions:
             written = list(itertools.compress(self._tensors, map(operator.ne, versions, self._versions)))
-            # Batch normalization raises only the version of its counter.
+            # BatchNorm bumps only the version of `num_batches_tracked`, so mark the module's other buffers too.
             holders = {id(slot.holder()) for slot in written if slot.kind is SlotKind.BUFFER}
             changed += [*written, *(slot for slot in self._tensors if id(slot.holder()) in holders)]
         has_grown, self._count = count > self._count, max(count, self._count)
@@ -72,7 +72,10 @@ class ConstantSlots:
 
 
 def _may_change_attributes(own: ModuleSlots) -> bool:
-    """Return False for the many modules that the scans are enough for: torch's layers, and a library's outside DDP."""
+    """Return whether to check a module's attributes in every step.
+
+    The periodic scans suffice for the many `torch.nn` layers, and for library modules outside DDP.
+    """
     kind = type(own.module())
     return is_users_class(kind) or (own.is_in_ddp and not kind.__module__.startswith("torch.nn."))
 
@@ -82,5 +85,5 @@ def _constant_slots(own: ModuleSlots, kind: SlotKind) -> list[Slot]:
 
 
 def _is_simple(value: Any) -> bool:
-    """Return False for a value that may refer to its module, which this class would then keep alive."""
+    """Return whether a value is safe to hold. Other objects may refer to their module and would keep it alive."""
     return type(value) in (*SCALARS, Tensor) or value is ABSENT

@@ -1,4 +1,4 @@
-"""A few numbers for each value, which show whether it has changed and whether two ranks have the same."""
+"""Checksums that show whether a value has changed, and whether two ranks have the same value."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ _FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 
 
 class Digest(NamedTuple):
-    """The digest of one value.
+    """The checksum of one value, and a sum for approximate comparison.
 
     Attributes:
-        total, tolerance: the sum of its floats on accelerators, and how far rounding may move that.
+        total, tolerance: the sum of the value's floating-point GPU tensors, and the rounding error allowed in that sum.
     """
 
     checksum: int
@@ -29,12 +29,12 @@ class Digest(NamedTuple):
     tolerance: float = 0.0
 
     def is_close(self, other: Digest) -> bool:
-        """Return whether two ranks have the same value. Different GPUs round the same update differently."""
+        """Return whether two values are equal up to rounding, which differs between GPU models."""
         return self.checksum == other.checksum or abs(self.total - other.total) < self.tolerance
 
 
 def digests_of(values: Sequence[FlatValue]) -> list[Digest]:
-    """Read all elements of some values. This waits once for each device."""
+    """Return the digest of each value. This reads all elements, and synchronizes once with each device."""
     checksums = [zlib.crc32(ascii(value.tree).encode()) for value in values]
     totals, tolerances = [0.0] * len(values), [0.0] * len(values)
     on_devices: dict[torch.device, list[tuple[int, Tensor]]] = defaultdict(list)
@@ -63,7 +63,10 @@ def _crc32(tensor: Tensor, checksum: int) -> int:
 
 
 def _write_sums(tensor: Tensor, row: Tensor) -> None:
-    """Sums of integers wrap around, because a wider type would need a copy. The second shows a change of the order."""
+    """Write two checksums of the tensor's bits to `row`, followed by its sum and norm if it is floating-point.
+
+    The integer sums may overflow, because a wider dtype would need a copy. The second, strided sum detects reordering.
+    """
     integers = as_integers(tensor).unsqueeze(0)
     for column, part in enumerate((integers, integers[..., ::3])):
         total = part.sum(dtype=part.dtype)

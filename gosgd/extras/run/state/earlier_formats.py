@@ -1,4 +1,4 @@
-"""Reads the state of modules as gosgd 0.4.0 and 0.5.0 have stored it."""
+"""Reads module state in the formats of gosgd 0.4.0 and 0.5.0."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _RECORDED_BYTES = 2**20
 
 
 class UnnamedRecords:
-    """The journal of 0.5.0 has the buffers and numbers of a model without names. Build this with the model's DDP."""
+    """Decodes the journal entries of gosgd 0.5.0, which stored a model's buffers and numeric attributes without names.
+
+    The names are reconstructed from the model, so create this object when the model is wrapped in DDP.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
         modules = dict(model.named_modules(prefix="."))
@@ -42,7 +45,7 @@ class UnnamedRecords:
         ]
 
     def values(self, entry: Entry, number: int) -> dict[str, RecordedValue]:
-        """Return an entry like `OwnRecord.values`, for the n-th model in DDP."""
+        """Decode an entry of the DDP model with index `number` into the format of `OwnRecord.values`."""
         found = {self._numbers[index]: (SlotKind.ATTRIBUTE, value) for index, value in entry.about[1]}
         for shapes, vector in zip(self._groups.values(), map(tensor_of, entry.about[0], entry.parts), strict=False):
             if sum(sizes := [shape.numel() for shape in shapes.values()]) == len(vector):
@@ -52,9 +55,9 @@ class UnnamedRecords:
 
 
 def outside_ddp(state: Mapping[str, Any], index: SlotIndex, stand_ins: StandIns) -> dict[str, RecordedValue]:
-    """Return the tensors of a checkpoint that are in no model in DDP, by the names of their slots.
+    """Return an old checkpoint's tensors that belong to no DDP model, keyed by slot name.
 
-    A moving average is stored without a name, as the only copy of its model that changes.
+    These formats store an EMA without its module's name, so it is matched to the copy of the model that changes.
     """
     found: dict[str, Tensor] = dict(state.get("outside", {}))
     for number, model in enumerate(index.models):

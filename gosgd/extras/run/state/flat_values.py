@@ -1,4 +1,4 @@
-"""Splits the value of an attribute into tensors and a JSON tree, and puts it together again."""
+"""Flattens an attribute's value into tensors and a JSON tree, and restores the value from them."""
 
 from __future__ import annotations
 
@@ -22,23 +22,23 @@ from gosgd.extras.run.journal.frames import describe
 from gosgd.extras.run.journal.stand_ins import is_plain
 
 ABSENT: Any = object()
-"""The value of an attribute that does not exist."""
+"""Sentinel for an attribute that does not exist."""
 SCALARS = (type(None), bool, int, float)
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "Size": torch.Size, "deque": deque}
 _MAPPINGS = (dict, OrderedDict, defaultdict)
 CONTAINERS = (*_SEQUENCES.values(), *_MAPPINGS)
-_NO_PLAIN_OBJECTS = (nn.Module, Tensor, Dataset, Optimizer, Enum)
-_DEEPEST, _LONGEST = 4, 4096
+_UNFLATTENED_TYPES = (nn.Module, Tensor, Dataset, Optimizer, Enum)
+_MAX_DEPTH, _MAX_LENGTH = 4, 4096
 _ITEM_BYTES = 2**12
-"""To copy as many bytes takes about as long as to flatten one item of a container."""
+"""The cost of flattening one container item, as the number of bytes that could be copied in the same time."""
 
 
 class NotRestorableError(Exception):
-    """A value contains an object that this process has not built."""
+    """A value cannot be restored, because it contains an object that this process has not built."""
 
 
 class FlatValue(NamedTuple):
-    """A value whose tensors have been taken out, but not copied.
+    """A value split into its tensors, which are not copied, and a JSON description of everything else.
 
     Attributes:
         tree: a list whose first item names the type. An "opaque" value, such as a file, cannot be restored.
@@ -59,27 +59,28 @@ class FlatValue(NamedTuple):
     @property
     def size(self) -> int:
         """The cost of recording the value, in bytes."""
-        return sum(one.nbytes for one in self.tensors) + _ITEM_BYTES * _items(self.tree)
+        return sum(one.nbytes for one in self.tensors) + _ITEM_BYTES * _count_items(self.tree)
 
     def restore(self, present: Any, in_place: bool, device: torch.device) -> Any:
-        """Return the value. The containers, generators and objects in `present` are changed in place.
+        """Rebuild and return the value. Containers, generators and objects in `present` are updated in place.
 
         Args:
-            in_place: whether its tensors are too, where their shapes allow it.
-            device: for new tensors that were not on the CPU.
+            present: the script's current value.
+            in_place: whether to update tensors in place too, where their shapes match.
+            device: the device for new tensors that were not on the CPU.
 
         Raises:
-            NotRestorableError: see there.
+            NotRestorableError: the value contains an object that `present` lacks, or a parameter's shape differs.
         """
         return _Restoration(iter(self.tensors), in_place, device).restore(self.tree, present)
 
 
-def _items(tree: list[Any]) -> int:
-    return sum(1 + _items(one) for one in tree[1]) if tree[0] in (*_SEQUENCES, "dict", "object") else 0
+def _count_items(tree: list[Any]) -> int:
+    return sum(1 + _count_items(one) for one in tree[1]) if tree[0] in (*_SEQUENCES, "dict", "object") else 0
 
 
 def is_users_class(kind: type) -> bool:
-    """Return whether a class is defined outside Python, gosgd and the installed packages."""
+    """Return whether a class is user code: defined outside the standard library, gosgd and installed packages."""
     return _is_users_module(str(kind.__module__))
 
 
@@ -94,7 +95,7 @@ def _flatten(value: Any, tensors: list[Tensor], depth: int) -> list[Any]:
     kind = type(value)
     if kind in SCALARS:
         return ["scalar", value]
-    if is_plain(value) and not (depth and kind is nn.Parameter):  # such a parameter has a slot of its own
+    if is_plain(value) and not (depth and kind is nn.Parameter):  # a nested parameter has its own slot
         tensors.append(value)
         return ["tensor", *describe(value), value.is_cpu]
     if value is ABSENT:
@@ -110,9 +111,9 @@ def _flatten(value: Any, tensors: list[Tensor], depth: int) -> list[Any]:
     if kind in (np.random.Generator, np.random.RandomState):
         state = value.bit_generator.state if kind is np.random.Generator else value.get_state(legacy=False)
         return ["numpy.random", _without_arrays(state)]
-    if depth < _DEEPEST and kind in CONTAINERS and len(value) <= _LONGEST:
+    if depth < _MAX_DEPTH and kind in CONTAINERS and len(value) <= _MAX_LENGTH:
         return _flatten_container(value, tensors, depth)
-    if depth < 2 and (kind is SimpleNamespace or is_users_class(kind)) and not isinstance(value, _NO_PLAIN_OBJECTS):
+    if depth < 2 and (kind is SimpleNamespace or is_users_class(kind)) and not isinstance(value, _UNFLATTENED_TYPES):
         fields = {name: _flatten(one, tensors, depth + 1) for name, one in dict(getattr(value, "__dict__", {})).items()}
         names = [name for name, tree in fields.items() if tree[0] != "opaque"]
         return ["object", [fields[name] for name in names], names, kind.__name__]
@@ -134,7 +135,7 @@ def _flatten_container(container: Any, tensors: list[Tensor], depth: int) -> lis
 
 
 def _opaque(value: Any) -> list[Any]:
-    """Return a tree that shows at least some changes of a value."""
+    """Return the tree for a value that cannot be restored. Its string or length is included to detect some changes."""
     detail = value if type(value) is str else len(value) if type(value) in (*CONTAINERS, set) else None
     return ["opaque", type(value).__name__, detail]
 
@@ -212,7 +213,7 @@ class _Restoration(NamedTuple):
             raise NotRestorableError
         if isinstance(present, nn.Parameter) or (self.in_place and fits and present.dtype == value.dtype):
             with torch.inference_mode(present.is_inference()):
-                present.data.copy_(value)  # a graph may need its version
+                present.data.copy_(value)  # `.data` keeps the version counter that autograd checks
             return present
         device = "cpu" if is_cpu else self.device if present.is_cpu else present.device
         return value.to(device, copy=True)

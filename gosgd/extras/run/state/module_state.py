@@ -1,7 +1,7 @@
-"""Decides for each slot whether a recovering rank keeps its own value or takes a peer's, and what is not exact.
+"""Decides for each slot whether a recovering rank keeps its own value or takes a peer's, and tracks inexact results.
 
-Periodic hashes show which values change, whether they change in the middle of a step, and whether they are equal on all
-ranks. A module outside DDP is matched to its saved state by the source lines that created it.
+Periodic checksums show which values change, whether they change mid-step, and whether they are equal on all ranks. A
+module outside DDP is matched to its saved state by the source lines that created it.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ class Flaw(Enum):
     """Why the value of a slot may be wrong after a recovery."""
 
     NOT_SHARED = auto()
-    """The rank has no record of it, and a peer has another value."""
+    """The rank's journal does not have the value, and a peer's value may differ."""
     MID_STEP = auto()
-    """The peer had changed it in the step that this rank makes again."""
+    """The peer had already changed the value during the step that this rank repeats."""
     NO_MODULE = auto()
-    """This rank had its module, and has not built it again with the same lines."""
+    """The saved value belongs to a module that the script has not rebuilt from the same source lines."""
 
 
 class SentSlot(NamedTuple):
-    """A slot in a snapshot or a checkpoint. The first fields are those of `Slot`.
+    """A slot as stored in a snapshot or a checkpoint. The first four fields are copied from `Slot`.
 
     Attributes:
-        is_mid_step: whether the value may be newer than the beginning of the sender's step.
-        tree, tensors: see `FlatValue`. Without `tensors`, the value is in the weights of the snapshot.
+        is_mid_step: whether the value may have changed since the start of the sender's step.
+        tree, tensors: see `FlatValue`. If `tensors` is None, the value is stored among the snapshot's weights.
     """
 
     kind: int
@@ -55,15 +55,15 @@ class SentSlot(NamedTuple):
 
 
 class ModuleState:
-    """The slots of one process.
+    """Records, sends and restores the parameters, buffers and attributes of all modules in one process.
 
     Args:
-        is_mid_step: returns whether this rank has begun a pass of a step, and has made no update in it.
+        is_mid_step: returns whether this rank is between a step's first forward pass and its first optimizer step.
 
     Attributes:
-        own: during a replay, the slots that have the values which this rank had here.
-        flaws: of the last recovery, by the names of slots.
-        sender: the rank whose state `write` has got last.
+        own: during a replay, the slots that were restored from this rank's own journal for the current position.
+        flaws: for each slot that the last recovery may have restored wrongly, its name and the reason.
+        sender: the rank whose state was last passed to `write`.
     """
 
     def __init__(
@@ -82,12 +82,16 @@ class ModuleState:
         self.stand_ins = stand_ins
         self._is_mid_step = is_mid_step
         self._selection, self._selected_at = Selection((), ()), -1
-        self._at_step: OwnRecord | None = None
+        self._step_start_record: OwnRecord | None = None
         self.own: set[Slot] = set()
         self.flaws: dict[str, Flaw] = {}
 
     def add_optimizer(self, optimizer: Optimizer, name: str) -> None:
-        """Follow an optimizer of tensors outside DDP, before each of its steps. Only one for DDP has a `name` yet."""
+        """Track an optimizer that updates tensors outside DDP. Call this before each of its steps.
+
+        Args:
+            name: empty unless the optimizer also updates a DDP model. A missing name is generated.
+        """
         optimizers = self.index.optimizers
         if not any(optimizer is known for known in optimizers.values()):
             numbered = (f"{type(optimizer).__name__} {number}" for number in itertools.count(1))
@@ -95,10 +99,10 @@ class ModuleState:
             self.changes.search_if_rare()
         self.skip_update((SlotKind.LOCAL,))
 
-    # ---- the rank's own record
+    # ---- per-rank state in the journal
 
     def record(self, begins_step: bool, trains: bool = True) -> OwnRecord | None:
-        """Copy what no peer could provide. A process that only replays copies the `own` slots."""
+        """Copy the values that a peer could not provide. During a replay, copy only the slots in `own`."""
         if not trains:
             self.own = set(filter(self.is_own, self.own))
             self._selection, self._selected_at = Selection(self.own, list(self.flaws)), -1
@@ -108,7 +112,7 @@ class ModuleState:
             self._selection, self._selected_at = Selection(filter(needs_record, slots), unshared), self.changes.version
         record = self._selection.record()
         if begins_step:
-            self._at_step = record
+            self._step_start_record = record
         return record
 
     def record_buffers(self) -> OwnRecord | None:
@@ -117,7 +121,7 @@ class ModuleState:
         return Selection((one for one in slots if needs_record(one) or one in self.own), ()).record()
 
     def restore(self, values: Mapping[str, RecordedValue]) -> set[Slot]:
-        """Give the script recorded values, and return the slots that have got theirs."""
+        """Assign recorded values to the script's variables, and return the slots that were restored."""
         if not values.keys() <= self.index.slots.keys():
             self.changes.search()
         restored = set()
@@ -129,21 +133,21 @@ class ModuleState:
         return restored
 
     def restore_own(self, values: Mapping[str, RecordedValue], omitted: Iterable[str] = ()) -> None:
-        """Restore the record of a cut, whose slots `write` then leaves alone."""
+        """Restore the values from this rank's journal. `write` will not overwrite them with a peer's values."""
         self.own = self.restore(values)
         self.flaws |= dict.fromkeys(omitted, Flaw.NOT_SHARED)
         for slot in self.own:
             self.flaws.pop(slot.name, None)
 
     def skip_update(self, kinds: Collection[SlotKind] = (SlotKind.LOCAL, SlotKind.TRAINED)) -> None:
-        """Mark the slots as outdated that a real update would have changed."""
+        """Mark as stale the restored slots that a skipped optimizer step would have changed."""
         updated = {slot for slot in self.own if slot.kind in kinds}
         self.own -= updated
         self.flaws |= {slot.name: Flaw.NOT_SHARED for slot in sorted(updated, key=lambda slot: slot.name)}
         self.stand_ins.mark((slot.get() for slot in updated), Origin.COMMON)
 
     def is_own(self, slot: Slot) -> bool:
-        """Return whether a slot has been restored, and nothing that a replay lacks has been written to it since."""
+        """Return whether a slot was restored from this rank's journal, and has not received a placeholder since."""
         return slot in self.own and not self._has_stand_in(slot)
 
     def _has_stand_in(self, slot: Slot) -> bool:
@@ -157,7 +161,7 @@ class ModuleState:
     # ---- snapshots and checkpoints
 
     def scan(self) -> None:
-        """Find the slots that have begun to change since the last scan. This reads all constant tensors."""
+        """Find the slots that were constant but have changed since the last scan. This reads all constant tensors."""
         changes = self.changes
         if self._is_mid_step():
             changes.poll_in_step(has_updated=False)
@@ -167,13 +171,13 @@ class ModuleState:
         changes.poll(in_step=False)
 
     def read(self, weights: dict[str, Tensor]) -> dict[str, Any]:
-        """Return the slots that have changed, as they were at the beginning of the step if that is recorded.
+        """Return the non-constant slots, with their values from the start of the step where those were recorded.
 
         Args:
-            weights: tensors that the snapshot has anyway. They are replaced by their recorded values too.
+            weights: the tensors that the snapshot already contains. They are also replaced by their recorded values.
         """
         is_mid_step = self._is_mid_step()
-        recorded = self._at_step.values() if is_mid_step and self._at_step is not None else {}
+        recorded = self._step_start_record.values() if is_mid_step and self._step_start_record is not None else {}
         unchanged = {slot.name for slot in self.changes.first_in_step if is_mid_step}
         slots = {}
         for name, slot in self.index.slots.items():
@@ -184,16 +188,16 @@ class ModuleState:
             if is_weight := name in weights and tree[0] == "tensor":
                 weights[name] = tensors[0].detach().requires_grad_(weights[name].requires_grad)
             elif slot.kind is SlotKind.ATTRIBUTE and slot.changes_in_step and slot.is_shared is False:
-                tree, tensors = ["opaque"], []  # such as maps of attention, which no other rank could use
+                tree, tensors = ["opaque"], []  # per-rank temporaries, such as attention maps, are useless to peers
             facts = int(slot.kind), slot.is_shared, slot.changes_in_step, slot.is_replaced, is_newer
             slots[name] = tuple(SentSlot(*facts, tree, None if is_weight else [one.detach() for one in tensors]))
         return {"rank": self._rank, "slots": slots, "unchanged": sorted(unchanged)}
 
     def write(self, state: Mapping[str, Any], weights: Mapping[str, Tensor], is_at_step: bool) -> Collection[str]:
-        """Take the result of another process's `read`. Return the names of the `weights` that have been dealt with.
+        """Load the result of another process's `read`. Return the names of the `weights` that the caller must skip.
 
         Args:
-            is_at_step: whether both processes are at the beginning of the same step.
+            is_at_step: whether both processes are at the start of the same step.
         """
         self.changes.search()
         self.sender = state["rank"]
@@ -211,45 +215,50 @@ class ModuleState:
             value = FlatValue(sent.tree, [weights[name]] if sent.tensors is None else sent.tensors)
             if self.is_own(slot) or self._is_replayed(slot, value):
                 self.flaws.pop(name, None)
-            elif value.tensors or value.is_opaque or is_at_step:  # elsewhere, the script may yet advance a counter
-                self._take(slot, value, sent.is_mid_step)
+            # Between steps, the script may still increment a counter.
+            elif value.tensors or value.is_opaque or is_at_step:
+                self._load_sent_value(slot, value, sent.is_mid_step)
         self._accept_constants({name.partition(".")[0] for name in state["slots"] if not name[0].isdigit()})
         return {*(state["slots"].keys() & self.index.slots.keys()), *state["unchanged"]}
 
     def write_weight(self, name: str, tensor: Tensor, value: Tensor) -> None:
-        """Copy a weight that `write` has left out, unless this rank has its own value."""
+        """Copy a weight that `write` did not handle, unless it was restored from this rank's own journal."""
         if (slot := self.index.slots.get(name)) is None or not self.is_own(slot):
             with torch.inference_mode(tensor.is_inference()):
                 tensor.data.copy_(value)
             self.stand_ins.clear([tensor])
 
     def _accept_constants(self, roots: Collection[str]) -> None:
-        """The average of an unused parameter is not sent. It is right, although a replay has had stale weights."""
+        """Clear the placeholder mark from unchanged slots in the modules named by `roots`.
+
+        For example, the EMA of an unused parameter is not sent, and is correct even if computed from stale weights.
+        """
         slots = (one for one in self.index.slots.values() if one.name.partition(".")[0] in roots)
         constant = [one for one in slots if not one.has_changed and self._has_stand_in(one)]
         self.changes.scan(constant)
         self.stand_ins.clear(one.get() for one in constant if not one.has_changed)
 
     def _is_replayed(self, slot: Slot, theirs: FlatValue) -> bool:
-        """Return whether the replay has computed a value itself, as for a metric."""
+        """Return whether the replay has recomputed the slot's value itself, as it does for a metric."""
         if slot.is_skipped or self._has_stand_in(slot) or (slot.is_shared and theirs.tensors):
             return False
         return not (slot.changes_in_step and isinstance(slot.get(), Tensor))  # a backward pass may write to it
 
-    def _take(self, slot: Slot, value: FlatValue, is_mid_step: bool) -> None:
+    def _load_sent_value(self, slot: Slot, value: FlatValue, is_mid_step: bool) -> None:
         is_right = slot.counts_as_shared or self.sender == self._rank
         if is_right and not is_mid_step and self._set(slot, value):
             self.flaws.pop(slot.name, None)
         elif slot.is_parameter or slot.is_shared is False or not _are_equal(slot.flatten(), value):
             self.flaws[slot.name] = Flaw.MID_STEP if is_right and is_mid_step else Flaw.NOT_SHARED
-            if is_right or slot.kind is not SlotKind.ATTRIBUTE:  # trained values are nearer than initial ones
+            if is_right or slot.kind is not SlotKind.ATTRIBUTE:  # a peer's values are closer than the initial ones
                 self._set(slot, value)
 
     def end_replay(self, is_after_update: bool = False) -> dict[str, Flaw]:
-        """Begin to observe the slots again, and return the `flaws`.
+        """Resume tracking changes to the slots, and return the `flaws` of this recovery.
 
         Args:
-            is_after_update: whether the rank joins between two updates of a step. A peer there sends present values.
+            is_after_update: whether the rank rejoins between two optimizer steps of one iteration. A peer then sends
+                its current values, not those from the start of the iteration.
         """
         for slot in self.index.slots.values() if is_after_update else ():
             if slot.changes_in_step and slot.is_shared and slot not in self.own:

@@ -1,4 +1,4 @@
-"""The values that a rank records at each cut of its journal, because no peer could provide them."""
+"""Per-rank module state, which a rank journals at each step start and all-reduce because no peer could provide it."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from gosgd.extras.run.state.flat_values import FlatValue
 from gosgd.extras.run.state.slots import Slot, SlotKind
 
 OWN_BYTES = 2**20
-_NAMED_OMISSIONS = 4
-_OUTLINE = operator.attrgetter("shape", "dtype", "is_cpu")
+_MAX_REPORTED_OMISSIONS = 4
+_TENSOR_SIGNATURE = operator.attrgetter("shape", "dtype", "is_cpu")
 
 
 class RecordedValue(NamedTuple):
@@ -33,12 +33,12 @@ class RecordedValue(NamedTuple):
 
 
 class OwnRecord(NamedTuple):
-    """A copy of some values.
+    """A copy of the values of some slots, packed for the journal.
 
     Attributes:
-        layout: compressed JSON with the names of slots and the shapes of their tensors. It rarely changes.
-        trees: of the values that are not single tensors, by their numbers.
-        vectors: the tensors, joined by type and device.
+        layout: compressed JSON with the names of the slots and the shapes of their tensors. It rarely changes.
+        trees: pairs of slot index and `FlatValue.tree`, for the values that are not single tensors.
+        vectors: all tensors, concatenated into one vector per dtype and device.
     """
 
     layout: bytes
@@ -46,16 +46,16 @@ class OwnRecord(NamedTuple):
     vectors: list[Tensor]
 
     def entry(self, part_of: Callable[[Tensor], Any]) -> Entry:
-        """Return it for the journal; see `Journal.part_of`."""
+        """Convert this record to a journal entry. For `part_of`, see `Journal.part_of`."""
         return Entry([self.trees, list(map(describe, self.vectors))], [self.layout, *map(part_of, self.vectors)])
 
     @classmethod
     def of(cls, entry: Entry) -> OwnRecord:
-        """Undo `entry`."""
+        """Rebuild a record from its journal entry."""
         return cls(entry.parts[0], entry.about[0], list(map(tensor_of, entry.about[1], entry.parts[1:])))
 
     def omitted(self) -> list[str]:
-        """Return the names of some slots that differ between the ranks and are not in the record."""
+        """Return the names of the first few slots that differ between ranks but are not in this record."""
         return list(json.loads(zlib.decompress(self.layout))["omitted"])
 
     def values(self) -> dict[str, RecordedValue]:
@@ -72,17 +72,17 @@ class OwnRecord(NamedTuple):
 
 
 def needs_record(slot: Slot) -> bool:
-    """Return whether a peer, which may be in the middle of its step, may lack the value of a slot."""
-    if slot.kind >= SlotKind.FROZEN:  # a replay skips the last update, which would outdate the record
+    """Return whether a slot must be journaled, because a peer, which may be mid-step, might not have its value."""
+    if slot.kind >= SlotKind.FROZEN:  # a replay skips the last optimizer step, so recorded weights would be stale
         return slot.changes_in_step
     return slot.has_changed and (slot.changes_in_step or not slot.is_shared or not slot.tensors)
 
 
 class Selection:
-    """Of the `wanted` slots, as many as fit into `OWN_BYTES`.
+    """Selects as many of the `wanted` slots as fit into `OWN_BYTES`, and copies their values.
 
     Args:
-        unshared: the names of all slots that are known to differ between the ranks.
+        unshared: the names of all slots that are known to differ between ranks.
     """
 
     def __init__(self, wanted: Iterable[Slot], unshared: Sequence[str]) -> None:
@@ -94,18 +94,18 @@ class Selection:
         for slot in self._slots:
             slot.size = max(slot.size, slot.flatten().size)
         ordered = sorted(self._slots, key=lambda slot: (slot.kind, slot.size))
-        parameters = [slot for slot in ordered if slot.is_parameter]  # a part of them would be of no use
+        parameters = [slot for slot in ordered if slot.is_parameter]  # record all parameters or none
         room, self._slots = OWN_BYTES, []
         for group in (*([slot] for slot in ordered if not slot.is_parameter), parameters):
             if (size := sum(slot.size for slot in group)) <= room:
                 self._slots += group
                 room -= size
         names = {slot.name for slot in self._slots}
-        self._omitted = [name for name in self._unshared if name not in names][:_NAMED_OMISSIONS]
-        # A model may have hundreds of buffers, which `record` reads without a loop in Python.
+        self._omitted = [name for name in self._unshared if name not in names][:_MAX_REPORTED_OMISSIONS]
+        # A model may have hundreds of buffers, so prepare for `record` to read them without a Python loop.
         buffers = list(itertools.takewhile(_is_usual_buffer, self._slots))
         self._buffers = [slot.holder() for slot in buffers], [slot.key for slot in buffers]
-        self._outline: Any = None
+        self._signature: Any = None
         self._layout, self._bytes = b"", 0
         self._groups: list[list[int]] = []
 
@@ -125,14 +125,14 @@ class Selection:
                 others[number] = FlatValue.of(value)
                 tensors += others[number].tensors
         counts = {number: len(value.tensors) for number, value in others.items()}
-        if (outline := (counts, list(map(_OUTLINE, tensors)))) != self._outline:
-            self._outline = outline
+        if (signature := (counts, list(map(_TENSOR_SIGNATURE, tensors)))) != self._signature:
+            self._signature = signature
             self._lay_out(tensors, counts)
         if self._bytes + sum(FlatValue(value.tree, []).size for value in others.values()) > OWN_BYTES:
             self._select()
             return self.record()
         with torch.no_grad():
-            vectors = [_joined([tensors[index] for index in group]) for group in self._groups]
+            vectors = [_concatenate([tensors[index] for index in group]) for group in self._groups]
         return OwnRecord(self._layout, [(number, value.tree) for number, value in others.items()], vectors)
 
     def _lay_out(self, tensors: Sequence[Tensor], counts: dict[int, int]) -> None:
@@ -153,5 +153,5 @@ def _is_usual_buffer(slot: Slot) -> bool:
     return slot.kind is SlotKind.BUFFER and type(slot.holder()) is dict and type(value) is Tensor and is_plain(value)
 
 
-def _joined(tensors: list[Tensor]) -> Tensor:
+def _concatenate(tensors: list[Tensor]) -> Tensor:
     return torch.cat([tensor.reshape(-1) for tensor in tensors])

@@ -1,4 +1,4 @@
-"""Finds a moving average that is no module but a list or a dictionary of tensors, as in diffusers."""
+"""Finds an EMA of the weights that is stored in a list or dictionary of tensors, as in diffusers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from gosgd.extras.run.journal.stand_ins import is_plain
 
 
 def only_copy_of(parameters: Sequence[Tensor]) -> Any:
-    """Return the list or dictionary with a copy of each parameter. Several could not be told apart on other ranks."""
+    """Return the list or dictionary that holds a copy of each parameter, or an empty list unless there is exactly one.
+
+    Multiple copies are ignored, because they could not be matched across ranks.
+    """
     layouts = [[one.shape for one in parameters], [one.shape for one in parameters if one.requires_grad]]
     lengths, addresses = {len(layout) for layout in layouts} - {0}, {one.data_ptr() for one in parameters}
     found = {}
@@ -29,11 +32,11 @@ def only_copy_of(parameters: Sequence[Tensor]) -> Any:
 
 
 def _objects_of_types(types: Iterable[type]) -> list[Any]:
-    """Return all objects of the process that have one of some types.
+    """Return all objects in the process whose type is in `types`.
 
-    `gc.get_objects` also returns the tuples that other threads are still building, and such a thread gets a
-    `SystemError` if it goes on while anybody refers to its tuple. So the objects are fetched, filtered and released in
-    one call that runs no Python code, and during which no other thread gets the GIL.
+    `gc.get_objects` also returns tuples that other threads are still building. Such a thread raises a `SystemError` if
+    it resumes while anything else references its tuple. The objects are therefore fetched, filtered and released in a
+    single call that runs no Python code, and so never releases the GIL.
     """
     objects: list[Any] = []
     found: list[Any] = []
@@ -53,5 +56,5 @@ def _values(container: Any) -> list[Any]:
 
 
 def _may_be_average(value: Any) -> bool:
-    """Return False for a parameter, and for a view of a file such as the checkpoint."""
+    """Return whether a value may be part of an EMA. Parameters and views of memory-mapped checkpoints are not."""
     return type(value) is Tensor and is_plain(value) and value.untyped_storage().resizable()

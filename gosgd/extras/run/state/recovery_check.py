@@ -1,7 +1,7 @@
-"""Checks a recovery, because no list of rules covers all scripts.
+"""Verifies that a recovery was exact, because the rules for restoring state cannot cover every script.
 
-A pass that is made again must have the loss that it had the first time. After the first step the ranks must still have
-the same weights. Each mismatch becomes a deviation, as does each slot that could not be restored.
+A repeated forward pass must produce the same loss as the first time, and after the first step all ranks must still have
+the same weights. Each mismatch, and each slot that could not be restored, is reported to the user as a deviation.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from gosgd.extras.run.state.own_record import OWN_BYTES
 from gosgd.extras.run.state.slots import describe_slots
 
 _CPU_TOLERANCE, _GPU_TOLERANCE = 1e-5, 2e-3
-"""Of a loss. The kernels of a GPU may not be deterministic."""
+"""Relative tolerances for comparing losses. GPU kernels may be nondeterministic."""
 
 
 class RecoveryCheck:
-    """The checks of one process, for its own recovery and for those of other ranks."""
+    """Verifies this process's own recovery, and takes part in verifying the recoveries of other ranks."""
 
     def __init__(self, ranks: Ranks, journal: Journal, state: ModuleState) -> None:
         self._ranks = ranks
@@ -40,7 +40,7 @@ class RecoveryCheck:
         self._checked_step: int | None = None
 
     def check_loss(self, loss: Tensor, trains: bool) -> None:
-        """Record the loss of a real pass. In the first step of a recovery, compare it with that of the predecessor."""
+        """Record a computed loss. In the first step of a recovery, compare it with the loss from before the restart."""
         journal, rank = self._journal, self._ranks.rank
         key = journal.key("loss")
         if (self._has_recovered or not trains) and (entry := journal.find_held(rank, key)) is not None:
@@ -55,7 +55,7 @@ class RecoveryCheck:
         journal.add_passing(key, Entry(describe(loss), [journal.part_of(loss)]))
 
     def report_flaws(self, flaws: Mapping[str, Flaw]) -> None:
-        """Add a deviation for each kind of slot that was not restored."""
+        """Warn about the slots that were not restored exactly, once for each reason."""
         rank, limit = self._ranks.rank, f"{OWN_BYTES // 2**20} MiB"
         if names := [name for name, flaw in flaws.items() if flaw is Flaw.NOT_SHARED]:
             deviations.warn(
@@ -77,7 +77,7 @@ class RecoveryCheck:
             )
 
     def end_replay(self, flaws: Mapping[str, Flaw]) -> None:
-        """Report the flaws of a rank that begins to train, and ask all ranks for a scan after the current step."""
+        """Report the slots that were not restored exactly, and ask all ranks to compare checksums after this step."""
         self.report_flaws(flaws)
         rank, names = self._ranks.rank, [name for name, flaw in flaws.items() if flaw is Flaw.MID_STEP]
         self._has_recovered, self._awaits_repair = True, bool(names) and self._state.sender != rank
@@ -87,7 +87,7 @@ class RecoveryCheck:
         self._board.put(f"recovered-at-{self._step_start}")
 
     def begin_step(self, updates: int, trains: bool, is_scan_due: bool) -> bool:
-        """Return whether this step begins with a scan, because one is due or a rank has recovered in the last step."""
+        """Return whether to scan all slots now, because a scan is due or a rank recovered in the previous step."""
         is_checked = trains and self._board.has(f"recovered-at-{self._step_start}")
         if is_checked:
             self._send_repairs()
@@ -100,7 +100,7 @@ class RecoveryCheck:
         return is_checked or is_scan_due
 
     def report_divergence(self) -> None:
-        """Report the parameters that the scan after a recovery has found different between the ranks."""
+        """Warn about parameters that differ between ranks in the scan after a recovery."""
         changes = self._state.changes
         names, changes.diverged = changes.diverged, []
         if names and self._checked_step is not None and not self._ranks.is_extra_worker:
@@ -109,7 +109,7 @@ class RecoveryCheck:
                 f" {describe_slots(names)}; the script has state that was not restored"
             )
 
-    # ---- A rank that has begun with values from the middle of a step would stay apart from the others permanently.
+    # ---- repair: a rank that got mid-step values fetches them again at the next step, or it would stay diverged
 
     def _repair_record(self) -> str:
         return only_for(self._ranks.own.host, f"repair-{self._step_start}-{self._ranks.rank}")

@@ -1,4 +1,4 @@
-"""Finds the slots of a script, and names them."""
+"""Finds a script's slots (parameters, buffers, attributes and other state), and names them identically on all ranks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from gosgd.extras.run.state.built_objects import BuiltObjects
 from gosgd.extras.run.state.flat_values import FlatValue, is_users_class
 from gosgd.extras.run.state.slots import Slot, SlotKind
 
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+_BASE_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _INTERNAL_MODULES = (
     "torch._",
     "torch.fx.",
@@ -26,7 +26,7 @@ _INTERNAL_MODULES = (
     "lightning.pytorch.trainer.",
     "pytorch_lightning.trainer.",
 )
-"""Libraries build modules for their own use, such as Lightning for each logged number."""
+"""Packages whose modules are ignored, as they are internal. For example, Lightning builds one per logged metric."""
 
 
 class ModuleSlots:
@@ -43,7 +43,7 @@ class ModuleSlots:
         return self.name[0].isdigit()
 
     def slot(self, key: str, kind: SlotKind) -> Slot:
-        """Return a slot, which is added if it is new."""
+        """Return the slot for `key`, creating it if necessary."""
         field = {SlotKind.ATTRIBUTE: "__dict__", SlotKind.BUFFER: "_buffers"}.get(kind, "_parameters")
         if (slot := self.slots.get((field, key))) is None:
             slot = self.slots[field, key] = Slot("", kind, functools.partial(_field_of, self.module, field), key)
@@ -51,9 +51,9 @@ class ModuleSlots:
         return slot
 
     def new_attributes(self) -> list[str]:
-        """Return the attributes that have no slot yet. Functions need none."""
+        """Return the names of the attributes that have no slot yet, except functions, which hold no state."""
         attributes = _field_of(self.module, "__dict__")
-        keys = sorted(attributes.keys() - _OF_EVERY_MODULE)
+        keys = sorted(attributes.keys() - _BASE_MODULE_ATTRIBUTES)
         return [key for key in keys if ("__dict__", key) not in self.slots and not _is_function(attributes[key])]
 
 
@@ -66,12 +66,13 @@ def _is_function(value: Any) -> bool:
 
 
 class SlotIndex:
-    """All slots by their names. Those of the n-th model in DDP begin with "n.".
+    """All of a script's slots by name. The names in the n-th DDP model begin with "n.".
 
     Attributes:
-        models: the modules in DDP.
-        averages: for each of them, a list or dictionary with a copy of its parameters.
-        optimizers: by names that are the same on all ranks, if they update `local_parameters`, which are outside DDP.
+        models: the modules that are wrapped in DDP.
+        averages: for each model, a list or dictionary that holds a copy of its parameters, such as an EMA.
+        optimizers: the optimizers that update tensors outside DDP, by names that are the same on all ranks.
+        local_parameters: the tensors outside DDP that these optimizers update.
     """
 
     def __init__(self, built: BuiltObjects) -> None:
@@ -84,7 +85,7 @@ class SlotIndex:
         self.local_parameters: list[Tensor] = []
 
     def update(self) -> list[Slot]:
-        """Find all slots again. Return those that the script has added to known modules, or to optimizers."""
+        """Rebuild the index. Return the slots that the script has added to known modules or to optimizers."""
         known = {id(one.module()): one for one in self.modules.values()}
         earlier, self.modules, self.slots = self.slots, {}, {}
         stepped = {id(one) for optimizer in self.optimizers.values() for one in stepped_by(optimizer)}
@@ -98,13 +99,13 @@ class SlotIndex:
                     kind = SlotKind.TRAINED if own.is_in_ddp else SlotKind.LOCAL
                     is_trained = parameter.requires_grad and (kind is SlotKind.TRAINED or id(parameter) in stepped)
                     parameters[id(parameter)] = own.slot(key, kind if is_trained else SlotKind.FROZEN)
-            for key in module._buffers.keys():  # noqa: SIM118 (those of a ScriptModule are no dictionary)
+            for key in module._buffers.keys():  # noqa: SIM118 (a ScriptModule's `_buffers` is not a dict)
                 own.slot(key, SlotKind.BUFFER)
             for key in own.new_attributes():
                 own.slot(key, SlotKind.ATTRIBUTE)
             self.slots |= {own.slot(one.key, one.kind).name: one for one in own.slots.values()}
             added += list(own.slots.values())[count:] if id(module) in known else ()
-        for found in (*self._of_averages(), *self._of_optimizers(parameters), *self._of_globals()):
+        for found in (*self._ema_slots(), *self._optimizer_slots(parameters), *self._global_slots()):
             slot = self.slots[found.name] = earlier.get(found.name, found)
             slot.holder, slot.key = found.holder, found.key
             added += [slot] if slot is found and slot.kind is SlotKind.LOCAL else ()
@@ -114,7 +115,10 @@ class SlotIndex:
         return added
 
     def find(self, name: str, kind: SlotKind) -> Slot | None:
-        """Return a slot of another process. A pass that this one has skipped may have added it to its module."""
+        """Return the slot that another process calls `name`, or None.
+
+        A missing buffer or attribute gets a new slot, because a forward pass that this process skipped may have set it.
+        """
         module, _, key = name.rpartition(".")
         if name not in self.slots and module in self.modules and kind <= SlotKind.ATTRIBUTE:
             self.slots[name] = self.modules[module].slot(key, kind)
@@ -143,12 +147,12 @@ class SlotIndex:
             if id(module) not in children:
                 yield from visit(name, module, False)
 
-    def _of_averages(self) -> Iterator[Slot]:
+    def _ema_slots(self) -> Iterator[Slot]:
         for number, average in enumerate(self.averages):
             for index, key in enumerate(average if isinstance(average, dict) else range(len(average))):
                 yield Slot(f"moving average {number}.{index}", SlotKind.FROZEN, _constant(average), key)
 
-    def _of_optimizers(self, parameters: dict[int, Slot]) -> Iterator[Slot]:
+    def _optimizer_slots(self, parameters: dict[int, Slot]) -> Iterator[Slot]:
         for name, optimizer in self.optimizers.items():
             states = functools.partial(_field_of, weakref.ref(optimizer), "state")
             for index, tensor in enumerate(stepped_by(optimizer)):
@@ -157,8 +161,8 @@ class SlotIndex:
                 if slot.kind is SlotKind.LOCAL:
                     yield Slot(f"{type(optimizer).__name__}'s state for {slot.name}", SlotKind.LOCAL, states, tensor)
 
-    def _of_globals(self) -> Iterator[Slot]:
-        """Yield the global variables that a skipped `forward` assigns, or may change in place."""
+    def _global_slots(self) -> Iterator[Slot]:
+        """Yield slots for the global variables that a skipped `forward` assigns, or may change in place."""
         for kind in dict.fromkeys(type(one.module()) for one in self.modules.values() if one.is_skipped):
             forward = inspect.unwrap(kind.forward) if is_users_class(kind) else None  # type: ignore[union-attr]
             if not inspect.isfunction(forward):
@@ -173,7 +177,7 @@ class SlotIndex:
 
 @functools.cache
 def _globals_of(function: Any) -> dict[str, bool]:
-    """Return the global variables of a function, and whether it assigns each."""
+    """Return the names of the global variables that a function uses, each mapped to whether the function assigns it."""
     uses = [one for one in dis.get_instructions(function) if one.opname.endswith("_GLOBAL")]
     assigned = {one.argval for one in uses if one.opname == "STORE_GLOBAL"}
     return {one.argval: one.argval in assigned for one in uses}

@@ -1,4 +1,4 @@
-"""A *slot* is one place with state: a parameter, a buffer or an attribute of a module."""
+"""A *slot* is one variable that holds training state, such as a parameter, buffer or attribute of a module."""
 
 from __future__ import annotations
 
@@ -17,33 +17,33 @@ from gosgd.extras.run.state.flat_values import ABSENT, FlatValue, NotRestorableE
 
 
 class SlotKind(IntEnum):
-    """The kinds, in the order in which they get room in the journal. Stored data has these numbers."""
+    """The kinds of slots, in order of their priority for space in the journal. These numbers appear in stored data."""
 
     BUFFER = 0
     ATTRIBUTE = 1
     LOCAL = 2
     """A tensor outside DDP that an optimizer updates, or the optimizer's state for it."""
     FROZEN = 3
-    """A parameter without an optimizer, such as one of a teacher or a moving average."""
+    """A parameter that no optimizer updates, such as one of a teacher or an EMA model."""
     TRAINED = 4
-    """A parameter in DDP that needs a gradient."""
+    """A parameter of a DDP model that requires a gradient."""
 
 
 @dataclass(eq=False, slots=True)
 class Slot:
-    """One place, and what has been observed of its values.
+    """A parameter, buffer or attribute, and what has been observed about how its value changes.
 
     Attributes:
-        name: is the same on all ranks.
-        holder: returns the dictionary or list that has the value at `key`. It keeps no module alive.
-        is_skipped: whether a replay skips the calls of its module.
-        digest, tensors: of the last scan.
+        name: identifies the slot on all ranks.
+        holder: returns the dictionary or list that holds the value under `key`, without keeping its module alive.
+        is_skipped: whether a replay skips the forward passes of the slot's module.
+        digest, tensors: the value's checksum and tensors at the last scan (see changes.py).
         size: the largest `FlatValue.size` so far.
-        has_changed: whether it has since the training began.
-        is_active: whether it has since the last but one scheduled scan.
-        changes_in_step: whether it changes between the beginning of a step and an all-reduce of gradients.
-        is_replaced: whether the script assigns new tensors, instead of writing to the current ones.
-        is_shared: whether all ranks have the same value at the beginning of a step; None if that is not known.
+        has_changed: whether the value has changed since training began.
+        is_active: whether the value has changed since the second-to-last periodic scan.
+        changes_in_step: whether the value changes between the start of a step and a gradient all-reduce.
+        is_replaced: whether the script assigns new tensors to the slot, instead of updating them in place.
+        is_shared: whether all ranks have the same value at the start of a step; None if unknown.
     """
 
     name: str
@@ -66,7 +66,7 @@ class Slot:
 
     @property
     def counts_as_shared(self) -> bool:
-        """Whether a peer's value is right. Until the ranks have compared them, weights and their averages are."""
+        """Whether a peer's value can be used. Before the ranks have compared values, this is assumed for weights."""
         return self.kind >= SlotKind.FROZEN if self.is_shared is None else self.is_shared
 
     def get(self) -> Any:
@@ -80,7 +80,7 @@ class Slot:
         return FlatValue.of(self.get())
 
     def set(self, value: FlatValue, device: torch.device) -> bool:
-        """Give the script a value, and return whether that was possible."""
+        """Assign `value` to the script's variable, and return whether it could be restored."""
         present = self.get()
         try:
             restored = value.restore(present, self.kind is not SlotKind.ATTRIBUTE or not self.is_replaced, device)
@@ -94,6 +94,6 @@ class Slot:
 
 
 def describe_slots(names: Sequence[str]) -> str:
-    """Name some slots for the user, without the numbers that tell their modules apart."""
+    """Describe slots for a message to the user, without the model indices and hashes in their internal names."""
     first = re.sub(r"^\d+\.|@[0-9a-f]+-\d+", "", names[0])
     return f"`{first}`" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
