@@ -1,1 +1,1 @@
-"""What a restarted or resumed script needs to arrive where the job is."""
+"""Restores the training state of a restarted or resumed script, and protects its logs and files during the replay."""

@@ -1,8 +1,8 @@
-"""Keeps a restarted script from overwriting or removing the files of the job while it repeats what it has done.
+"""Keeps a replaying script from overwriting or deleting the job's files.
 
-Such a script writes its checkpoints of earlier epochs again, with a new optimizer, and may clear its output folder at
-the start. It can still create files. Writers in other languages are not seen, except those of torch
-and safetensors.
+A replaying script would rewrite the checkpoints of earlier epochs with a fresh optimizer state, and may clear its
+output folder at start-up. It can still create new files. Writes from native code are not intercepted, except those of
+torch and safetensors.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ Function = Callable[..., Any]
 
 
 def keep_working_directories(ranks: Ranks) -> None:
-    """Lead a restarted script to the folder of its predecessor if it changes into a new one before its training.
+    """Patch `os.chdir` so that a restarted script returns to its previous working directory instead of a new one.
 
-    Hydra and others name that folder by the time of the start, and the script expects its checkpoints there.
+    Hydra and other tools create a timestamped directory before training, and the script expects its checkpoints there.
     """
     numbers, process, began_at = itertools.count(), os.getpid(), time.time()
 
@@ -43,18 +43,18 @@ def keep_working_directories(ranks: Ranks) -> None:
             return
         name = f"folder-{ranks.rank}-{ranks.own.host}-{next(numbers)}"
         if not ranks.board.put(name, os.getcwdb()) and os.stat(".").st_mtime >= began_at - 1:
-            with contextlib.suppress(OSError):  # it was a temporary one
+            with contextlib.suppress(OSError):  # the previous directory was temporary and is gone
                 original(bytes(ranks.board.get(name) or b"."))
 
 
 class FileProtection:
-    """Discards changes of files that this process has not created, until `end`.
+    """Discards changes to files that this process has not created, until `end` is called.
 
     Args:
-        logs: take the files that the script may keep open, and know the folders of gosgd itself.
-        may_append: tells whether to keep what the script appends. Rows of earlier epochs would be there twice, but
-            what it notes about its own start is new.
-        before_new_file: is called before tensors are saved to a file that is not protected.
+        logs: handles the files that the script may keep open, and lists gosgd's own folders, which are exempt.
+        may_append: returns whether appends are allowed. Appending log lines of earlier epochs would duplicate them, but
+            a message about the script's own start-up is new.
+        before_new_file: called before tensors are saved to a file that is not protected.
     """
 
     def __init__(self, logs: LogFiles, may_append: Callable[[], bool], before_new_file: Callable[[], None]) -> None:
@@ -89,12 +89,12 @@ class FileProtection:
         patch(module.__name__, module, **{name: call})
 
     def end(self) -> None:
-        """Let the script write again. Files that it holds open, such as a log, continue at their ends."""
+        """Let the script write again. Writes to files that it still has open, such as logs, are appended."""
         self._is_active = False
         self._logs.end_discarding()
 
     def _is_protected(self, path: Any) -> bool:
-        """Return whether a path exists and is not this process's own. A path that does not exist becomes its own."""
+        """Return whether a path exists and was not created by this process. A missing path is recorded as created."""
         if not isinstance(path, str | bytes | os.PathLike):
             return False
         name = os.path.abspath(os.fsdecode(path))
@@ -116,7 +116,7 @@ class FileProtection:
         return self._logs.discard(original, os.fsdecode(file), mode, *arguments, **options)
 
     def _save(self, name: str, original: Function, *arguments: Any, **options: Any) -> Any:
-        """Call a function whose second argument, called `name`, is the file that it writes."""
+        """Call a function that writes to the path in its second argument, `name`, unless that path is protected."""
         path = options[name] if name in options else arguments[1]
         if self._is_protected(path):
             return path

@@ -1,8 +1,8 @@
-"""Lets each log of a script have each step once, although the script is restarted or resumed.
+"""Makes each step appear exactly once in a script's logs, even if the script is restarted or resumed.
 
-At the beginning of each step a process flushes the logs, and notes how long they are. Its successor discards what it
-writes before that step. In that step itself it holds its lines back, and then appends those that the log lacks.
-Nothing is ever removed from a log, and nothing is discarded unless gosgd itself replays the steps.
+At the start of each step, a process flushes the logs and records their sizes. After a restart, output from before the
+last recorded step is discarded. Output from that step is buffered, and only the lines missing from the log are
+appended. Nothing is ever removed from a log, and nothing is discarded unless gosgd itself replays the steps.
 """
 
 from __future__ import annotations
@@ -36,15 +36,15 @@ Function = Callable[..., Any]
 _log = logging.getLogger("gosgd")
 
 _BEFORE_TRAINING = -1
-_MOST_LOGS = 64
-_COARSE_S = 0.1
+_MAX_LOGS = 64
+_MTIME_MARGIN_S = 0.1
 """The margin for comparing a file's modification time, which comes from a coarser clock."""
 _NUMBERS = re.compile(rb"[-+\d.\s]+")
 _TIMES = re.compile(rb"\d+[-/:]\d+[-/:]\d+([.,]\d+)?")
 
 
 class _Stream:
-    """The standard output or the standard error."""
+    """A file-like handle for stdout or stderr that remembers the original destination."""
 
     closed = False
 
@@ -54,7 +54,7 @@ class _Stream:
 
     @property
     def path(self) -> str:
-        """The file that it had before any diversion."""
+        """The path of the file that the stream wrote to before any redirection."""
         return os.readlink(f"/proc/self/fd/{self.real}")
 
     def fileno(self) -> int:
@@ -65,15 +65,15 @@ class _Stream:
 
 
 class _Log:
-    """A file to which the script appends, or which it keeps open.
+    """A log file, meaning any file that the script appends to or keeps open for writing.
 
     Attributes:
-        position, size: the last step at whose beginning the log was complete, and its bytes then.
-        further: the files with more lines of that step, each with its bytes before them. Every process has its own
-            for the standard output.
-        sink: the descriptor that takes the script's writes, unless they go to the file.
-        is_held: whether the sink keeps them.
-        is_replaced: whether the script has opened it to begin anew, which has not been done yet.
+        position, size: the last step at whose start the log was complete, and the log's size in bytes at that time.
+        further: (path, offset) pairs of other files that hold lines of that step. Each process of a rank writes its
+            standard output to a separate file.
+        sink: the file descriptor to which the script's writes are redirected, or None if they go to the file.
+        is_held: whether the sink buffers the writes. Otherwise it discards them.
+        is_replaced: whether the script has opened the file with mode "w", and the truncation has been deferred.
     """
 
     def __init__(self, path: str, position: int, size: int, *further: tuple[str, int]) -> None:
@@ -93,13 +93,13 @@ class _Log:
         return files
 
     def divert(self, is_held: bool) -> None:
-        """Send the writes to a new sink, and drop what an earlier one has kept."""
+        """Redirect writes to a new sink that buffers them if `is_held`, or discards them. Drop any earlier buffer."""
         sink = os.memfd_create("log") if is_held else os.open(os.devnull, os.O_RDWR)
-        self._lead_to(sink)
+        self._redirect_to(sink)
         self.sink, self.is_held = sink, is_held
 
     def release(self, lacking: Callable[[bytes], bytes]) -> None:
-        """Append a part of what has been held back, and let the script write to the file again."""
+        """End the redirection, and append the part of the buffered output that `lacking` selects to the file."""
         assert self.sink is not None
         self.flush()
         held = os.pread(self.sink, os.fstat(self.sink).st_size, 0) if self.is_held else b""
@@ -108,10 +108,10 @@ class _Log:
             real = os.open(self.path, flags, 0o666) if self.stream is None else os.dup(self.stream.real)
             with io.FileIO(real, "a") as file:
                 file.write(lacking(held))
-                self._lead_to(real)
+                self._redirect_to(real)
         self.sink, self.is_held, self.is_replaced, self.was_opened = None, False, False, True
 
-    def _lead_to(self, descriptor: int) -> None:
+    def _redirect_to(self, descriptor: int) -> None:
         self.flush()
         for file in self.open_files():
             os.dup2(descriptor, file.fileno(), inheritable=self.stream is not None)
@@ -124,7 +124,7 @@ class _Log:
                 file.flush()
 
     def measure(self, position: int) -> None:
-        """Flush the log, and store its size as complete up to a position."""
+        """Flush the log, and record its current size as that at `position`."""
         self.flush()
         with contextlib.suppress(OSError):
             if self.was_opened:
@@ -135,15 +135,15 @@ class _Log:
 
 
 class LogFiles:
-    """Redirects the logs of one rank in a replay. Without `follow`, it only discards writes for `FileProtection`.
+    """Redirects one rank's logs during a replay. Until `follow` is called, it only serves `FileProtection`.
 
     Args:
-        folder: has the records of all ranks.
-        exempt: folders of gosgd itself.
+        folder: holds each rank's JSON record of its log sizes.
+        exempt: gosgd's own folders, whose files are never redirected.
 
     Attributes:
-        ended_at: the position at which the script has run to its end, unless it has trained since.
-        stopped_with: the fingerprint of the weights with which the script has last ended by itself after a signal.
+        ended_at: the position at which the script ran to completion; None if it has not, or has trained since.
+        stopped_with: the fingerprint of the weights when the script last exited on its own after a signal.
         may_repeat: False once it is known that this process replays no steps, so that all its output is new.
     """
 
@@ -167,15 +167,15 @@ class LogFiles:
 
     @property
     def is_followed(self) -> bool:
-        """Whether the logs are continued after a restart, here and in this thread."""
+        """Whether log tracking is on and the caller is in the process and thread that called `follow`."""
         return self._thread == (os.getpid(), threading.get_ident())
 
     def follow(self) -> None:
-        """Read the logs' sizes that earlier processes have recorded, and track all files opened from now on."""
+        """Read the log sizes that this rank's earlier processes recorded, and track all files opened from now on."""
         self._thread = os.getpid(), threading.get_ident()
         record = _read_record(self._path_of_record(self._rank))
         self._logs = {name: _Log(*entry) for name, entry in record.get("logs", {}).items()}
-        self._remembered = record.get("remembered", {"began_at": time.time() - _COARSE_S})
+        self._remembered = record.get("remembered", {"began_at": time.time() - _MTIME_MARGIN_S})
         self.ended_at = record.get("ended_at")
         self.stopped_with = record.get("stopped_with")
         self._last_call = tuple(record.get("last_call", self._last_call))
@@ -187,12 +187,12 @@ class LogFiles:
             log.files = [weakref.ref(log.stream)]
         wrap("python", builtins, "open")(self._open)
         patch("python", io, open=builtins.open)
-        if sys.version_info < (3, 11):  # its pathlib has kept the original io.open
+        if sys.version_info < (3, 11):  # this version's pathlib holds a reference to the original io.open
             Path._accessor.open = builtins.open
         wrap("python", threading, "excepthook")(self._show_error_of_thread)
 
     def _show_error_of_thread(self, original: Function, failure: threading.ExceptHookArgs) -> None:
-        """Log a thread's exception as a warning during a replay, which discards the standard error."""
+        """Log a thread's exception as a warning during a replay, because stderr is being discarded."""
         if self._logs["stderr"].sink is not None and failure.exc_type is not SystemExit:
             lines = traceback.format_exception(failure.exc_type, failure.exc_value, failure.exc_traceback)
             _log.warning(
@@ -204,7 +204,7 @@ class LogFiles:
         original(failure)
 
     def stop_following(self) -> None:
-        """Leave the logs to the script, which will not be repeated."""
+        """Stop tracking and redirecting the logs, because the script will not be replayed."""
         if self._thread is not None:
             self.begin_training(continues=False)
             self._thread = None
@@ -228,7 +228,7 @@ class LogFiles:
         return opened
 
     def _is_continued(self, log: _Log, replaces: bool) -> bool:
-        """Return whether a log has what the script is about to write."""
+        """Return whether the log already contains what the script is about to write, so that writes go to its sink."""
         if not os.path.exists(log.path) or log.position < self._position or log.position == _BEFORE_TRAINING:
             return False
         if self._position == _BEFORE_TRAINING and replaces and log.sink is None:
@@ -244,7 +244,7 @@ class LogFiles:
             if earlier.sink is not None:
                 earlier.release(lambda held: b"")
             log.files = earlier.files
-        if len(self._logs) > _MOST_LOGS:
+        if len(self._logs) > _MAX_LOGS:
             closed = (name for name, one in self._logs.items() if one.sink is None and not one.open_files())
             self._logs.pop(next((name for name in closed if name != path), ""), None)
         if is_stream or (earlier is not None and earlier.is_stream):
@@ -257,7 +257,7 @@ class LogFiles:
         return opened
 
     def discard(self, original: Function, file: Any, mode: str, *arguments: Any, **options: Any) -> Any:
-        """Open a file that must not change yet. If the script keeps it open, it continues at its end later."""
+        """Open a file but discard writes to it. If it is still open after the replay, later writes are appended."""
         path = os.path.abspath(file)
         log = self._logs.get(path)
         if log is not None and log.is_stream and self.is_followed:
@@ -270,7 +270,7 @@ class LogFiles:
         return self._open_sink(log, original, file, mode.replace("x", "w"), *arguments, **options)
 
     def end_discarding(self) -> None:
-        """Reconnect the files of `discard` that are still open to the real ones, and forget the others."""
+        """Reconnect the files from `discard` that are still open to the real files, and forget the closed ones."""
         for name, log in list(self._logs.items()):
             if log.position == END and log.open_files():
                 log.release(lambda held: b"")
@@ -281,19 +281,21 @@ class LogFiles:
     # ---- the progress of the script
 
     def prepare_training(self) -> None:
-        """Hold back what the script logs once it has its model, such as an evaluation before the first step.
+        """Start buffering the open logs once the script has built its model, as it may evaluate before the first step.
 
-        What it appends to a file that is not open yet may be a note about its own start.
+        Files that are not open yet are left alone, because the script may append a message about its own restart.
         """
         for log in self._continued():
             if log.sink is None and log.open_files():
                 log.divert(is_held=True)
 
     def begin_training(self, continues: bool, shown_until: int = 0) -> None:
-        """Discard what the script logs again if it `continues` earlier processes, and otherwise let it write.
+        """Start discarding repeated output if this process `continues` an earlier one.
+
+        Otherwise let all output through.
 
         Args:
-            shown_until: the position up to which they have printed, for lack of their record.
+            shown_until: the position up to which earlier processes printed output, used if they left no record.
         """
         for log in self._logs.values():
             if log.stream is not None and log.position == _BEFORE_TRAINING and continues and shown_until:
@@ -320,11 +322,11 @@ class LogFiles:
 
     @property
     def is_step_logged(self) -> bool:
-        """Whether an earlier process has begun the current step."""
+        """Whether an earlier process of this rank already began the current step, and so may have logged it."""
         return self._logs["stdout"].sink is not None
 
     def begin_step(self, position: int) -> None:
-        """Record the size of each log at the start of a step, or switch it from discarding to holding to writing."""
+        """Record each log's size at the start of a step. In a replay, move from discarding to buffering to writing."""
         self._position, self._calls, has_news = position, 0, False
         for name, log in list(self._logs.items()):
             if log.sink is not None and log.position >= position:
@@ -344,7 +346,7 @@ class LogFiles:
             self._write_record()
 
     def release(self) -> None:
-        """Append the held lines that the logs lack, and end all redirection, because the script has ended."""
+        """Append the buffered lines that the logs lack and end the redirection, because the script has exited."""
         for log in self._logs.values():
             if log.sink is not None and log.position != END and not log.is_replaced:
                 self._release(log)
@@ -356,7 +358,7 @@ class LogFiles:
             self._write_record()
 
     def note_own_stop(self, weights: str) -> None:
-        """Record the fingerprint of the weights with which the script has ended after handling a stop signal."""
+        """Record the fingerprint of the weights with which the script exited after handling a shutdown signal."""
         if self.is_followed:
             self.stopped_with = weights
             self._write_record()
@@ -371,7 +373,7 @@ class LogFiles:
                 self._write_record()
             if log.stream.fileno() == 2:
                 os.write(log.stream.real, f"\n{CONTINUES}\n".encode())
-        log.release(lambda held: _lacking(held, written, self._is_shared(log)))
+        log.release(lambda held: _missing_lines(held, written, self._is_shared(log)))
 
     def _is_shared(self, log: _Log) -> bool:
         others = (path for path in self._folder.glob("logs-*.json") if path != self._path_of_record(self._rank))
@@ -380,7 +382,7 @@ class LogFiles:
     # ---- loggers that write no file of their own
 
     def is_new_call(self) -> bool:
-        """Count a call of a logger, and return whether no earlier process has made it."""
+        """Count a logger call, and return whether it is new, meaning that no earlier process of this rank made it."""
         self._calls += 1
         if (self._position, self._calls) <= self._last_call:
             return False
@@ -389,14 +391,18 @@ class LogFiles:
         return True
 
     def time_of_first_start(self) -> float:
-        """Return when the first process of this rank has begun. Older files are those of other runs."""
+        """Return the start time of this rank's first process. Older files belong to other runs."""
         return float(self._remembered["began_at"])
 
     def remember(self, kind: str, make: Callable[[], Any]) -> tuple[Any, bool]:
-        """Return the value that an earlier process has stored at this call and True, or else `make()` and False."""
+        """Return a value that persists across restarts, such as a run ID, and whether an earlier process created it.
+
+        Values are matched by `kind` and call order. If none is stored, `make()` creates it.
+        """
         self._counts[kind] += 1
         name = f"remembered-{self._rank}-{kind}-{self._counts[kind]}"
-        if name not in self._remembered and (record := self._board.get(name)):  # the rank has been on another host
+        # The rank previously ran on another host.
+        if name not in self._remembered and (record := self._board.get(name)):
             self._remembered[name] = json.loads(record)
         is_known = name in self._remembered
         if not is_known:
@@ -405,13 +411,13 @@ class LogFiles:
         self._board.put(name, json.dumps(self._remembered[name]).encode())
         return self._remembered[name], is_known
 
-    # ---- the record
+    # ---- the JSON record for this rank's next process
 
     def _path_of_record(self, rank: int) -> Path:
         return self._folder / f"logs-{rank}.json"
 
     def _write_record(self) -> None:
-        """Store the logs' sizes and the remembered values, in a single write that a kill cannot interrupt."""
+        """Store the log sizes and remembered values in a single write, so that a kill cannot leave half a record."""
         streams = ((name, one) for name, one in self._logs.items() if one.is_stream)
         logs = {name: (one.path, one.position, one.size, *one.further) for name, one in streams}
         facts = {"last_call": self._last_call, "remembered": self._remembered, "ended_at": self.ended_at}
@@ -425,7 +431,7 @@ class LogFiles:
 
 
 def _read_record(path: Path) -> dict[str, Any]:
-    with contextlib.suppress(OSError, ValueError):  # there is none, or the machine has crashed
+    with contextlib.suppress(OSError, ValueError):  # the file is missing, or a machine crash has corrupted it
         return dict(json.loads(path.read_bytes()))
     return {}
 
@@ -437,10 +443,11 @@ def _read_from(path: str, start: int) -> bytes:
     return b""
 
 
-def _lacking(held: bytes, written: bytes, is_shared: bool) -> bytes:
-    """Return the lines that are not among some written ones, of which the last may be incomplete.
+def _missing_lines(held: bytes, written: bytes, is_shared: bool) -> bytes:
+    """Return the lines of `held` that are not in `written`, whose last line may be incomplete.
 
-    A line may have other times than before. In a file of several ranks, only its other numbers tell whose it is.
+    Numbers are ignored in the comparison, because timings differ after a restart. In a file that several ranks share,
+    only timestamps are ignored, because the other numbers tell which rank wrote a line.
     """
     varying = _TIMES if is_shared else _NUMBERS
     *lines, torn = written.split(b"\n")

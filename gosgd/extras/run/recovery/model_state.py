@@ -1,4 +1,4 @@
-"""The tensors of a script that differ between its ranks, by names that are the same on all."""
+"""The model tensors that differ between ranks during local steps, under names that are the same on all ranks."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from gosgd.gossip.weights.tensor_pieces import checksum
 
 _AVERAGE = "moving average of "
 _HUGE_PAGES_BYTES = 2**22
-"""From this size on, NumPy asks the kernel for huge pages."""
+"""The allocation size from which NumPy requests huge pages from the kernel."""
 
 
 class ModelState:
-    """Reads and writes the trained tensors of a model, and those of its moving averages.
+    """Reads and writes the trained tensors of a model and of its exponential moving averages (EMAs).
 
-    A moving average is another module of the same class that changes during the training, or a frozen part of the model
-    that does. Each rank's follows its own weights, so their mean is the moving average of the consensus.
+    An EMA is detected as another module of the same class, or a frozen part of the model, that changes during training.
+    Each rank's EMA tracks that rank's weights, so the mean of the EMAs is the EMA of the consensus weights.
 
     Args:
-        model: the module that is exchanged, or a list of them.
+        model: the module whose weights the workers exchange, or a `ModuleList` of such modules.
 
     Attributes:
-        optimizers: those that have updated the model.
+        optimizers: the optimizers that have updated the model.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -47,20 +47,20 @@ class ModelState:
         return [one for one in found if [parameter.shape for parameter in one.parameters()] == shapes]
 
     def find_changes(self) -> None:
-        """Count the frozen parameters that have changed as `weights` from now on. This reads all of them."""
+        """Add the frozen parameters that have changed to `weights`. This reads all frozen parameters."""
         for name, parameter in self.model.named_parameters():
             if name not in self._trained and self._frozen.get(name) != _checksums([parameter]):
                 self._trained.add(name)
 
     def weights(self) -> dict[str, Tensor]:
-        """Return the parameters that are or were trained, the buffers, and the state that an evaluation reads."""
+        """Return the parameters that are or were trained, the buffers, and any optimizer state used to evaluate."""
         named = dict(self.model.named_parameters())
         self._trained |= {name for name, one in named.items() if one.requires_grad or one.grad is not None}
         trained = {name: one for name, one in named.items() if name in self._trained}
         return _dense(trained | _buffers(self.model) | self._state_for_evaluation(trained))
 
     def _state_for_evaluation(self, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the state of schedule-free optimizers, whose method `eval` computes the weights from it."""
+        """Return the state of schedule-free optimizers, from which their `eval` method computes the weights."""
         return {
             f"{key} of {name}": value
             for optimizer in self.optimizers
@@ -71,10 +71,10 @@ class ModelState:
         }
 
     def averages(self, is_known_to_change: bool = False) -> dict[str, Tensor]:
-        """Return the tensors of the moving averages. Several of one module could not be told apart on other ranks.
+        """Return the tensors of the EMAs. Multiple EMAs of one module are skipped, as ranks could not match them.
 
         Args:
-            is_known_to_change: whether another rank has a moving average. Here it may have stood still so far.
+            is_known_to_change: whether another rank has found an EMA. This rank's copy may not have changed yet.
         """
         tensors: dict[str, Tensor] = {}
         for number, copies in enumerate(self._copies):
@@ -86,7 +86,7 @@ class ModelState:
         return _dense(tensors)
 
     def checksums(self) -> list[int]:
-        """Return numbers that change with the `weights`."""
+        """Return a checksum of each tensor in `weights`."""
         return _checksums(self.weights().values())
 
     def copy(self) -> dict[str, Tensor]:
@@ -99,7 +99,7 @@ class ModelState:
         return next(self.model.parameters()).device
 
     def synchronize(self) -> None:
-        """Wait for the device before the weights are changed: a message may still be copied from them."""
+        """Synchronize with the device before changing the weights, as an outgoing message may still be reading them."""
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
 
@@ -108,7 +108,7 @@ class ModelState:
         self._trained.update(names)
 
     def write(self, values: Mapping[str, Tensor]) -> list[Tensor]:
-        """Give the model and its moving averages the tensors of any rank, and return those that have got values."""
+        """Load any rank's `values` into the model and its EMAs, and return the tensors that were written."""
         written = []
         self.synchronize()
         self.count_as_weights(values)
@@ -122,7 +122,10 @@ class ModelState:
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:
-    """Copy a tensor to host memory. A large one gets NumPy's huge pages, which are much faster to touch first."""
+    """Copy a tensor to host memory.
+
+    NumPy allocates large copies, because its huge pages make the first write faster.
+    """
     if tensor.nbytes < _HUGE_PAGES_BYTES or type(tensor) is not Tensor or tensor.is_quantized:
         return tensor.to("cpu", copy=True)
     memory = torch.from_numpy(np.empty(tensor.nbytes, np.uint8))

@@ -1,4 +1,4 @@
-"""The content of a snapshot or a checkpoint: all that the training changes in a script."""
+"""The contents of a snapshot or a checkpoint: all of a script's state that changes during training."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from gosgd.gossip.weights.state_tree import to_tree
 from gosgd.utils.errors import UserError
 from gosgd.utils.safeguard import Safeguard
 
-_LONGEST_LIST = 64
-_SAMPLED = 16
+_MAX_LIST_LENGTH = 64
+_SAMPLE_SIZE = 16
 
 
 class ScriptState:
-    """The weights of the models in DDP, the other state of modules, and the optimizers, schedulers and scalers.
+    """Saves and loads the weights of the DDP models, other module state, and the optimizers, schedulers and scalers.
 
-    Build it before the first update of its models.
+    Create this object before the first optimizer step on its models.
 
     Args:
         with_own_buffers: the models whose buffers DDP does not broadcast.
 
     Attributes:
-        controls: the schedulers and the instances of `GradScaler`, in the order of their first use.
+        controls: the learning-rate schedulers and `GradScaler`s, in the order of their first use.
     """
 
     def __init__(self, models: Sequence[nn.Module], slots: ModuleState, with_own_buffers: Sequence[nn.Module]) -> None:
@@ -44,8 +44,8 @@ class ScriptState:
         self._names = {id(parameter): name for name, parameter in self._parameters().items()}
         self.optimizers: dict[str, Optimizer] = {}
         self.controls: list[Any] = []
-        self._unclaimed_optimizers: dict[str, Callable[[], None]] = {}
-        self._unclaimed_controls: dict[int, Callable[[], None]] = {}
+        self._pending_optimizer_loads: dict[str, Callable[[], None]] = {}
+        self._pending_control_loads: dict[int, Callable[[], None]] = {}
         slots.index.models = self._models
         slots.index.averages = [only_copy_of(list(model.parameters())) for model in models]
         with Safeguard.with_warning("the search for the state of the script's modules"):
@@ -69,7 +69,7 @@ class ScriptState:
         }
 
     def _state_for_evaluation(self) -> dict[str, Tensor]:
-        """Return the state of schedule-free optimizers, whose method `eval` computes the weights from it."""
+        """Return the state of schedule-free optimizers, from which their `eval` method computes the weights."""
         return {
             f"{key} of {name}": value
             for optimizer in self.optimizers.values()
@@ -80,14 +80,14 @@ class ScriptState:
         }
 
     def _weights(self) -> dict[str, Tensor]:
-        """Return what a user needs to load the trained models, without the parameters that have stayed frozen."""
+        """Return the tensors needed to load the trained models. Parameters that have stayed frozen are omitted."""
         changed = {name for name, slot in self._slots.index.slots.items() if slot.has_changed}
         trained = {name: one for name, one in self._parameters().items() if one.requires_grad or name in changed}
         weights = trained | self._buffers() | self._state_for_evaluation()
         return {name: tensor for name, tensor in weights.items() if _is_dense(tensor)}
 
     def add_optimizer(self, optimizer: Optimizer) -> bool:
-        """Add an optimizer to the state unless it is known, and return whether it updates a model in DDP."""
+        """Register an optimizer if it is new, and return whether it updates a DDP model."""
         if any(optimizer is known for known in self.optimizers.values()):
             return True
         names = [self._names[id(one)] for one in stepped_by(optimizer) if id(one) in self._names]
@@ -96,15 +96,15 @@ class ScriptState:
             self._slots.add_optimizer(optimizer, name)
         if names:
             self.optimizers[name] = optimizer
-            if write_received_state := self._unclaimed_optimizers.pop(name, None):
+            if write_received_state := self._pending_optimizer_loads.pop(name, None):
                 write_received_state()
         return bool(names)
 
     def add_control(self, control: Any) -> None:
-        """Add a scheduler or a scaler to the state, unless it is known."""
+        """Register a learning-rate scheduler or a `GradScaler` if it is new."""
         if not any(control is known for known in self.controls):
             self.controls.append(control)
-            if write_received_state := self._unclaimed_controls.pop(len(self.controls) - 1, None):
+            if write_received_state := self._pending_control_loads.pop(len(self.controls) - 1, None):
                 write_received_state()
 
     def weight_bytes(self) -> int:
@@ -112,7 +112,7 @@ class ScriptState:
         return sum(tensor.nbytes for tensor in self._weights().values())
 
     def read(self, is_whole: bool) -> dict[str, Any]:
-        """Return the state without copying it. Unless it `is_whole`, that is only what an evaluation sees."""
+        """Return the state without copying it. Optimizers, schedulers and scalers are included only if `is_whole`."""
         self._slots.scan()
         weights = self._weights()
         state: dict[str, Any] = {"weights": weights, "modules": self._slots.read(weights)}
@@ -122,17 +122,21 @@ class ScriptState:
         return state
 
     def difference(self, state: Mapping[str, Any]) -> str:
-        """Name a trained tensor that the state of another process lacks. Return an empty text if there is none."""
+        """Describe the first trained parameter that `state` lacks or has in another shape.
+
+        Return "" if there is none.
+        """
         shapes = {name: tensor.shape for name, tensor in state["weights"].items()}
         trained = (one for one in self._parameters().items() if one[1].requires_grad and one[1].numel())
         return next((f"{name[2:]} of {list(one.shape)}" for name, one in trained if shapes.get(name) != one.shape), "")
 
     @torch.no_grad()
     def write(self, state: Mapping[str, Any], with_schedules: bool) -> None:
-        """Take the state of another process. Optimizers and schedulers that are new here get it at their first use.
+        """Load another process's state. Optimizers and schedulers that are not yet registered load theirs on first use.
 
         Args:
-            with_schedules: whether that was at the same line of the script, so that its learning rates are right here.
+            with_schedules: whether to load learning rates and scheduler state too. They are valid only if the state was
+                saved at the same line of the script.
         """
         slots, weights = self._slots, state["weights"]
         if slots.device.type != "cpu":  # an all-reduce may still read the tensors
@@ -147,55 +151,56 @@ class ScriptState:
                 slots.write_weight(name, tensor, weights[name])
         if "optimizers" not in state:
             return
-        self._unclaimed_optimizers, self._unclaimed_controls = {}, {}
+        self._pending_optimizer_loads, self._pending_control_loads = {}, {}
         for name in state["optimizers"]:
             write = functools.partial(self._write_optimizer, name, state, with_schedules)
             if name in self.optimizers:
                 write()
             else:
-                self._unclaimed_optimizers[name] = write
+                self._pending_optimizer_loads[name] = write
         for index, (kind, numbers) in enumerate(state["controls"]):
             write = functools.partial(self._write_control, index, kind, numbers, with_schedules)
             if index < len(self.controls):
                 write()
-            elif "growth_factor" in numbers:  # a scaler shows itself only after it has scaled a loss
+            elif "growth_factor" in numbers:  # a scaler is registered only after it has scaled a loss
                 for scaler in slots.index.built.of_type(torch.amp.GradScaler).values():
                     if scaler not in self.controls:
                         scaler.load_state_dict(numbers)
             else:
-                self._unclaimed_controls[index] = write
+                self._pending_control_loads[index] = write
 
     def _write_optimizer(self, name: str, state: Mapping[str, Any], with_schedules: bool) -> None:
         optimizer, theirs = self.optimizers[name], state["optimizers"][name]
         own_groups = optimizer.state_dict()["param_groups"]
         if [one["params"] for one in own_groups] != [one["params"] for one in theirs["param_groups"]]:
-            return  # the script will add parameters before it arrives there
+            return  # the script has yet to add the remaining parameters
         pairs = zip(own_groups, theirs["param_groups"], strict=True)
-        groups = [own | _in_place_of(own, other) for own, other in pairs] if with_schedules else own_groups
+        groups = [own | _copy_into(own, other) for own, other in pairs] if with_schedules else own_groups
         kept = {
             one.key: one.get() for one in self._slots.own if one.holder() is optimizer.state and one.get() is not ABSENT
         }
-        optimizer.state.clear()  # torch would keep it until the new one is on the device
-        # The tensors are views of a file. torch copies those that go to a device, one at a time.
+        optimizer.state.clear()  # frees memory, as torch would keep the old state while it loads the new one
+        # The tensors are views of a mapped file, so clone those that stay on the CPU. torch copies the rest one by one.
         stays = any(parameter.is_cpu for parameter in stepped_by(optimizer))
         own_state = tree_map_only(Tensor, lambda one: one.clone() if stays or one.numel() == 1 else one, theirs)
         optimizer.load_state_dict(own_state | {"param_groups": groups})
-        for loaded, group in zip(optimizer.param_groups, groups, strict=True):  # torch has made copies
+        # Undo torch's deep copy of tensor settings.
+        for loaded, group in zip(optimizer.param_groups, groups, strict=True):
             loaded.update({name: value for name, value in group.items() if isinstance(value, Tensor)})
         optimizer.state.update(kept)
 
     def _write_control(self, index: int, kind: str, numbers: Mapping[str, Any], with_schedules: bool) -> None:
         control = self.controls[index]
         if kind == type(control).__name__ and isinstance(control, torch.amp.GradScaler):
-            control.load_state_dict(dict(numbers))  # repeated steps have no overflows, so its own scale is wrong
+            control.load_state_dict(dict(numbers))  # replayed steps never overflow, so the local scale is wrong
         elif kind == type(control).__name__ and with_schedules:
-            vars(control).update(_in_place_of(vars(control), numbers))
+            vars(control).update(_copy_into(vars(control), numbers))
 
 
 def fingerprint(modules: Iterable[nn.Module]) -> str:
-    """Return a text for the values of some trained weights. This waits for the device."""
+    """Return a short hash of a sample of the trained weights. This synchronizes with the device."""
     trained = [one.detach() for module in modules for one in module.parameters() if one.requires_grad]
-    samples = (one.reshape(-1)[:_SAMPLED].float().cpu().numpy().tobytes() for one in trained[-_SAMPLED:])
+    samples = (one.reshape(-1)[:_SAMPLE_SIZE].float().cpu().numpy().tobytes() for one in trained[-_SAMPLE_SIZE:])
     return hashlib.sha256(b"".join(samples)).hexdigest()[:16]
 
 
@@ -214,36 +219,36 @@ def _is_dense(tensor: Tensor) -> bool:
 
 def _state_of(optimizer: Optimizer) -> dict[str, Any]:
     state = optimizer.state_dict()
-    groups = [{"params": group["params"], **_plain_entries(group)} for group in state["param_groups"]]
+    groups = [{"params": group["params"], **_numeric_entries(group)} for group in state["param_groups"]]
     return state | {"param_groups": groups}
 
 
 def _numbers_of(control: Any) -> dict[str, Any]:
-    return _plain_entries(control.state_dict() if isinstance(control, torch.amp.GradScaler) else vars(control))
+    return _numeric_entries(control.state_dict() if isinstance(control, torch.amp.GradScaler) else vars(control))
 
 
-def _plain_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the numbers among some settings. The script has made all others in the same way on every rank."""
+def _numeric_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the numeric entries and short lists of numbers. The script sets all others identically on every rank."""
 
     def is_number(value: Any) -> bool:
         return isinstance(value, int | float) or (isinstance(value, Tensor) and value.numel() == 1)
 
     def plain(value: Any) -> Any:
-        return float(value) if isinstance(value, float) else value  # NumPy's are a subclass
+        return float(value) if isinstance(value, float) else value  # `np.float64` is a subclass of float
 
     numbers = {name: plain(value) for name, value in entries.items() if is_number(value)}
     for name, value in entries.items():
-        if type(value) in (list, tuple) and len(value) <= _LONGEST_LIST and all(map(is_number, value)):
+        if type(value) in (list, tuple) and len(value) <= _MAX_LIST_LENGTH and all(map(is_number, value)):
             numbers[name] = type(value)(map(plain, value))
     return numbers
 
 
-def _in_place_of(own: Any, theirs: Any) -> Any:
-    """Return the numbers of another process. A tensor stays the same one, as a CUDA graph may read it."""
+def _copy_into(own: Any, theirs: Any) -> Any:
+    """Return the values of `theirs`, copied into the tensors of `own` if it has any, as a CUDA graph may read them."""
     if isinstance(theirs, Mapping):
-        return {name: _in_place_of(own.get(name), value) for name, value in theirs.items()}
+        return {name: _copy_into(own.get(name), value) for name, value in theirs.items()}
     if type(theirs) in (list, tuple) and type(own) in (list, tuple) and len(own) == len(theirs):
-        return type(theirs)(map(_in_place_of, own, theirs))
+        return type(theirs)(map(_copy_into, own, theirs))
     if isinstance(own, Tensor) and isinstance(theirs, Tensor):
         return own.copy_(theirs)
     return tree_map_only(Tensor, torch.clone, theirs)

@@ -1,4 +1,4 @@
-"""Keeps a restarted trainer from logging and saving again, and copies its logs to the run directory."""
+"""Keeps a restarted Trainer from repeating logs and checkpoints, and copies its metrics to the run directory."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from gosgd.extras.run.process import ScriptProcess
 from gosgd.utils.patches import patched
 
 _HISTORY = ("log_history", "best_metric", "best_global_step")
-_NOT_OF_MODEL = ("runtime", "per_second", "preparation_time", "num_tokens")
+_THROUGHPUT_SUFFIXES = ("runtime", "per_second", "preparation_time", "num_tokens")
 
 
 # ---- transformers
 
 
 def save_checkpoint(process: ScriptProcess, trainer: Any, original: Any, model: Any, trial: Any) -> None:
-    """Save a checkpoint. A restarted script takes from its predecessor's what that would have set or logged."""
+    """Save a Trainer checkpoint. During a replay, instead restore the log history and best model from the saved one."""
     state, folder = trainer.state, Path(trainer._get_output_dir(trial=trial))
     path = folder / f"checkpoint-{state.global_step}" / "trainer_state.json"
     if not process.replays:
@@ -37,21 +37,21 @@ def save_checkpoint(process: ScriptProcess, trainer: Any, original: Any, model: 
 def note_logs(
     process: ScriptProcess, original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any
 ) -> Any:
-    """Copy the losses to the run directory."""
-    if process.replays:  # the job has logged this step, and this process has skipped its batches
-        if "loss" in logs or not process.ranks.own.generation:  # a resumed job may lack the earlier weights
+    """Copy the Trainer's losses and evaluation metrics to the run directory. During a replay, log nothing."""
+    if process.replays:  # this step is already logged, and this process has skipped its batches
+        if "loss" in logs or not process.ranks.own.generation:  # a resumed job may have evaluated the wrong weights
             state.log_history.pop()
         return control
     if "loss" in logs:
         process.note(**{name: logs[name] for name in ("loss", "learning_rate") if name in logs})
-    figures = {
+    metrics = {
         name.removeprefix("eval_"): value
         for name, value in logs.items()
-        if name.startswith("eval_") and isinstance(value, int | float) and not name.endswith(_NOT_OF_MODEL)
+        if name.startswith("eval_") and isinstance(value, int | float) and not name.endswith(_THROUGHPUT_SUFFIXES)
     }
-    if figures:
+    if metrics:
         is_final = state.global_step >= state.max_steps and not args.load_best_model_at_end
-        process.note_evaluation(state.global_step, figures, is_final)
+        process.note_evaluation(state.global_step, metrics, is_final)
     return original(args, state, control, logs, **options)
 
 
@@ -60,9 +60,9 @@ def note_logs(
 
 @contextlib.contextmanager
 def without_repeated_checkpoints(process: ScriptProcess, strategy: Any) -> Iterator[None]:
-    """Keep a restarted script from writing checkpoints again that have been removed in turn.
+    """Keep a replaying script from saving or deleting checkpoints, which would bring back ones that were rotated out.
 
-    A resumed one without a journal writes them, because its logger begins a new folder, which would lack the best one.
+    A resume without a journal does save them, because its logger starts a new folder that would lack the best one.
     """
 
     def unless_repeated(original: Any, *arguments: Any, **options: Any) -> None:

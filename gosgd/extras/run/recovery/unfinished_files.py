@@ -1,4 +1,4 @@
-"""Removes a checkpoint that a process was writing when it died. Its restart would load it, and fail every time."""
+"""Deletes a checkpoint that a failed process left half-written. Otherwise every restart would fail to load it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _log = logging.getLogger("gosgd")
 
 @contextlib.contextmanager
 def writing(ranks: Ranks, path: Path, last_file: str = "") -> Iterator[None]:
-    """Record on the board that a block writes a file, or a folder that is complete once it has `last_file`."""
+    """Record on the board that the `with` block is writing a file, or a folder whose final file is `last_file`."""
     is_outermost = ranks.board.put(_record(ranks), os.fsencode(f"{path.absolute()}\0{last_file}"))
     try:
         yield
@@ -27,7 +27,7 @@ def writing(ranks: Ranks, path: Path, last_file: str = "") -> Iterator[None]:
 
 
 def remove_unfinished(ranks: Ranks) -> None:
-    """Remove the incomplete checkpoint that this rank's predecessor has left, before the script begins."""
+    """Delete any incomplete checkpoint that this rank's previous process left. Call this before the script starts."""
     record = ranks.board.get(_record(ranks))
     if record is None:
         return
@@ -35,7 +35,7 @@ def remove_unfinished(ranks: Ranks) -> None:
     path = Path(name)
     if last_file and path.is_dir() and not (path / last_file).exists():
         shutil.rmtree(path, ignore_errors=True)
-    elif not last_file and path.is_file() and not zipfile.is_zipfile(path):  # an archive has its index at the end
+    elif not last_file and path.is_file() and not zipfile.is_zipfile(path):  # a truncated zip file lacks its index
         path.unlink()
     else:
         name = ""

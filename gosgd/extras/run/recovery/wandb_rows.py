@@ -1,4 +1,4 @@
-"""Finds the rows that a run of Weights & Biases lacks. Its service drops the unsent ones when a rank dies."""
+"""Finds the history rows missing from a Weights & Biases run. W&B drops unsent rows when a rank fails."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ _WHOLE, _LAST = 1, 4
 
 
 class WandbRows:
-    """Follows the calls of `log` for one run, from the first line of the script on.
+    """Tracks a script's `wandb.log` calls for one run from the start of the script, to tell which are already stored.
 
     Args:
-        first_step: the step of the run when the first process of this rank had begun it.
-        began_at: the time of that process.
+        first_step: the run's step when this rank's first process initialized the run.
+        began_at: the start time of that first process.
     """
 
     def __init__(self, run: Any, first_step: int, began_at: float) -> None:
@@ -28,7 +28,7 @@ class WandbRows:
         self._has_open_row = False
 
     def is_stored(self, step: int | None, commit: bool | None) -> bool:
-        """Count a call of `log` with these arguments, and return whether the run has its row."""
+        """Count a `log` call with these arguments, and return whether the run has already stored its history row."""
         if step is not None and step > self._step:
             self._step, self._rows = step, self._rows + self._has_open_row
         is_stored: bool = (self._rows if self._is_offline else self._step) < self._stored
@@ -47,7 +47,7 @@ def _count_rows(run: Any, began_at: float) -> int:
 
 
 def _records(path: Path) -> Iterator[bytes]:
-    """Yield the complete records of a file, which is a log of LevelDB after a header."""
+    """Yield the complete records of a .wandb file, which consists of a header and a log in LevelDB's format."""
     start, record = _FILE_HEADER_BYTES, b""
     with path.open("rb") as file:
         while block := file.read(_BLOCK_BYTES):
