@@ -1,4 +1,4 @@
-"""Checks the job of a user's script for several nodes."""
+"""Validates and describes a multi-node job that runs a user's script."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptJob(NodeJob):
-    """A job of `gosgd run` for several nodes. They get it by `command`, so its `configuration` is only a record."""
+    """A multi-node `gosgd run` job. Nodes get all settings from `command`, so `configuration` is only informational."""
 
     run: ScriptRun
 
     def setting(self, name: str) -> str:
-        """Return the option of the command line."""
+        """Return the command-line flag for the `ScriptOptions` field `name`."""
         return OPTIONS[name]
 
     def _describe_method(self) -> str:
-        """Return the method if the user has named it. Otherwise the first node chooses it, where the script is."""
+        """Return the method if the user specified one. Otherwise the first node chooses it by inspecting the script."""
         return str(self.run.run.exchange.get("method", "gosgd run"))
 
     def local_run_dir(self) -> Path:
@@ -46,11 +46,11 @@ class ScriptJob(NodeJob):
         script = self.run.script
         if script.is_module:
             words.append("-m")
-        # Without the two hyphens torchrun may refuse an argument such as --log as an abbreviation of its own options.
+        # Without "--", torchrun may reject a script argument such as --log as an abbreviation of its own options.
         return [*words, "--", script.path, *script.arguments]
 
     def joining_command(self) -> tuple[list[str], str]:
-        """Return `run` with the options, which gets the script and how it trains from the job."""
+        """Return the arguments for a node that joins later. It gets the script and the shared settings from the job."""
         return ["run", *self._options(without=SharedSettings.model_fields)], "--run-dir="
 
     def _options(self, without: Iterable[str] = ()) -> list[str]:
@@ -62,14 +62,14 @@ class ScriptJob(NodeJob):
 def check_script_job(
     script: Script, options: Mapping[str, Any], nodes: int, workers_per_node: int, gpus: bool, elastic: bool
 ) -> ScriptJob:
-    """Check a script's command line for a number of nodes and workers. The script need not exist on this machine.
+    """Validate a script's command line and return its multi-node job. The script need not exist on this machine.
 
     Args:
         options: the fields of `ScriptOptions` that the user has set.
-        elastic: whether the first node begins the job alone, with `--listen`.
+        elastic: whether the first node starts the job alone, with `--listen`, and the others join it.
 
     Raises:
-        UserError: a number is out of range, or a word contains a control character.
+        UserError: a number is out of range, or an argument contains a control character.
     """
     check_positive_count(nodes, "nodes")
     check_positive_count(workers_per_node, "workers on a node")
@@ -96,5 +96,6 @@ def check_script_job(
         workers_per_node=workers_per_node,
         processes_per_node=workers_per_node * group_size,
         gpus=gpus,
-        cpus=workers_per_node * group_size * (CPUS_PER_GPU if gpus else 1),  # threads and loaders are unknown
+        # The script's thread and `DataLoader` worker counts are unknown.
+        cpus=workers_per_node * group_size * (CPUS_PER_GPU if gpus else 1),
     )

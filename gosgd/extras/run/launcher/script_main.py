@@ -1,4 +1,4 @@
-"""Runs a user's script as one worker of `gosgd run`, and turns its end into an exit code."""
+"""Runs a user's script as one worker of `gosgd run`, and converts the outcome into an exit code."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
-_WITHOUT_EXCHANGE_S = 10.0
-"""Time for which a script may make steps of an optimizer before it builds its exchange, as to find a learning rate."""
-_variables: dict[str, Any] = {}
-"""Those of the script, which live until the process ends, as in Python. To free DDP earlier can deadlock with gloo."""
+_UNSYNCHRONIZED_TIMEOUT_S = 10.0
+"""How long a script may take optimizer steps before it sets up synchronization, e.g. for a learning rate finder."""
+_script_globals: dict[str, Any] = {}
+"""Keeps the script's globals alive until exit, as Python does. Freeing DDP earlier can deadlock with gloo."""
 
 
 def main(arguments: Sequence[str]) -> NoReturn:
-    """Run the script of the run directory that is the first argument, then end this process.
+    """Run the script of the run directory `arguments[0]`, then exit.
 
-    With `follow` after it, this is a process of a worker other than its first.
+    The additional argument `follow` marks the processes of a multi-process worker other than its first.
     """
     directory = RunDirectory(arguments[0])
     if HOST_MEMORY in arguments[1:]:
@@ -68,16 +68,18 @@ def _work_with_group(directory: RunDirectory) -> int:
     size = load(directory.resolved, [], ScriptRun).config.run.group_size
     others = Command("gosgd.extras.run.launcher.script_main", [str(directory.path), "follow"])
     of_worker = Job.from_environment()
-    for library in ("GLOO", "NCCL") if size > 1 and of_worker.hosts is None else ():  # its name need not resolve
+    # Use loopback, because the host name may not resolve.
+    for library in ("GLOO", "NCCL") if size > 1 and of_worker.hosts is None else ():
         os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
     with group_processes(size, of_worker, others) as job:
-        sys.exit(_work(directory, job))  # this ends the others at once; after a success they have ended
+        # Exiting here kills the worker's other processes, which have already exited if all went well.
+        sys.exit(_work(directory, job))
 
 
 def _work(directory: RunDirectory, job: Job) -> int:
     run = load(directory.resolved, [], ScriptRun).config
     marks = JobMarks(job.directory, directory)
-    for stream in (sys.stdout, sys.stderr):  # before a restarted worker silences them
+    for stream in (sys.stdout, sys.stderr):  # must run before a replay redirects these streams
         discard_while_disk_is_full(stream, marks.mark_lost_output)
     worker = ScriptWorker(run, directory, job)
     reporter = ScriptReporter(job, worker)
@@ -104,22 +106,22 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
     environment["ROLE_RANK"], environment["ROLE_WORLD_SIZE"] = environment["RANK"], environment["WORLD_SIZE"]
     restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0")) + int(environment.pop(ATTEMPT_ENV, "0"))
     environment["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
-    for name, value in _variables_without_torchrun(worker, options).items():
+    for name, value in _default_torchrun_variables(worker, options).items():
         environment.setdefault(name, value)
     shares_device = False
     if devices := torch.accelerator.device_count():  # workers may share devices, and scripts use this as an index
         shares_device = int(environment["LOCAL_RANK"]) >= devices
         environment["LOCAL_RANK"] = str(int(environment["LOCAL_RANK"]) % devices)
     else:
-        environment.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise each process would train alone
+        environment.setdefault("ACCELERATE_USE_CPU", "true")  # otherwise Accelerate would not run distributed on CPUs
         if ranks.is_extra_worker:
             environment["LOCAL_RANK"] = str(min(ranks.visible_rank, int(environment["LOCAL_WORLD_SIZE"]) - 1))
-    torch.default_generator.seed()  # forked processes would all draw the same numbers
+    torch.default_generator.seed()  # forked processes would otherwise share one RNG state
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # the launcher shows the lines as they are written
-    handler = logging.StreamHandler(os.fdopen(os.dup(2), "w"))  # a repetition discards the script's standard error
+    handler = logging.StreamHandler(os.fdopen(os.dup(2), "w"))  # duplicated, because a replay discards stderr
     handler.setLevel(NOTE)
-    handler.setFormatter(_ForLauncher())
+    handler.setFormatter(_LauncherFormatter())
     log = logging.getLogger("gosgd")
     log.addHandler(handler)
     log.setLevel(NOTE)
@@ -130,8 +132,8 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
         )
 
 
-def _variables_without_torchrun(worker: ScriptWorker, options: ScriptOptions) -> dict[str, str]:
-    """Return the further variables that torchrun would set. Libraries recognize it by them."""
+def _default_torchrun_variables(worker: ScriptWorker, options: ScriptOptions) -> dict[str, str]:
+    """Return defaults for the remaining environment variables that torchrun sets, by which libraries detect it."""
     return {
         "MASTER_ADDR": "127.0.0.1",  # gosgd itself does not connect to this address
         "MASTER_PORT": "29500",
@@ -147,14 +149,14 @@ def _variables_without_torchrun(worker: ScriptWorker, options: ScriptOptions) ->
     }
 
 
-class _ForLauncher(logging.Formatter):
+class _LauncherFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        # A progress bar may not have ended its line.
+        # Start with a newline, because a progress bar may have left its line unfinished.
         return f"\n{REMARK if record.levelno == NOTE else WARNING}{record.getMessage()}"
 
 
 def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) -> int:
-    """Run the script, report how it has failed, and return the exit code."""
+    """Run the script, report any failure, and return the exit code."""
     updates = _UpdatesWithoutExchange(script, worker)
     try:
         if (code := _run_until_exit(script, worker)) is not None:
@@ -168,18 +170,18 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
         return exit_code(end)
     except UserError as error:
         _print_failure(format_user_frames(error))
-        print_message(f"{error}{_place_in(script, error)}")
+        print_message(f"{error}{_script_location(script, error)}")
         return INVALID_INPUT
     except LostRankError as error:
         saved = worker.end_without_rank()
         _print_failure(format_user_frames(error))
-        print_message(f"{error}{_place_in(script, error)}; {saved}")
+        print_message(f"{error}{_script_location(script, error)}; {saved}")
         return FAILED
     except Exception as error:
         if not worker.start_all_again(error):
             reporter.note_failure(error)
             _print_failure(format_user_traceback(error))
-        elif not isinstance(error, MovedWorkError | NoMemberLeftError):  # a line has given its reason
+        elif not isinstance(error, MovedWorkError | NoMemberLeftError):  # the reason for these has already been logged
             traceback.print_exception(error)
         return FAILED
     return DONE
@@ -196,7 +198,7 @@ def _run_until_exit(script: Script, worker: ScriptWorker) -> int | None:
     finally:
         code_of_interruption = worker.restore_strategy()
         worker.logs.release()
-    # A script that has caught Ctrl-C is not complete, and Lightning's exit code 1 after it is no failure.
+    # A script that caught Ctrl-C has not completed, and Lightning's exit code 1 after Ctrl-C is not a failure.
     return code if code_of_interruption is None else code_of_interruption
 
 
@@ -204,14 +206,14 @@ def _execute(script: Script) -> None:
     sys.argv = [script.path, *script.arguments]
     if script.is_module:
         sys.path.insert(0, str(Path.cwd()))
-        _variables.update(runpy.run_module(script.path, run_name="__main__", alter_sys=True))
+        _script_globals.update(runpy.run_module(script.path, run_name="__main__", alter_sys=True))
     else:
         sys.path.insert(0, str(Path(script.path).resolve().parent))
-        _variables.update(runpy.run_path(script.path, run_name="__main__"))
+        _script_globals.update(runpy.run_path(script.path, run_name="__main__"))
 
 
 class _UpdatesWithoutExchange:
-    """Ends a script that trains without DDP or an exchange, whose workers would train separate models for hours."""
+    """Aborts a script that trains without DDP or `gosgd.attach`, whose workers would each train a separate model."""
 
     def __init__(self, script: Script, worker: ScriptWorker) -> None:
         self._script = script
@@ -222,12 +224,12 @@ class _UpdatesWithoutExchange:
 
     def _check_update(self, *_: Any) -> None:
         if not self._worker.strategy.has_trained and not torch.compiler.is_compiling():
-            self._deadline = self._deadline or time.monotonic() + _WITHOUT_EXCHANGE_S
+            self._deadline = self._deadline or time.monotonic() + _UNSYNCHRONIZED_TIMEOUT_S
             if time.monotonic() > self._deadline:
                 self.check_end()
 
     def check_end(self) -> None:
-        """Raise a `UserError` if the script has made updates, but none with the gossip that the job was to use."""
+        """Raise a `UserError` if a gossip job's script has taken optimizer steps without synchronizing its model."""
         if self._worker.needs_exchange and self._deadline is not None and not self._worker.strategy.has_trained:
             raise UserError(
                 f"got {self._script.path}, which never synchronizes its model; expected a model in"
@@ -242,7 +244,7 @@ def _is_from_signal(end: SystemExit) -> bool:
 
 
 def _frames_of_script(error: BaseException) -> TracebackType | None:
-    """Return the traceback without the frames that have started the script."""
+    """Return the traceback without the launcher and `runpy` frames that precede the script's own."""
     starters = (main.__code__.co_filename, runpy.run_path.__code__.co_filename)
     frames = error.__traceback__
     while frames is not None and frames.tb_frame.f_code.co_filename in starters:
@@ -254,8 +256,8 @@ def _print_failure(text: str) -> None:
     print(f"\n{FAILURE}\n{text}", end="", file=sys.stderr)
 
 
-def _place_in(script: Script, error: BaseException) -> str:
-    """Return the last line of the script in a traceback, for a message."""
+def _script_location(script: Script, error: BaseException) -> str:
+    """Return " (path, line N)" for the script's innermost frame in the error's traceback, or "" if there is none."""
     frames = traceback.extract_tb(_frames_of_script(error))
     lines = [frame.lineno for frame in frames if frame.filename == frames[0].filename]
     return f" ({script.path}, line {lines[-1]})" if lines and frames[0].name == "<module>" else ""

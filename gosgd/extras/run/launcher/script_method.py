@@ -1,4 +1,4 @@
-"""The exchange method of a user's script: which one it gets, and which options go with it."""
+"""Chooses the exchange method for a user's script, and validates the method's options."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from gosgd.launch.jobs.imported_modules import uses_gosgd
 from gosgd.utils.errors import UserError
 
 GOSSIP = "gosgd"
-_ONLY_OF_BALANCED = BalancedSyncConfig.model_fields.keys() - MethodConfig.model_fields.keys()
+_BALANCED_ONLY_OPTIONS = BalancedSyncConfig.model_fields.keys() - MethodConfig.model_fields.keys()
 
 
 def method_of(exchange: Mapping[str, Any]) -> str:
-    """Return the method of a stored or running job. Those of 0.3.0 and before name it only if it is not gossip."""
+    """Return the method of a stored or running job. Up to gosgd 0.3.0, the key was omitted for gossip."""
     return str(exchange.get("method", GOSSIP))
 
 
 def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: str | None) -> ScriptOptions:
-    """Return the options of a command with the method that its job gets.
+    """Return `options` with the exchange method filled in, unless the user has specified one.
 
     Args:
         listens: whether the command has `--listen`.
@@ -32,7 +32,7 @@ def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: s
     given = options.exchange
     if "method" in given:
         return options
-    has_gossip_option = bool(given.keys() - _ONLY_OF_BALANCED) or options.steps == "by-speed"
+    has_gossip_option = bool(given.keys() - _BALANCED_ONLY_OPTIONS) or options.steps == "by-speed"
     if of_run is not None:
         method = of_run
     elif has_gossip_option or (listens and not given) or uses_gosgd(script):
@@ -43,7 +43,7 @@ def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: s
 
 
 def method_kind_of(options: ScriptOptions) -> MethodTraits:
-    """Check the exchange of a script, and return how its workers are supervised.
+    """Validate a script's exchange options, and return the method's traits, which tell how to supervise its workers.
 
     Raises:
         UserError: an option is invalid, or scripts cannot use the method.
@@ -88,7 +88,7 @@ def method_kind_of(options: ScriptOptions) -> MethodTraits:
 def _check_balanced(given: Mapping[str, Any], steps: str) -> None:
     for key in given:
         if key != "split":
-            other = "" if key in _ONLY_OF_BALANCED else f"; for gossip add --exchange method={GOSSIP}"
+            other = "" if key in _BALANCED_ONLY_OPTIONS else f"; for gossip add --exchange method={GOSSIP}"
             raise UserError(f"--exchange: {BALANCED} accepts only the option split for scripts, got {key}{other}")
     if steps == "by-speed":
         raise UserError(
@@ -103,7 +103,7 @@ def _check_balanced(given: Mapping[str, Any], steps: str) -> None:
 
 
 def _check_ratio(checked: BalancedSyncConfig, options: ScriptOptions) -> None:
-    """Check that a ratio has a number for each rank of the script. A worker that is a group has several ranks."""
+    """Check that a `split` list has one number per rank. With `--group-size`, each worker has several ranks."""
     ranks = options.workers * options.group_size
     if isinstance(checked.split, list) and (len(checked.split) != ranks or not any(checked.split)):
         raise UserError(

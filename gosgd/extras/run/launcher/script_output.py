@@ -1,4 +1,4 @@
-"""Shows on the launcher's terminal what the workers of a script print."""
+"""Forwards the output of a script's workers to the launcher's terminal."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from gosgd.launch.supervisor.growing_log import LogTailer, show_lines
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 
 WARNING = "gosgd: warning: "
-"""Begins the warnings of gosgd in the log of a worker."""
+"""Prefix of gosgd's warnings in a worker's log."""
 REMARK = "gosgd: note: "
-"""Begins the other lines for the user, which are shown without it."""
+"""Prefix of gosgd's informational messages in a worker's log. It is stripped before they are shown."""
 FAILURE = "The script has failed:"
-"""Line in the log of a worker before the traceback with which its script has ended."""
+"""Marker line that precedes the traceback of a failed script in a worker's log."""
 
 
-class _LogOfScript(LogTailer):
-    """Ends before the traceback of a failure, which the supervisor shows if it ends the job."""
+class _ScriptLogTailer(LogTailer):
+    """Tails a worker's log up to the traceback of a failure, which the supervisor prints separately."""
 
     _has_failed = continues = False
 
@@ -32,20 +32,20 @@ class _LogOfScript(LogTailer):
 
 
 class ScriptOutput:
-    """Shows the standard output of all workers, the standard error of the first, and each warning of gosgd once."""
+    """Shows the stdout of all workers, the stderr of the first worker, and each of gosgd's messages once."""
 
     def __init__(self) -> None:
-        self._files: dict[Path, _LogOfScript] = {}
+        self._files: dict[Path, _ScriptLogTailer] = {}
         self._warnings: set[str] = set()
 
     def show_news(self, workers: Sequence[WorkerProcess]) -> None:
-        """Show what the present processes of the workers have written since the last call."""
-        files: dict[Path, _LogOfScript] = {}
+        """Show what each worker's current process has written since the last call."""
+        files: dict[Path, _ScriptLogTailer] = {}
         for worker in workers:
             if worker.logs is None:
                 continue
             output, errors = worker.logs.stdout, worker.logs.stderr
-            files |= {path: self._files.get(path) or _LogOfScript(path) for path in (output, errors)}
+            files |= {path: self._files.get(path) or _ScriptLogTailer(path) for path in (output, errors)}
             show_lines(files[output].new_lines(), sys.stdout)
             shown = []
             for line in files[errors].new_lines():

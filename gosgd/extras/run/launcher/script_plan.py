@@ -1,4 +1,4 @@
-"""The job of a user's script, as the supervisor runs it."""
+"""The plan from which the supervisor runs a user's script."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ OPTIONS = {
     "group_size": "--group-size",
     "exchange": "--exchange",
 }
-"""The option of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
+"""The command-line flag of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 
 
 class ScriptPlan(JobPlan):
-    """The job of a script. Its workers continue from the checkpoint whenever the run directory has one."""
+    """The plan of a script's job. Its workers resume from the checkpoint whenever the run directory has one."""
 
     @classmethod
     def of(cls, run: ScriptRun, directory: RunDirectory) -> ScriptPlan:
-        """Return the plan of a configuration. As under torchrun, each of several workers has one thread."""
+        """Return the plan for a configuration. As under torchrun, each process gets one thread if there are several."""
         workers = run.run.workers
         return cls(
             loaded=LoadedConfig(run, directory.resolved, dump(run), {}, {}),
@@ -60,11 +60,11 @@ class ScriptPlan(JobPlan):
         )
 
     def setting(self, name: str) -> str:
-        """Return the option of `gosgd run` that sets a limit."""
+        """Return the command-line flag for the `ScriptOptions` field `name`."""
         return OPTIONS[name]
 
     def local_files(self) -> LocalFiles:
-        """Read the script, the modules beside it, and the files that it names."""
+        """Read the script, the modules in its directory, and the files that it refers to."""
         return LocalFiles.from_script(self.loaded.config.script)
 
     def liveness_reports(self, directory: ShmDirectory) -> RunningRanks:
@@ -75,7 +75,7 @@ class ScriptPlan(JobPlan):
         return Command("gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *extra_arguments])
 
     def fallback(self, output: Sequence[str]) -> RestartFallback | None:
-        """Return the argument that moves a worker's messages to host memory, if it has failed with a CUDA error."""
+        """Return a fallback that keeps gossip messages in host memory, if the worker failed with a CUDA error."""
         exchange = self.loaded.config.run.exchange
         if method_of(exchange) != GOSSIP or exchange.get("memory") == "host":
             return None
@@ -83,7 +83,7 @@ class ScriptPlan(JobPlan):
 
 
 def script_choices(given: Namespace) -> dict[str, Any]:
-    """Return the fields of `ScriptOptions` that `add_script_options` has got.
+    """Return the fields of `ScriptOptions` that the user set with the flags from `add_script_options`.
 
     Raises:
         UserError: a value of `--exchange` is not KEY=VALUE.
@@ -104,7 +104,7 @@ def stored_run(directory: RunDirectory) -> ScriptRun:
     """Return the configuration of an existing run.
 
     Raises:
-        UserError: the run is not one of a script.
+        UserError: the run was created by `gosgd train`.
     """
     if "\nscript:" not in directory.resolved.read_text():
         raise UserError(
@@ -120,10 +120,10 @@ def stored_method(directory: RunDirectory) -> str | None:
 
 
 def check_script(script: Script) -> None:
-    """Check that the program exists, without running any of it.
+    """Check that the script or module exists, without running any of its code.
 
     Raises:
-        UserError: it does not.
+        UserError: the script is not a readable file, or the module cannot be found.
     """
     if not script.is_module:
         if not Path(script.path).is_file() or not os.access(script.path, os.R_OK):

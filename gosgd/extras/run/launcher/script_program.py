@@ -1,4 +1,4 @@
-"""The program of `gosgd run`: a user's script."""
+"""Turns the command line of `gosgd run` into a plan for starting, resuming or joining a job."""
 
 from __future__ import annotations
 
@@ -29,17 +29,18 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptProgram(JobDefinition):
-    """The command line of `gosgd run`.
+    """The parsed command line of `gosgd run`.
 
     Attributes:
-        script: as given. With `--join HOST:PORT` it replaces the job's on this host, for example to name other paths.
-        listens: whether `--listen` is given, with which the script must be that of a running job.
-        folder: the run directory that the user has named.
-        max_workers: number of workers that can be in a new job at once.
-        options: the `ScriptOptions` that concern only this host.
-        choices: those that all hosts share.
-        environment: variables for the workers of this launcher.
-        method_of_job: the method of the job in which this host takes part, if another host has planned it.
+        script: the script and its arguments. With `--join HOST:PORT`, it overrides the job's script on this host, for
+            example to use different paths.
+        listens: whether `--listen` was given. The script must then match that of any job running at the address.
+        folder: the run directory that the user specified.
+        max_workers: the maximum number of concurrent workers in a new job.
+        options: the `ScriptOptions` fields that apply only to this host.
+        choices: the `ScriptOptions` fields that all hosts share.
+        environment: environment variables for this launcher's workers.
+        method_of_job: the job's exchange method, if another host has already chosen it.
     """
 
     command = "run"
@@ -113,8 +114,8 @@ class ScriptProgram(JobDefinition):
             method_of_job=method_of(settings.exchange),
         )
         plan = in_job.plan_new()
-        is_chosen = self.script is not None and not self.listens
-        if not is_chosen and (modules := plan.local_files().mismatched_modules(job.files)):
+        is_overridden = self.script is not None and not self.listens
+        if not is_overridden and (modules := plan.local_files().mismatched_modules(job.files)):
             raise UserError(
                 f"got different code on this host than in the job, in {', '.join(modules)}; expected copies of the"
                 " first host's files. To run this host's code anyway, pass the script and its arguments after --join"
@@ -123,7 +124,7 @@ class ScriptProgram(JobDefinition):
         return plan, replace(in_job, workers=self.workers)._workers_here()
 
     def _earlier_folder(self, job: JobDescription) -> str | None:
-        """Return the run directory with which this host has been in the run before, if there is one."""
+        """Return the run directory that this host used when it last took part in this run, or None."""
         if (named := self._named_folder()) is not None:
             return named if job.owns_directory(RunDirectory(named)) else None
         for path in sorted(Path("runs").glob("*")):
@@ -133,7 +134,10 @@ class ScriptProgram(JobDefinition):
         return None
 
     def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
-        """Without a shared run directory, the script and the directory may have other paths on this host."""
+        """Check this host's settings and files against the first host's, and return this host's run directory.
+
+        If the run directory is not shared, the script and the directory may have different paths on this host.
+        """
         directory = RunDirectory(proposal.directory)
         is_shared = directory.identity == proposal.identity
         method = method_of(yaml.safe_load(proposal.config)["run"]["exchange"])
@@ -159,7 +163,7 @@ class ScriptProgram(JobDefinition):
 
 
 def _default_folder(name: str, resumes: bool) -> Path:
-    """Return the first free one of runs/NAME, runs/NAME-2 ..., or the last one that exists to resume it."""
+    """Return the first unused path among runs/NAME, runs/NAME-2, ..., or the last existing one if `resumes`."""
     folder = Path("runs", name)
     for number in itertools.count(2):
         following = Path("runs", f"{name}-{number}")

@@ -1,4 +1,4 @@
-"""Tells the supervisor where a process of a script is, and saves its model after a deadlock."""
+"""Reports a script process's activity to the supervisor's hang detection, and saves the model after a deadlock."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from gosgd.launch.diagnosis.stacks import Stack
 from gosgd.launch.diagnosis.waits import Wait
 from gosgd.utils.safeguard import Safeguard
 
-_POLLED_S = 0.25
-"""All waits of gosgd poll more often than this."""
+_MAX_POLL_INTERVAL_S = 0.25
+"""All of gosgd's blocking waits poll at shorter intervals than this."""
 
 
 class ScriptReporter(Reporter):
-    """Adds what gosgd knows of a script: its operations, its steps, and damage to its weights."""
+    """Extends the hang reports with a script's collectives, its step count, and non-finite or diverged weights."""
 
     def __init__(self, job: Job, worker: ScriptWorker) -> None:
         super().__init__(job)
@@ -66,13 +66,16 @@ class ScriptReporter(Reporter):
         if is_training_thread:
             self._polled_at = time.monotonic()
             if self._is_deadlock and not self._is_saving:
-                self._save_and_stay()
+                self._save_and_await_kill()
             if self._is_long_wait and torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
                 self._is_gpu_busy = not torch.cuda.current_stream().query()
         self._answer_others()
 
-    def _save_and_stay(self) -> None:
-        """Wait for the supervisor's kill. The script could catch an exception, and others would wait for a restart."""
+    def _save_and_await_kill(self) -> None:
+        """Save the model, then block until the supervisor kills this process.
+
+        Raising would not work: the script could catch the exception, and the other ranks would wait for a restart.
+        """
         self._is_saving = True
         self._base_state.saved = self._script.save_after_deadlock()
         self._base_state.has_saved = True
@@ -80,19 +83,19 @@ class ScriptReporter(Reporter):
         threading.Event().wait()
 
     def note_end(self) -> None:
-        """Take note that the script has returned."""
+        """Record that the script has returned."""
         with self._script.strategy.unwatched(), self._safeguard:
             self._losses.finish()
         self._has_ended = True
 
     def note_failure(self, error: BaseException) -> None:
-        """Keep the whole traceback. Before the training, an error may have a cause that passes, like a busy server."""
+        """Save the traceback. Record the error only once training has begun, as start-up errors may be transient."""
         os.write(self._dump, "".join(traceback.format_exception(error)).encode(errors="replace"))
         if self._ranks.own.position != START:
             self.record_exception(error, self._ranks.own.position)
 
     def close(self, has_failed: bool) -> None:
-        """Report at once, because the process is about to end."""
+        """Write a final report immediately, because the process is about to exit."""
         self._is_complete = self._has_ended and not has_failed
         with self._lock:
             self._samples.clear()
@@ -104,7 +107,7 @@ class ScriptReporter(Reporter):
         with self._safeguard:
             super().report()
             return
-        with self._safeguard:  # without reports, the process would seem to hold the GIL
+        with self._safeguard:  # fall back to a minimal report, or the process would seem stuck holding the GIL
             self._write(
                 self._base_state.model_copy(update={"time": time.monotonic(), "activity": Activity.WORKS}), stacks=""
             )
@@ -121,7 +124,7 @@ class ScriptReporter(Reporter):
         self._is_long_wait = state.activity is Activity.WAITS and len(self._samples) > 2
         self._is_gpu_busy &= self._is_long_wait
         has_paused = len(self._samples) == self._samples.maxlen
-        # A process that stays for long after its script, as for a thread or an exit function, has a place again.
+        # If a process lingers after its script ends, e.g. for a thread or an atexit handler, report its location again.
         if (self._has_ended and self._is_polling) or (self._is_complete and not has_paused):
             state.activity, state.place, state.wait = Activity.ENDED, None, None
         elif self._is_gpu_busy and has_paused:
@@ -132,11 +135,11 @@ class ScriptReporter(Reporter):
 
     @property
     def _is_polling(self) -> bool:
-        return time.monotonic() - self._polled_at < _POLLED_S
+        return time.monotonic() - self._polled_at < _MAX_POLL_INTERVAL_S
 
     def _add_wait(self, state: RankState, stack: Stack) -> None:
         waits = self._ranks.waits
-        # In this order, the counts are at least as new as the wait.
+        # Read the wait before the operation counts, so that the counts are at least as recent as the wait.
         state.wait = waits.current_wait or (Wait("") if self._is_polling else None)
         if state.wait is None and not self._script.strategy.is_training:
             self._add_pending_collective(state, stack)

@@ -1,4 +1,4 @@
-"""Standard output and standard error of a script, which go to logs in the run directory."""
+"""Keeps a full disk from crashing a script whose stdout and stderr go to log files in the run directory."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from gosgd.utils.errors import DISK_FULL
 
 
 def discard_while_disk_is_full(stream: TextIO, report: Callable[[], None]) -> None:
-    """Let a stream discard what does not fit into its log, and call `report` then.
+    """Patch `stream` to discard output and call `report`, instead of raising, when the disk of its log file is full.
 
-    Under torchrun the script would print to the terminal, where a full disk raises no error. The stream is changed in
-    place, because libraries have references to it.
+    Under torchrun the script would print to the terminal, where a full disk raises no error. The stream is patched in
+    place, because libraries hold references to it.
     """
     file: Any = getattr(stream.buffer, "raw", stream.buffer)  # with PYTHONUNBUFFERED, the buffer is the file
     log = os.fstat(file.fileno())

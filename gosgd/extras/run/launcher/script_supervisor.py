@@ -1,4 +1,4 @@
-"""Supervisor of a user's script, which shows its output and does not repeat its errors."""
+"""The supervisor for a user's script. It forwards the script's output, and prints each distinct traceback once."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _SHOWN_DEVIATIONS = 10
 
 
 class ScriptSupervisor(Supervisor):
-    """Restarts the workers of a script like those of a YAML job, unless the script itself is at fault.
+    """Restarts a script's failed workers as in a YAML job, unless the script itself is at fault.
 
-    Scripts save on rank 0. So if that worker has not run to its end, it is started once more after the others.
+    Scripts save their model on rank 0. If rank 0 has not finished the script when the others have, it is started again.
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -34,8 +34,8 @@ class ScriptSupervisor(Supervisor):
         self._failure_after_training: ProcessExit | None = None
         self._is_saving = False
         self._has_reported_lost_output = False
-        self._new_starts = 0
-        self._deaths: Counter[int] = Counter()
+        self._full_restarts = 0
+        self._failure_counts: Counter[int] = Counter()
         self._shown_errors: set[str] = set()
 
     def run(self) -> int:
@@ -105,7 +105,7 @@ class ScriptSupervisor(Supervisor):
         return failures
 
     def _report_full_disk(self) -> None:
-        """Warn of what the workers could not write. Their own warnings would go through logs on the same disk."""
+        """Warn about output lost to a full disk. The workers cannot warn, because their logs are on the same disk."""
         directory = self.plan.directory
         if not self._has_reported_lost_output and self._marks.has_lost_output():
             self._has_reported_lost_output = True
@@ -120,20 +120,20 @@ class ScriptSupervisor(Supervisor):
         return member is not None and self._view.trains(member) and self._view.status(member).process_steps > 0
 
     def _handle_failures(self, failures: list[ProcessExit]) -> None:
-        """Do not restart a script whose error comes after an epoch or a training: that would only repeat it."""
+        """Handle failed workers. An exception after an epoch or after training gets no restart, as it would recur."""
         is_planned = self._marks.new_start()
-        # A script that asks for a new start ends with an error, which is no death.
-        self._deaths.update(one.process.rank or 0 for one in failures if one.code < 0 or is_planned is None)
+        # A worker that requests a restart of all workers exits with an error code, which is not counted as a failure.
+        self._failure_counts.update(one.process.rank or 0 for one in failures if one.code < 0 or is_planned is None)
         if is_planned is not None:
             for failure in failures:
-                if failure.code < 0:  # the others may have reacted to it before this poll
+                if failure.code < 0:  # killed by a signal, which may be why the others requested the restart
                     self._progress.print_line(str(failure))
-            self._start_all_again(failures[0], is_planned)
+            self._restart_all_workers(failures[0], is_planned)
             return
         if self._marks.is_plain() and all(failure.code != INVALID_INPUT for failure in failures):
             first = min(failures, key=lambda failure: failure.code > 0)
             self._log_event("failure", first.process, **{"signal" if first.code < 0 else "exit_code": abs(first.code)})
-            raise self._make_run_error(first, self._why_plain_job_ends(first))
+            raise self._make_run_error(first, self._explain_unrecoverable_failure(first))
         self._killed |= {failure.process for failure in failures if failure.code < 0}
         raised = [failure for failure in failures if failure.code > 0]
         late = [one for one in raised if self._marks.has_failed_after_training(one.process.rank or 0)]
@@ -141,23 +141,24 @@ class ScriptSupervisor(Supervisor):
             self._log_event("failure", failure.process, exit_code=failure.code)
             failure.process.done = True
             self._shm_dir.abandon_rank(failure.process.rank or 0)
-            if not self._marks.is_attached():  # as under torchrun; otherwise another worker may still be saving
+            # Fail at once like torchrun; with `gosgd.attach`, another worker may still be saving.
+            if not self._marks.is_attached():
                 raise self._make_run_error(failure, "the script has failed with an error that a restart cannot fix")
             self._failure_after_training = self._failure_after_training or failure
         self._raised |= {failure.process: failure for failure in raised if failure not in late}
         if others := [failure for failure in failures if failure not in late]:
             super()._handle_failures(others)
 
-    def _why_plain_job_ends(self, failure: ProcessExit) -> str:
-        """torch's own groups report a rank whose script has ended only as a closed connection."""
+    def _explain_unrecoverable_failure(self, failure: ProcessExit) -> str:
+        """Explain why a job without fault tolerance ends. gloo reports a finished rank only as a closed connection."""
         ended = [rank for rank in self._ranks() if self._marks.has_completed(rank)]
         if ended and any("gloo/transport" in line for line in failure.process.output()[-3:]):
             rule = "all ranks must take the same steps and call the same collective operations"
             return f"it has waited for {describe_ranks(ended)}, whose script has ended; {rule}"
         return "fault tolerance is off for this script, so the job ends as it would under torchrun"
 
-    def _start_all_again(self, failure: ProcessExit, is_planned: bool) -> None:
-        """Start a new job from the checkpoint, because no worker has a state with which the training can go on."""
+    def _restart_all_workers(self, failure: ProcessExit, is_planned: bool) -> None:
+        """Restart all workers from the checkpoint, because no worker has a state from which training can continue."""
         self._output.show_news(self._workers)
         if not self._membership.is_whole_job:
             raise RunFailedError(
@@ -165,8 +166,8 @@ class ScriptSupervisor(Supervisor):
                 " hosts"
             )
         if not is_planned:
-            self._new_starts += 1
-            if self._new_starts > self.plan.limits.restarts:
+            self._full_restarts += 1
+            if self._full_restarts > self.plan.limits.restarts:
                 raise self._make_run_error(
                     failure, f"no surviving worker has the weights, and {self._restart_limit_message()}"
                 )
@@ -179,11 +180,11 @@ class ScriptSupervisor(Supervisor):
         self._raised.clear()
         self._postponed_workers.clear()
         self._begin_new_job(time.monotonic())
-        self._marks.keep_deaths(self._deaths)
+        self._marks.keep_deaths(self._failure_counts)
 
     def _postpone_restart(self, failure: ProcessExit) -> None:
         """Restart a worker even if the job is ending, because collective operations after the training wait for it."""
-        if self._marks.is_attached() and self._marks.kept_summary() is None:  # it might train alone
+        if self._marks.is_attached() and self._marks.kept_summary() is None:  # the restarted worker might train alone
             super()._postpone_restart(failure)
         else:
             self._restart(failure)
@@ -195,7 +196,10 @@ class ScriptSupervisor(Supervisor):
         super()._restart(failure)
 
     def _can_continue_without(self, failure: ProcessExit) -> bool:
-        """Return True also if a signal has begun the failures. Errors of the script itself end the job."""
+        """Return whether the job can continue without the worker, which includes a worker first killed by a signal.
+
+        Errors of the script itself end the job.
+        """
         was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
         return not self._is_saving and (was_killed or super()._can_continue_without(failure))
 
@@ -204,8 +208,8 @@ class ScriptSupervisor(Supervisor):
         super()._abandon_worker(failure)
 
     def _show_traceback(self, failure: ProcessExit) -> bool:
-        """Show the traceback with which a script has ended, unless it repeats one. Return whether it is explained."""
-        if failure.process.failure_cause:  # torch's error about a dead loader process adds nothing to it
+        """Show a failed script's traceback unless it was shown before. Return whether the failure's cause is known."""
+        if failure.process.failure_cause:  # e.g. a killed `DataLoader` worker; torch's traceback would add nothing
             return True
         log: Sequence[str] = failure.process.output()
         if FAILURE not in log:
