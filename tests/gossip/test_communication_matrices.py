@@ -34,14 +34,17 @@ several = st.lists(rows, min_size=1, max_size=ROWS, unique=True)
 
 
 def any_matrix(seed):
-    """Row-stochastic, leaving the last row alone."""
+    """Return a random row-stochastic matrix that leaves the last row of the state unchanged."""
     matrix = np.eye(ROWS)
     matrix[:-1, :-1] = np.random.default_rng(seed).dirichlet(np.ones(ROWS - 1), ROWS - 1)
     return matrix
 
 
 def make(kind, first, other, weight, chosen, seed):
-    """A move of the first five rows; the last one is an accumulator, which only `PushAccumulator` touches."""
+    """Return a mixing operation on the first five rows.
+
+    The last row is an accumulator, used only by `PushAccumulator`.
+    """
     second = (first + other) % (ROWS - 1)
     made = {
         "copy": Copy(first, second),
@@ -70,7 +73,7 @@ def random_state(seed):
 
 
 def definition(move):
-    """K of a move by its formula, [ROWS, ROWS]."""
+    """Return the [ROWS, ROWS] mixing matrix of an operation, written out from its definition."""
     k = np.eye(ROWS)
     match move:
         case Copy(target, source):
@@ -137,7 +140,7 @@ def test_elastic_update_conserves_sum_of_worker_and_central_weights(chosen, alph
 @pytest.mark.slow
 @given(st.lists(st.tuples(rows, rows, st.booleans()), max_size=30), st.integers(0, 1000))
 def test_sends_and_merges_conserve_push_sum_mass_and_weighted_parameter_sum(events, seed):
-    """Over any schedule of pushes, with messages in flight for any time: sum lambda and sum lambda w."""
+    """The total mass and the mass-weighted sum of the weights are conserved for any pushes and message delays."""
     state = dict(enumerate(random_state(seed)))
     shares = [TOTAL_MASS // ROWS] * ROWS
     shares[0] += TOTAL_MASS - sum(shares)
@@ -171,7 +174,7 @@ CONFIGS = [
 
 
 def exchange(config, workers):
-    """K of the first exchange of a method."""
+    """Return the mixing matrix of a method's first exchange."""
     return first_exchange(config.exchanges(workers), workers)[1]
 
 
@@ -203,7 +206,10 @@ def test_the_matrix_of_easgd_has_the_published_entries():
 
 @given(many, st.floats(0.01, 1), st.floats(0.01, 1))
 def test_gosgd_conserves_weighted_sum_of_worker_parameters(workers, sender_mass, receiver_mass):
-    """K = I + a (e_r e_s^T - e_r e_r^T), a = lambda_s / (lambda_s + 2 lambda_r), with the masses before the push."""
+    """A push from s to r has the mixing matrix K = I + a (e_r e_s^T - e_r e_r^T).
+
+    Here a = lambda_s / (lambda_s + 2 lambda_r), where the lambdas are the masses before the push.
+    """
     a = sender_mass / (sender_mass + 2 * receiver_mass)
     k = matrix([Merge(2, 1, a)], workers)
     expected = np.eye(workers + 1)

@@ -1,4 +1,4 @@
-"""User errors give exit code 2 and a short message; defects keep their traceback."""
+"""User errors give exit code 2 and a short message, whereas internal bugs keep their traceback."""
 
 import contextlib
 import subprocess
@@ -28,7 +28,7 @@ from gosgd.launch.supervisor.restart_policy import RestartPolicy
 
 
 def test_no_leak_report_of_nanobind_follows_the_last_message():
-    """The CUDA builds of torch bring triton, which uses nanobind. The first step of an optimizer imports it."""
+    """CUDA builds of torch include triton, which uses nanobind and is imported by the first optimizer step."""
     program = """
 import contextlib, runpy
 with contextlib.suppress(ModuleNotFoundError):

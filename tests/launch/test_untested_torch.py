@@ -1,4 +1,4 @@
-"""A torch that is newer than the tested versions is accepted, and a job says so in one line."""
+"""A torch version newer than the tested ones is accepted, with a one-line notice."""
 
 import re
 

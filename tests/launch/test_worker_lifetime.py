@@ -1,4 +1,4 @@
-"""Freeing DDP right after its last collective can deadlock in gloo, so a worker must outlive its training."""
+"""Freeing DDP right after its last collective can deadlock in gloo, so the worker object is kept alive afterwards."""
 
 import gc
 import signal

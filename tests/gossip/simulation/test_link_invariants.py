@@ -17,7 +17,7 @@ SEEDS = [range(20), pytest.param(range(20, 500), marks=[pytest.mark.slow, pytest
 
 
 class RandomJob(SynchronousClock):
-    """The clock of rank 0, which computes the times of all workers.
+    """The simulated clock of rank 0, which computes the times of all workers on a random cluster.
 
     Attributes:
         load: for each direction of each link, the start, end and size of its transfers.
@@ -47,7 +47,7 @@ class RandomJob(SynchronousClock):
         return values
 
     def random_edges(self):
-        """Return a ring, a directed graph, or None for an all-reduce."""
+        """Return the edges of a ring or of a random directed graph, or None for an all-reduce."""
         ring = np.roll(np.eye(self.workers), 1, 0)
         sparse = (self.random.random(ring.shape) < 1 / self.workers) * (1 - np.eye(self.workers))
         sparse[0, -1] = 1
@@ -86,7 +86,7 @@ class RandomJob(SynchronousClock):
 
 
 def highest_utilization(job):
-    """Return the largest share of a link's capacity that the transfers within any interval need."""
+    """Return the peak link utilization over all links and time intervals, as a fraction of the bandwidth."""
     highest = 0
     for (_, (_, bandwidth)), transfers in job.load.items():
         starts, ends, sizes = np.transpose(transfers)

@@ -1,4 +1,6 @@
-"""Jobs with far more workers than CPUs: limits, memory, and shortcuts that must not change a result."""
+"""Simulated jobs with far more workers than CPUs: limits, memory use, and optimizations that must not
+change results.
+"""
 
 import re
 

@@ -1,4 +1,4 @@
-"""What a simulated GoSGD message costs, and that the order of the ranks does not matter."""
+"""The simulated cost of a GoSGD message, which must not depend on the order of the ranks."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""The network model, the step times and the overlap of DDP agree with values that are computed by hand."""
+"""The network model, step times and DDP's communication overlap match analytically computed values."""
 
 import math
 import statistics
@@ -14,7 +14,7 @@ from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
 
 
 def arrivals(network, *messages):
-    """Send (sender, receiver, bytes, start) each, and return their times of arrival."""
+    """Send messages given as (sender, receiver, bytes, start time), and return their arrival times."""
     network.send([Message(key, *message) for key, message in enumerate(messages)])
     times = {}
     while network.in_flight:

@@ -1,4 +1,4 @@
-"""Jobs with a `simulate` section take the times of closed forms, repeat exactly, and survive failures."""
+"""Jobs with a `simulate` section match closed-form times, are reproducible, and survive worker failures."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from gosgd.launch.cli.main import main
 
 LINK = ["simulate.bandwidth=512B/s", "simulate.latency=100ms"]
 COPY, LATENCY = 2.0, 0.1
-"""Seconds on that link: for the 1,024 bytes of the weights, and for an empty message."""
+"""Seconds that the simulated link needs for the 1,024 bytes of weights, and for an empty message."""
 ALL_REDUCE = 2 * (3 - 1) * (LATENCY + COPY / 3)
 STRAGGLER = "simulate.step_time=[1, 1, 4]"
 METHODS = {
@@ -48,9 +48,9 @@ CLOSED_FORMS = {
     "balanced_sync": (["simulate.step_time=[1, 2, 2]", "exchange.split=[2, 1, 1]", *LINK], 20 * (1.6 + ALL_REDUCE)),
     "ring": (["run.workers=4", *LINK], 20 + 4 * (LATENCY + 2 * COPY)),
     "none": ([STRAGGLER, *LINK], 20 * 4),
-    # 60 steps at 2.25 per second take 27 s, and the steps that have begun by then end at 28 s.
+    # The workers take 2.25 steps per second in total, so 60 steps take 27 s. Steps already in progress end at 28 s.
     "gosgd": ([STRAGGLER, *LINK], 28),
-    # Three copies pass through the server's link in each direction. A push and a fetch are two round trips.
+    # Three model copies cross the server's link in each direction. A push plus a fetch takes two round trips.
     "downpour": (["train.stop=each", *LINK], 20 + 4 * (2 * 3 * COPY + 4 * LATENCY)),
     "easgd_async": (["train.stop=each", *LINK], 20 + 4 * (2 * 3 * COPY + 2 * LATENCY)),
 }
@@ -81,7 +81,7 @@ def test_the_simulated_time_equals_the_closed_form(method, capsys):
 
 @pytest.mark.slow
 def test_int8_messages_take_the_time_of_the_simulated_model():
-    # The blocks of the trained model are too small to be quantized, whereas those of a 64 MB model are not.
+    # The real model's blocks are too small to be quantized, but those of the simulated 64 MB model are not.
     exchange = "exchange={method: gosgd, rho: 0.125, blocks: 8, wire_dtype: int8}"
     train("run", exchange, "run.workers=2", "simulate={step_time: 1, model_size: 64MB, bandwidth: 17MB/s}")
     sends = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
@@ -92,7 +92,7 @@ def test_int8_messages_take_the_time_of_the_simulated_model():
 def test_the_regularizer_statistics_of_balanced_sync_cost_bytes_and_time():
     job = METHODS["balanced_sync"], "model={name: mlp, hidden: [8]}", "simulate.bandwidth=512B/s"
     plain, shade = train("plain", *job), train("shade", *job, "regularizers=[{name: shade}]")
-    nbytes = 20 * (2 * 2 / 3) * 4 * (4 * 8 + 1)  # each step reduces four sums per unit, and a count
+    nbytes = 20 * (2 * 2 / 3) * 4 * (4 * 8 + 1)  # each step all-reduces four sums per unit and one count
     assert shade["sent_bytes_per_worker"] - plain["sent_bytes_per_worker"] == pytest.approx(nbytes)
     assert shade["simulated_seconds"] - plain["simulated_seconds"] == pytest.approx(nbytes / 512)
 
@@ -148,7 +148,7 @@ def test_a_simulated_model_is_streamed_in_the_blocks_of_a_real_one():
 
 
 @pytest.mark.slow
-@pytest.mark.nightly  # CI has test_explain_against_simulation.py
+@pytest.mark.nightly  # test_explain_against_simulation.py covers this in CI
 def test_explain_predicts_the_traffic_of_the_automatic_rate(capsys):
     settings = ["exchange.rho=auto", "simulate={step_time: 1, model_size: 100MB, bandwidth: 25MB/s}", "train.steps=40"]
     train("run", *settings)
@@ -172,11 +172,11 @@ def test_worker_that_is_slow_to_shut_down_is_not_marked_unresponsive(monkeypatch
     close = AsynchronousClock.close
 
     def close_late(clock):
-        time.sleep(0.6)  # the others look for failures four times per second
+        time.sleep(0.6)  # longer than the other workers' 0.25 s failure check interval
         close(clock)
 
     monkeypatch.setattr(AsynchronousClock, "close", close_late)
-    assert main(command("run", METHODS["easgd_async"])) == 0  # the workers are forks of this process
+    assert main(command("run", METHODS["easgd_async"])) == 0  # the forked workers inherit the patch
     assert not reasons(summary("run"))
 
 
@@ -198,7 +198,7 @@ def test_summary_reports_failed_worker(method, fault, monkeypatch, capsys):
     monkeypatch.setenv("FAULT", fault)
     result = train("run", METHODS[method], IRREGULAR)
     assert any(reason.startswith("worker 1 ") for reason in reasons(result))
-    if not result["interrupted"]:  # the worker that got SIGTERM may be the last one to leave
+    if not result["interrupted"]:  # the run counts as interrupted if the signalled worker exits last
         assert result["steps"] >= 20
         assert "reproducible" in capsys.readouterr().out
 
@@ -309,11 +309,11 @@ def test_a_job_for_several_nodes_is_rejected(capsys):
 
 
 @pytest.mark.gpu
-@pytest.mark.nightly  # CI simulates GPU workers in test_jobs_on_gpus.py, without new interpreters
+@pytest.mark.nightly  # test_jobs_on_gpus.py covers simulated GPU workers in CI, without new interpreters
 @pytest.mark.parametrize("method", ["gosgd", "ring", "downpour"])
 def test_workers_on_gpus_take_the_same_simulated_time(method):
     overrides, seconds = CLOSED_FORMS[method]
     if method == "ring":  # two workers, so that each can have a GPU for NCCL
         overrides, seconds = ["run.workers=2", *LINK], 20 + 4 * (LATENCY + COPY)
-    Path("support").symlink_to(commands.ROOT / "tests/support")  # workers on GPUs are new interpreters
+    Path("support").symlink_to(commands.ROOT / "tests/support")  # GPU workers are spawned and must import it
     assert train("run", METHODS[method], *overrides)["simulated_seconds"] == pytest.approx(seconds)

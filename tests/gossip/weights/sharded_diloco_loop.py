@@ -1,4 +1,4 @@
-"""Two hosts with two shards each train with `attach`, resume from their own states, and load weights."""
+"""Script in which two hosts with two shards each train with `attach`, resume from saved states, and load weights."""
 
 import copy
 import os

@@ -15,7 +15,7 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
 torch.manual_seed(0)
-# Widths that two ranks cannot divide: the shards differ in size, and FSDP2 pads them.
+# The widths are odd, so the two ranks' shards differ in size and FSDP2 pads them.
 plain = nn.Sequential(nn.Linear(20, 33), nn.ReLU(), nn.Linear(33, 33), nn.ReLU(), nn.Linear(33, 5))
 generators = [torch.Generator().manual_seed(100 + one) for one in range(4)]
 
@@ -25,14 +25,14 @@ def loss_of(model: nn.Module, inputs: torch.Tensor) -> torch.Tensor:
 
 
 def train(method: str, steps: int, steps_together: int = 0, **options: object) -> dict[str, object]:
-    """In the first `steps_together` steps no replica runs ahead, so that each of them sends and receives messages."""
+    """Train with `method`. The first `steps_together` steps run in lockstep, so every replica sends and receives."""
     model = copy.deepcopy(plain)
     with torch.no_grad():
         for parameter in model.parameters():
-            parameter.mul_(1 + rank // 2)  # the exchange has to give both replicas the same weights
+            parameter.mul_(1 + rank // 2)  # the exchange must synchronize these different initial weights
     for layer in model[:4:2]:
         fully_shard(layer, mesh=mesh["shard"])
-    fully_shard(model, mesh=mesh["shard"])  # the last layer, which stays gathered after a forward pass
+    fully_shard(model, mesh=mesh["shard"])  # shards the last layer, which stays unsharded after a forward pass
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     held_out = torch.randn(1000, 20, generator=torch.Generator().manual_seed(5))
     with torch.no_grad():
@@ -53,7 +53,7 @@ def train(method: str, steps: int, steps_together: int = 0, **options: object) -
                 reference_optimizer.zero_grad()
         with torch.no_grad():
             loss_of(model, held_out)
-        exchange.total_steps = lambda earlier: 10 + rank  # as if another replica had made steps meanwhile
+        exchange.total_steps = lambda earlier: 10 + rank  # as if another replica had stepped meanwhile
         assert exchange.progress(100) == exchange.progress(100) == torch.tensor((10 + rank // 2 * 2) / 100)
         del exchange.total_steps
     result = {"holds_consensus": exchange.holds_consensus, "loss": float(loss_of(model, held_out)), **exchange.stats()}
@@ -70,7 +70,9 @@ def train(method: str, steps: int, steps_together: int = 0, **options: object) -
 
 
 def second_model_apart() -> float:
-    """Largest difference between the replicas of the second of two models that `fully_sync` trains."""
+    """Train two models with `fully_sync`, and return the largest weight difference between the second
+    one's replicas.
+    """
     models = [fully_shard(nn.Linear(20, 5), mesh=mesh["shard"]) for _ in range(2)]
     optimizer = torch.optim.SGD([parameter for model in models for parameter in model.parameters()], lr=0.1)
     with gosgd.attach(models, optimizer, method="fully_sync"):

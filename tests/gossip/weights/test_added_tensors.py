@@ -1,4 +1,4 @@
-"""Parameters of several dtypes, and tensors that training changes outside the first vector, are exchanged."""
+"""The exchange covers mixed-dtype parameters, and tensors outside the initial flat vector that training changes."""
 
 import logging
 import logging.handlers
@@ -50,7 +50,7 @@ def test_a_parameter_of_a_narrower_dtype_is_trained_and_averaged(team, method, o
 
 
 class Slow(torch.optim.SGD):
-    """Keeps a moving average of the weights in its state, as a new tensor after every step."""
+    """An optimizer that keeps a moving average of the weights in its state, as a new tensor after every step."""
 
     def step(self):
         super().step()
@@ -60,7 +60,7 @@ class Slow(torch.optim.SGD):
 
 
 class Script:
-    """Training script with one tensor that is not in the vector, of the given kind."""
+    """A training script with one tensor outside the flat vector. `kind` selects how training changes that tensor."""
 
     def __init__(self, method, rank, options, kind):
         self.rank = rank
@@ -135,7 +135,7 @@ def in_turn(workers, rounds):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unfrozen", "added", "changed", "outside", "kept"])
 def test_final_model_averages_tensor_added_during_training(team, kind):
-    """Without regular messages, the worker that has announced the tensor gives the other half of the mass."""
+    """With rho = 0 nothing is gossiped, so the worker that announces the tensor must share half of its mass anyway."""
     job = team("gosgd", 2, {"rho": 0}, worker=Script, kind=kind)
     job.ask("start")
     for worker in reversed(job.workers):
@@ -154,7 +154,7 @@ def test_restarted_worker_receives_layer_unfrozen_before_restart(team):
     job.ask("start")
     job.ask("begin")
     in_turn(job.workers, 4)
-    job.workers[0].ask("receive")  # an unread message would return to the survivor with its old values
+    job.workers[0].ask("receive")  # otherwise an unread message would return to its sender with stale values
     job.workers[0].signal(signal.SIGKILL)
     job.workers[0].end()
     job.workers[0] = job.run(0)

@@ -17,7 +17,7 @@ def test_the_error_is_the_squared_distance_from_the_mean_summed_over_workers():
 
 
 class Largest(TorchDispatchMode):
-    """Records the elements of the largest tensor that an operation returns."""
+    """Records the element count of the largest tensor that any operation returns."""
 
     elements = 0
 
@@ -39,7 +39,10 @@ def test_the_error_of_many_workers_needs_no_copy_of_all_their_weights():
 @pytest.mark.parametrize("dimension", [100, 4096, 20_001, 100_000], ids=["all", "all blocks", "with a tail", "sampled"])
 @pytest.mark.parametrize("workers", [2, 8])
 def test_online_estimate_matches_true_error_on_random_weights(dimension, workers):
-    """E ||w_r - w_s||^2 = 2 epsilon / (M - 1); layers of unlike scale, so that a sample of blocks has to be fair."""
+    """The estimator relies on E ||w_r - w_s||^2 = 2 epsilon / (M - 1), where epsilon is the consensus error.
+
+    The weights differ in scale, so the estimate is correct only if the blocks are sampled without bias.
+    """
     torch.manual_seed(dimension + workers)
     generator = random.Random(workers)
     scale = torch.linspace(0.1, 2.0, dimension)

@@ -253,7 +253,7 @@ def assign_a_buffer(model: nn.Module) -> None:
 
 
 def move_a_parameter(model: nn.Module) -> None:
-    """What cuDNN's `LSTM.flatten_parameters()` does."""
+    """Replace a parameter's storage, as cuDNN's `LSTM.flatten_parameters()` does."""
     model[4].weight.data = torch.full_like(model[4].weight, 2)
 
 

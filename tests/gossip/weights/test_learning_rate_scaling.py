@@ -1,4 +1,4 @@
-"""The factor on the learning rate changes the update of an optimizer, and nothing else."""
+"""Learning-rate scaling changes an optimizer's update, and nothing else."""
 
 import copy
 
@@ -61,7 +61,7 @@ def test_optimizer_calling_super_step_is_scaled_once():
         def step(self, closure=None):
             return super().step(closure)
 
-    one_weight()  # torch adds the hooks to the step of a class when it makes the first instance
+    one_weight()  # creates an SGD first, because torch wraps a class's `step` with hooks at its first instance
     weight, optimizer = one_weight(Subclass)
     scaled(optimizer)
     optimizer.step()
@@ -132,7 +132,7 @@ def test_self_scheduling_optimizer_is_not_scaled_and_warns_once(caplog):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")
 def test_a_compiled_step_is_scaled(caplog):
-    """The compiled code hands back an equal learning rate, not the same object."""
+    """A compiled step writes back an equal learning rate as a new object, which must not count as a change."""
     weight, optimizer = one_weight(torch.optim.Adam)
     factor = 1.0
     LearningRateScaling(lambda: factor).attach(optimizer)

@@ -1,4 +1,4 @@
-"""`local` keeps layers personal in every method, and GoSGD reports the tensors that it adopts."""
+"""`local` excludes layers from the exchange in every method, and GoSGD reports the tensors that it adds to it."""
 
 import pytest
 import torch
@@ -12,7 +12,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 
 class Personal(Worker):
-    """Each step adds rank + 1 to all parameters and to a buffer."""
+    """A worker whose every step adds rank + 1 to all parameters and to a buffer."""
 
     def __init__(self, method, rank, options, only_body=False):
         self.rank = rank

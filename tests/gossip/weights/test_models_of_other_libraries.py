@@ -1,4 +1,4 @@
-"""Weights in one vector, and what other libraries do with the model: wrap it, save it, quantize it."""
+"""Flattened weights work with models that other libraries wrap, save or quantize."""
 
 import copy
 
@@ -41,7 +41,7 @@ def test_serialization_does_not_treat_flattened_tensors_as_tied(tmp_path, channe
 
 
 class Quantized(torch.Tensor):
-    """Tensor that consists of two others, and allows only few operations, as those of torchao."""
+    """A tensor subclass like torchao's, which wraps two tensors and supports only a few operations."""
 
     @staticmethod
     def __new__(cls, values, scale):
@@ -61,7 +61,7 @@ class Quantized(torch.Tensor):
 
 
 def adapted(value: int) -> nn.Module:
-    """A model with a quantized base and trained weights, as with LoRA."""
+    """Return a model with a frozen quantized base and trainable weights, as in LoRA."""
     model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2))
     frozen = Quantized(torch.full((2, 2), value, dtype=torch.int8), torch.ones(2))
     model[0].weight = nn.Parameter(frozen, requires_grad=False)

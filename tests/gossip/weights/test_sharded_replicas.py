@@ -1,4 +1,4 @@
-"""Two replicas that FSDP2 shards over two ranks each, in a user's own loop under torchrun, with every method."""
+"""Two replicas, each sharded over two ranks by FSDP2, in a custom loop under torchrun, with every method."""
 
 import json
 import re
@@ -24,10 +24,11 @@ def test_fsdp_sharded_replicas_synchronize_weights_with_every_exchange_method():
     with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
         out, error = job.communicate()
     assert job.returncode == 0, error[-3000:]
-    printed = re.findall(r"\{.*\}", out)  # gloo prints there too in torch 2.10
+    printed = re.findall(r"\{.*\}", out)  # in torch 2.10, gloo also prints to stdout
     ranks = sorted(map(json.loads, printed), key=lambda line: line["rank"])
     assert len(ranks) == 4
-    assert max(rank["fully_sync"]["distance"] for rank in ranks) < 1e-5  # as one process with all batches
+    # Matches one process that trains on all batches.
+    assert max(rank["fully_sync"]["distance"] for rank in ranks) < 1e-5
     assert max(rank["second_model_apart"] for rank in ranks) < 1e-6
     for method in ("fully_sync", "persyn", "easgd", "gosgd", "async_diloco"):
         holding = [rank["rank"] for rank in ranks if rank[method]["holds_consensus"]]
@@ -39,7 +40,7 @@ def test_fsdp_sharded_replicas_synchronize_weights_with_every_exchange_method():
     for rank in ranks:
         assert rank["gosgd"]["received"] > 5
         assert rank["gosgd"]["sent"] > 5
-    assert sum(rank["gosgd"]["mass"] for rank in ranks) == 2  # one job for each of the two shards
+    assert sum(rank["gosgd"]["mass"] for rank in ranks) == 2  # each of the two shards has a total mass of 1
     assert not list(root().glob("gosgd-*"))
 
 

@@ -28,7 +28,7 @@ def filled(dtype, byte):
 
 
 class Training:
-    """A worker whose frozen base may be changed by the script."""
+    """A worker whose frozen base weights the script can overwrite."""
 
     def __init__(self, method, rank, options, dtype):
         self.model = with_base(filled(dtype, 1))
@@ -112,7 +112,7 @@ def test_training_with_frozen_8_bit_weights_warns_only_if_they_change(team, dtyp
     ids=["uint8", "bfloat16", "float32", "float64"],
 )
 def test_fingerprint_of_large_frozen_weight_is_stable_across_releases(dtype, released):
-    """Checkpoints store it. The numbers are those that release 0.2.0 computes."""
+    """Checkpoints store the fingerprint, so it must still equal the values that release 0.2.0 computed."""
     values = (torch.arange(3 * 1_100_000) % 251 - 100).to(dtype).view(3, -1)
     found = [FlatParameters(with_base(base)).fingerprint for base in (values, values.T)]
     assert found == released

@@ -1,4 +1,4 @@
-"""Invalid input: exit code 2, a message of one or two lines, no files, no processes."""
+"""Invalid input gives exit code 2 and a message of one or two lines, and leaves no files or processes."""
 
 import contextlib
 import re
@@ -82,7 +82,7 @@ ARGUMENTS = {
 
 
 def refuse(folder: Path, capsys, *arguments: str) -> str:
-    """Return the message with which `gosgd train` refuses arguments, and check that it has no other effect."""
+    """Return the message with which `gosgd train` rejects the arguments, and check that it has no side effects."""
     before = sorted(path for path in folder.rglob("*") if "__pycache__" not in path.parts)
     try:
         code = main(["train", *arguments])

@@ -24,7 +24,7 @@ def run(*arguments: str, stdout=subprocess.PIPE, **options) -> subprocess.Comple
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("unbuffered", ["", "1"])  # without a buffer `print` fails, as with a long output
+@pytest.mark.parametrize("unbuffered", ["", "1"])  # unbuffered, `print` itself fails, as it does for long output
 def test_broken_stdout_pipe_exits_0_and_full_disk_exits_1(unbuffered):
     given = {"env": BUFFERED | {"PYTHONUNBUFFERED": unbuffered}}
     ours, theirs = os.pipe()
@@ -52,7 +52,7 @@ def test_full_disk_is_reported_and_leaves_no_partial_file(capsys, command):
 
 @pytest.mark.slow
 def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_locale(job):
-    """Closed standard streams, a low limit of open files, ignored SIGCHLD and an ASCII locale."""
+    """Train with closed standard streams, a low open-file limit, an ignored SIGCHLD and an ASCII locale."""
 
     def bare() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
@@ -87,7 +87,7 @@ def test_a_path_that_is_too_long_ends_with_code_2(job, capsys, arguments):
 
 
 def test_ctrl_c_ends_the_command_while_modules_are_imported():
-    """Slow modules are imported after the handler for Ctrl-C is installed."""
+    """Slow imports must come after the Ctrl-C handler is installed."""
     program = """
 import signal, sys
 from gosgd.launch.cli.main import main

@@ -78,7 +78,7 @@ def repository(job):
 
 
 def under_torchrun(folder, *program: str, workers: int = 2) -> str:
-    """Run workers in new interpreters, which look for modules in the repository."""
+    """Run torchrun with workers in new interpreters, which import modules from the repository, and return stdout."""
     options = ["--standalone", f"--nproc-per-node={workers}"]
     with Command(folder, [*options, *program], environment(), torchrun_with_new_interpreters) as process:
         out, err = process.communicate()

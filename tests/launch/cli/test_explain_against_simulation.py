@@ -1,4 +1,4 @@
-"""For every registered method, `gosgd explain` gives the step time and the bytes of the simulated job within 15%."""
+"""For every method, `gosgd explain` predicts the step time and bytes of the simulated job to within 15%."""
 
 import json
 from pathlib import Path
@@ -21,7 +21,7 @@ JOB = [
     "simulate={step_time: 1, model_size: 500MB, latency: 10ms}",
 ]
 DILOCO = "schedule: complete, tau: 4, rule: {name: 'gosgd:DiLoCo', bits: %s}"
-CASES = {  # by method: its options, the Mbit/s, and the steps that it needs to settle and to average out its randomness
+CASES = {  # For each method and case: the options, the bandwidth in Mbit/s, and the steps needed for a stable average.
     "async_diloco": {"auto": ("", 30, 96), "fast": ("", 2000, 48), "fixed": ("period: 4, bits: 1", 200, 48)},
     "balanced_sync": {"plain": ("", 200, 36)},
     "diloco": {
@@ -56,7 +56,7 @@ EVERY_CASE = [  # the first case of each method runs in CI
 
 
 def measured_per_step(key):
-    """Average the workers' slopes, without the first third of the job and its end."""
+    """Return the mean per-step increase of the metric `key`, ignoring the first third and the last step of the job."""
     slopes = []
     for rank in range(WORKERS):
         values = {line["step"]: line[key] for line in lines(Path(f"run/workers/{rank}/metrics.jsonl"))}
@@ -78,7 +78,8 @@ def test_the_prediction_matches_the_simulation(method, case, tmp_path, monkeypat
     assert main(["explain", "job.yaml", *overrides, "--json"]) == 0
     explained = json.loads(capsys.readouterr().out)
     node_bytes = measured_per_step("total_sent_bytes") * MODEL_BYTES / explained["vector_bytes"]
-    if method == "downpour" or "mode: async" in options:  # workers count both directions, and the server sends half
+    # Workers count both directions, but the server's node sends only half of those bytes.
+    if method == "downpour" or "mode: async" in options:
         node_bytes *= WORKERS / 2
     predicted = [explained["cluster"]["this"][key] for key in ("step_s", "inter_node_bytes")]
     simulated = [measured_per_step("simulated_seconds"), node_bytes]

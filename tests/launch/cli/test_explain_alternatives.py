@@ -1,4 +1,4 @@
-"""The other methods that `gosgd explain` lists have the messages, bytes and errors of plain NumPy loops."""
+"""The messages, bytes and consensus errors that `gosgd explain` lists for other methods match NumPy references."""
 
 import json
 
@@ -44,7 +44,7 @@ def async_diloco(period):
 
 
 def gosgd(rho, peers):
-    """Each coordinate is an independent job, with its own masses and random choices."""
+    """Return a NumPy GoSGD exchange in which each coordinate is an independent run with its own masses and peers."""
     generator = np.random.default_rng(1)
     masses, credits = np.full((M, COORDINATES), 1 / M), generator.random((M, COORDINATES))
     pushes = np.zeros((M, COORDINATES), int)
@@ -76,7 +76,7 @@ def mean_error(exchange):
 
 
 def messages_and_error(options):
-    """Derive both from the options that the row shows."""
+    """Return the expected messages per step and consensus error for the options in a row of the output."""
     all_reduce = 2 * (M - 1) / M
     match options:
         case {"method": "fully_sync" | "balanced_sync"}:
@@ -84,7 +84,8 @@ def messages_and_error(options):
         case {"method": "persyn", "rho": rho}:
             return all_reduce * rho, mean_error(averaging(1 / rho))
         case {"method": "downpour", "n_fetch": n_fetch, "n_push": n_push}:
-            return 1 / n_fetch + 1 / n_push, (M - 1) * (n_fetch + 1) / 2  # 1 to n_fetch updates since a common fetch
+            # The workers have taken 1 to n_fetch local steps since they all fetched the same weights.
+            return 1 / n_fetch + 1 / n_push, (M - 1) * (n_fetch + 1) / 2
         case {"method": "easgd", "tau": tau, "mode": "sync"}:
             return all_reduce / tau, mean_error(easgd(tau, [list(range(M))]))
         case {"method": "easgd", "tau": tau, "mode": "async"}:

@@ -1,4 +1,4 @@
-"""`gosgd explain` starts with an `exchange` line and its predicted step time, or says what it cannot predict."""
+"""`gosgd explain` first prints a recommended `exchange` line and its step time, or why it cannot predict one."""
 
 import json
 from pathlib import Path
@@ -174,7 +174,8 @@ def test_a_transfer_beyond_the_timeout_gets_advice(explain):
 def test_a_job_on_several_hosts_warns_of_its_timeout_before_it_starts(job, capsys, monkeypatch, request):
     directory = ShmDirectory.create(4, 4)
     request.addfinalizer(directory.remove)
-    monkeypatch.setattr("gosgd.launch.jobs.cluster_prediction._SLOW_LINK", "10B/s")  # two copies take 973 s
+    # Sending two model copies takes 973 s.
+    monkeypatch.setattr("gosgd.launch.jobs.cluster_prediction._SLOW_LINK", "10B/s")
 
     def messages(local_workers, *overrides):
         loaded = load("small.yaml", [RING, "run.workers=4", *overrides], RunConfig)

@@ -27,7 +27,7 @@ def explained(capsys, *arguments):
 
 @pytest.fixture
 def roughly(monkeypatch):
-    """Two simulations of every alternative instead of 32, for tests that do not look at their figures."""
+    """Simulate each alternative twice instead of 32 times, for tests that do not check the estimates."""
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
 
 
@@ -82,7 +82,8 @@ def test_memory_is_listed_by_component_and_a_job_that_does_not_fit_is_refused(jo
     assert (memory["exchange"], memory["evaluation"]) == (4 * weights, 2 * weights)
     blocks = explained(capsys, "exchange={method: gosgd, blocks: 8}", "run.eval_every=0")["memory"]
     assert (blocks["exchange"], blocks["evaluation"]) == (weights / 2, weights * 9 / 8), "reserved in every gossip job"
-    available = sum(memory.values()) + 2 * weights + memory_check.LAUNCHER_BYTES + 60 * 10**6  # 1.5 processes
+    # The last term covers the overhead of 1.5 worker processes.
+    available = sum(memory.values()) + 2 * weights + memory_check.LAUNCHER_BYTES + 60 * 10**6
     monkeypatch.setattr("gosgd.launch.jobs.memory_check.available_memory", lambda: available)
     arguments = ["train", "small.yaml", "optimizer={name: adam, lr: 0.001}", "--dry-run", "--workers"]
     assert main([*arguments, "1"]) == 0
@@ -171,7 +172,7 @@ def test_memory_check_counts_joining_workers_as_local(job, monkeypatch):
 
 
 def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, monkeypatch):
-    """`gosgd train` counts them, because it can choose another folder for them."""
+    """`gosgd train` still budgets shared memory for these messages, because it can choose a larger directory."""
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
     directory = ShmDirectory.create(2, 2)
 
@@ -185,7 +186,7 @@ def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, 
 
 def test_the_central_variable_of_synchronous_easgd_has_to_fit_into_the_gpus(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 2)
-    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 7 * 1216 * 4 // 2)  # 3.5 vectors
+    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 7 * 1216 * 4 // 2)  # 3.5 times the model size
     make_plan(load("small.yaml", ["exchange={method: persyn, tau: 5}"], RunConfig), "never")
     with pytest.raises(ValueError, match=r"got 2 workers that need .* of GPU memory each"):
         make_plan(load("small.yaml", ["exchange={method: easgd, tau: 5}"], RunConfig), "never")
@@ -210,7 +211,7 @@ def test_the_memory_limit_of_a_container_a_slurm_job_or_a_service_is_found(tmp_p
 
 def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
-    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 15_000)  # the size of one worker and a half
+    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 15_000)  # memory for 1.5 workers
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 1"):
         make_plan(load("small.yaml", [], RunConfig), "never")
     variables = {"TORCHELASTIC_RUN_ID": "a", "LOCAL_WORLD_SIZE": "2", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0"}

@@ -1,4 +1,4 @@
-"""Every number of `gosgd explain --json` equals a value that is derived here without gosgd."""
+"""Every number in `gosgd explain --json` matches a value that is derived here independently of gosgd."""
 
 import json
 
@@ -39,13 +39,16 @@ def numbers(value, path=""):
 
 
 def ring_error(tau):
-    """Each of the three modes has the eigenvalue 1/3 or -1/3, and so the variance tau / 8 after an exchange."""
+    """Return the mean consensus error of a ring of four workers.
+
+    Its three non-consensus eigenmodes have eigenvalues of 1/3 or -1/3, so each has variance tau / 8 after an exchange.
+    """
     return 3 * (tau / 8 + (tau - 1) / 2 + DELAY)
 
 
 def test_all_numbers_of_a_streamed_ring(explain):
     found = explain("--bandwidth", "40 Mb/s", "--step-time", "100ms")
-    ring_s = 2 * (0.1 + 0.2 + 0.01) / TAU  # two blocks, each on the link for longer than the step that hides it
+    ring_s = 2 * (0.1 + 0.2 + 0.01) / TAU  # two blocks, each taking longer to send than the step that it overlaps
     expected = {
         "workers": M,
         "processes": 1,

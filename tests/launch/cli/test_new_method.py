@@ -38,13 +38,13 @@ for words in json.loads(sys.argv[1]):
 
 @pytest.fixture
 def gosgd(job):
-    """The command of a copy of the package with an additional file in gossip/methods."""
+    """Return a runner for the CLI of a copy of gosgd that has one additional file in gossip/methods."""
     package = job / "installed" / "gosgd"
-    shutil.copytree(ROOT / "gosgd", package)  # with the compiled modules
+    shutil.copytree(ROOT / "gosgd", package)  # includes the bytecode caches
     (package / "gossip" / "methods" / "neighbours.py").write_text(METHOD)
 
     def run(*commands):
-        """Run commands in one new interpreter; returns the output of each."""
+        """Run the commands in one new interpreter, and return the output of each."""
         environment = {**os.environ, "PYTHONPATH": str(package.parent)}
         command = [sys.executable, "-c", COMMANDS, json.dumps([line.split() for line in commands])]
         done = subprocess.run(command, env=environment, capture_output=True, text=True)

@@ -50,7 +50,7 @@ def test_replaying_update_trace_reproduces_weights_and_detects_tampering(job, ca
     figures = json.loads(capsys.readouterr().out)
     assert [one["member"] for one in sorted(figures["workers"], key=lambda one: one["member"])] == ["0.0", "1.0"]
     assert figures["largest_relative"] <= 1e-5
-    assert 60 <= figures["moves"]["update"] <= 61  # a step that is under way at the end is finished
+    assert 60 <= figures["moves"]["update"] <= 61  # a step in progress at the end of the job still completes
     assert figures["moves"]["push"] == figures["moves"]["merge"] > 5
     for wrong, said in ((0.8, "the run did not do what its trace says"), (math.nan, "the weights contain NaN")):
         for path in (job / "updates" / "trace").glob("*.jsonl"):

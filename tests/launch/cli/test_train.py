@@ -26,7 +26,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 
 
 def table_of(text: str) -> dict[str, str]:
-    """Rows of the final table."""
+    """Parse the final summary table into a mapping from label to value."""
     return dict(re.findall(r"^  (\S.*?)  +(\S.*)$", text, re.MULTILINE))
 
 
@@ -47,7 +47,7 @@ def test_two_workers_train_on_digits_with_every_method(job, capsys, method):
     assert 0.4 < summary["accuracy"] <= 1
     assert rows["accuracy"] == f"{summary['accuracy']:.2%}"
     evaluated = {line["step"] for line in lines(job / "run" / "metrics.jsonl")}
-    if method == "none":  # worker 0 may end before worker 1 has made the steps of an evaluation
+    if method == "none":  # worker 0 may exit before worker 1 reaches an evaluation step
         evaluated |= {20, 40}
     assert evaluated == {20, 40, 60}
     if method in ("persyn", "fully_sync"):
@@ -109,7 +109,7 @@ def test_launcher_options_are_rejected_under_torchrun(job, capsys, monkeypatch):
 
 
 def test_modules_in_working_directory_do_not_shadow_gosgd_packages(job, capsys):
-    """Data and model are in the working directory, together with a folder named like a package of gosgd."""
+    """The working directory has the data and model code, and a folder with the name of a gosgd package."""
     (job / "trainers").mkdir()
     (job / "trainers" / "__init__.py").write_text("raise RuntimeError('the wrong trainers')\n")
     assert main(["train", "own.yaml", "train.steps=50", "--workers", "1", f"run.dir={job}/run"]) == 0
@@ -121,13 +121,13 @@ def test_the_name_of_a_run_directory_may_begin_with_a_dash(job):
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
-    """All files in a folder."""
+    """Return the contents of all files in a folder, by path."""
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 @pytest.mark.slow
 def test_resuming_finished_run_leaves_its_files_unchanged(job, capsys):
-    """It was trained in runs/small and then moved."""
+    """The run is trained in runs/small, and then moved before it is resumed."""
     assert main(["train", "small.yaml", "train.steps=20"]) == 0
     moved = (job / "runs" / "small").rename(job / "moved")
     before, again = contents(moved), ["train", "moved/config.resolved.yaml", "--resume", "auto"]
@@ -163,7 +163,7 @@ def test_nonempty_run_directory_is_rejected_again_after_torchrun_restart(job):
 
 @pytest.mark.slow
 def test_torchrun_restart_succeeds_after_first_attempt_failed_on_missing_config(job, monkeypatch):
-    """At the first start its configuration is not there yet."""
+    """The config file is created only after the first attempt."""
     errors = job / "log" / "attempt" / "0" / "error.json"
     errors.parent.mkdir(parents=True)
     place = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_ERROR_FILE": str(errors)}
@@ -187,7 +187,7 @@ def test_run_completion_is_measured_in_epochs_after_batch_size_change(job):
 
 
 def test_copied_run_resumes_in_its_new_directory(job):
-    """Its configuration still names the directory of the original."""
+    """The copy's config still contains the path of the original run directory."""
     original = RunDirectory("long")
     original.prepare(read_run_config("small.yaml", ["run.dir=long"]), workers=2)
     original.release()
@@ -310,14 +310,14 @@ def test_summary_table_is_aligned_and_shows_dash_for_missing_metrics(tmp_path):
 
 @pytest.mark.slow
 def test_single_worker_runs_without_launcher_and_shows_progress_bar(job):
-    """Also on a terminal that reports 0 columns, as on some build machines."""
+    """The terminal reports a width of 0 columns, as on some CI machines."""
     mine, theirs = os.openpty()
     place = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
     command = ["train", "own.yaml", "train.steps=400", f"run.dir={job}/run"]
     with Command(job, command, environment() | place, stderr=theirs) as process:
         os.close(theirs)
         shown = b""
-        with contextlib.suppress(OSError):  # raised at the end of a terminal's output
+        with contextlib.suppress(OSError):  # reading a pty raises this when the other end closes
             while text := os.read(mine, 4096):
                 shown += text
         out, _ = process.communicate()

@@ -12,7 +12,7 @@ HOSTS = ["train", "small.yaml", "--hosts", "a,b"]
 
 
 def refusal(folder, capsys, arguments):
-    """The single line with which a command is refused before it writes anything."""
+    """Return the one-line error with which a command is rejected, and check that it wrote no files."""
     before = sorted(folder.rglob("*"))
     assert main(arguments) == 2
     out, err = capsys.readouterr()

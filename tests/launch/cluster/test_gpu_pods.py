@@ -33,7 +33,7 @@ spec:
 
 
 def run_pod(job, script, python, **variables):
-    """Run a pod's script with some lines of shell in place of `python`."""
+    """Run a pod's script with `python` replaced by the given shell code."""
     (job / "python").write_text(f"#!/bin/sh\n{python}\n")
     (job / "python").chmod(0o755)
     variables = {"PATH": f"{job}:{os.environ['PATH']}", "JOB_COMPLETION_INDEX": "0", **variables}
@@ -89,7 +89,7 @@ def test_a_pod_retries_only_while_the_job_makes_progress(job):
     ("kind", "variable"), [("job", "JOB_COMPLETION_INDEX"), ("trainjob", "PET_NODE_RANK"), ("pytorchjob", "RANK")]
 )
 def test_the_first_pod_hosts_the_rendezvous(job, monkeypatch, kind, variable):
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # torchrun would set it
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # normally set by torchrun
     script = script_of(write(job, *ON_GPUS, PERSYN, *CLAIM, "--kind", kind))
     prefix = "PET_" if kind == "trainjob" else ""
     first = {f"{prefix}MASTER_ADDR": "small-0.small", f"{prefix}MASTER_PORT": "29500"}

@@ -56,7 +56,7 @@ def test_collective_method_uses_c10d_rendezvous(job, capsys):
 
 
 def test_the_c10d_rendezvous_connects_to_the_first_host_with_the_documented_time_limit(job, capsys):
-    """torch's own code reads the options and creates the store, whose time limit is that of the connection."""
+    """Let torch parse the printed options and create the store, whose timeout is also the connection timeout."""
     with free_port() as port:
         (line,) = lines(capsys, "small.yaml", "exchange={method: fully_sync}", "--hosts", f"127.0.0.1:{port}").values()
         config, _, _ = config_from_args(parse_torchrun(line))
@@ -82,7 +82,7 @@ def test_run_flag_execs_torchrun_command_of_local_host(job):
     line = "-m torch.distributed.run --nnodes=2 --nproc-per-node=2 --max-restarts=3 --rdzv-id=small"
     line += " --rdzv-conf=timeout=600 --node-rank=1"
     where = "--master-addr=198.51.100.1 --master-port=31000 -m gosgd train small.yaml train.threads=3"
-    own_path = environment()["PYTHONPATH"]  # restored for the programs that a worker starts
+    own_path = environment()["PYTHONPATH"]  # saved so that a worker's subprocesses get it back
     assert said == f"{process.pid} 3 1 {own_path} {line} {where}\n"
 
 

@@ -24,7 +24,8 @@ from gosgd.launch.tools.status.job_status import JobStatus
 
 DEPLOYMENT = {name: STATEFUL_SET[name] for name in ("replicas", "selector", "template")} | {"strategy": {"type": str}}
 NODES = ["--nodes", "1", "--workers-per-node", "1", "--elastic"]
-# Answers `gosgd status` from a file. For other commands it records the arguments, and ends in order on a signal.
+# A fake `python` that answers `gosgd status` from a file. For other commands, it records the arguments and exits
+# gracefully on a signal.
 RECORDING_PYTHON = """\
 #!/bin/bash
 if [[ $3 = status ]]; then echo >> asked; exec cat status.json; fi
@@ -37,7 +38,7 @@ REAL_PYTHON = f'#!/bin/bash\nPYTHONPATH={ROOT} exec {sys.executable} "$@"\n'
 
 @pytest.fixture
 def start(job):
-    """Starts a script on a node, among substitutes for SLURM's commands, `sleep` and `python`."""
+    """Yield a function that starts a script on a node, with fakes for the SLURM commands, `sleep` and `python`."""
     (job / "bin").mkdir()
     commands = {"scontrol": SCONTROL, "srun": SRUN, "python": RECORDING_PYTHON}
     for name, text in (commands | {"sleep": "#!/bin/bash\ncommand -p sleep 0.1\n"}).items():
@@ -154,7 +155,7 @@ def test_elastic_flag_rejects_jobs_that_need_fixed_membership(job, capsys, argum
 @pytest.mark.nightly
 def test_pod_processes_join_and_leave_during_training(job, start):
     (job / "bin/python").write_text(REAL_PYTHON)
-    (job / "bin/sleep").unlink()  # between two calls of `gosgd status`, each of which is a new interpreter
+    (job / "bin/sleep").unlink()  # real pauses between `gosgd status` polls, as each starts an interpreter
     (job / "slowly").touch()
     data = write_manifests(job, "train.steps=1000000")["ConfigMap", "own"]["data"]
     (job / "inside.yaml").write_text(data["launch.yaml"])

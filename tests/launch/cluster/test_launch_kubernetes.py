@@ -1,10 +1,11 @@
-"""`gosgd launch kubernetes`: manifests against the fields of the Kubernetes API.
+"""`gosgd launch kubernetes`: the manifests are validated against the fields of the Kubernetes API.
 
 The package kubeflow-trainer-api is generated from the OpenAPI schema of Kubeflow Trainer, which includes Kubernetes'
-core/v1. It checks TrainJob, TrainingRuntime, ConfigMap, Service and every pod. It lacks the fields around the pods of a
+core/v1. It validates TrainJob, TrainingRuntime, ConfigMap, Service and every pod. It lacks the non-pod fields of a
 StatefulSet (apps/v1) and of a PyTorchJob (github.com/kubeflow/trainer v1.9, pkg/apis/kubeflow.org/v1/pytorch_types.go
-and common_types.go), which are listed here. What the controllers set: pkg/runtime/framework/plugins/torch/torch.go
-(PET_*), and pkg/controller.v1/pytorch/envvar.go (RANK of the pod, MASTER_ADDR, MASTER_PORT).
+and common_types.go), so this file lists them. The environment variables that the controllers set are defined in
+pkg/runtime/framework/plugins/torch/torch.go (PET_*) and pkg/controller.v1/pytorch/envvar.go (the pod's RANK,
+MASTER_ADDR and MASTER_PORT).
 """
 
 import re
@@ -57,20 +58,20 @@ KINDS = {
 
 
 def fits(value, schema, where):
-    """Check the names and types of fields against a model of the API, a plain type, or a mapping of such schemas."""
+    """Check field names and types against a schema: an API model class, a built-in type, or a dict of schemas."""
     if isinstance(schema, dict):
         assert value.keys() <= schema.keys(), where
         for name, inner in value.items():
             fits(inner, schema[name], f"{where}.{name}")
     elif schema in (str, int):
         assert type(value) is schema, f"{where}: {value!r}"
-    else:  # a model refuses wrong types and missing fields, drops unknown fields and adds defaults
+    else:  # an API model rejects wrong types and missing fields, drops unknown fields and adds defaults
         known = schema.from_dict(value).to_dict()
         assert not {*paths(value)} - {*paths(known)}, where
 
 
 def paths(value, path=""):
-    """The paths of all fields, such as `.spec.ports.0.name`."""
+    """Yield the paths of all nested fields, such as `.spec.ports.0.name`."""
     yield path
     if isinstance(value, dict | list):
         for name, inner in value.items() if isinstance(value, dict) else enumerate(value):
@@ -89,12 +90,12 @@ def write(job, *arguments):
 
 
 def what(document):
-    """Version and kind."""
+    """Return the API version and kind of a manifest."""
     return document["apiVersion"], document["kind"]
 
 
 def pods(manifests):
-    """Specifications of all pods in the manifests."""
+    """Return the specs of all pods in the manifests."""
     if workload := manifests.get("StatefulSet") or manifests.get("Job"):
         return [workload["spec"]["template"]["spec"]]
     if "TrainingRuntime" in manifests:
@@ -181,13 +182,13 @@ def test_trainjob_references_generated_training_runtime(job):
     assert runtime["spec"]["mlPolicy"] == {"numNodes": 3, "torch": {}}
     assert spec["trainer"] == {"numNodes": 3, "numProcPerNode": 8}
     (replicated,) = runtime["spec"]["template"]["spec"]["replicatedJobs"]
-    # The controller looks for this label, and for a container of this name.
+    # The Kubeflow controller requires this label and a container named "node".
     assert replicated["template"]["metadata"]["labels"] == {"trainer.kubeflow.org/trainjob-ancestor-step": "trainer"}
     (pod,) = pods(found)
     (container,) = pod["containers"]
     assert (replicated["name"], container["name"]) == ("node", "node")
     assert container["resources"]["limits"] == {"cpu": "32", "nvidia.com/gpu": 8}
-    assert not any(entry["name"].startswith("PET_") for entry in container["env"])  # reserved
+    assert not any(entry["name"].startswith("PET_") for entry in container["env"])  # reserved by the controller
 
 
 def test_pytorchjob_has_one_master_and_remaining_nodes_as_workers(job):

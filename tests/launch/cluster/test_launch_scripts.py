@@ -1,4 +1,4 @@
-"""`gosgd launch` with a script: its arguments pass the shell, torchrun and `gosgd run` unchanged."""
+"""`gosgd launch` with a script: the arguments pass through the shell, torchrun and `gosgd run` unchanged."""
 
 import re
 import subprocess
@@ -40,13 +40,13 @@ def folder(tmp_path, monkeypatch):
 
 
 def started_by(folder, *command):
-    """Run a generated file, and return the arguments with which it has started `python`."""
+    """Run a generated script, and return the arguments with which it called `python`."""
     assert subprocess.run(command, check=False).returncode == 3
     return (folder / "started").read_text().split("\0")[:-1]
 
 
 def options_of_run(arguments):
-    """Return what `gosgd run` makes of the arguments of `python -m torch.distributed.run`."""
+    """Parse the arguments of `python -m torch.distributed.run`, and return the options that `gosgd run` receives."""
     torchrun = parse_torchrun(arguments[2:])
     assert (torchrun.module, torchrun.training_script, torchrun.nproc_per_node) == (True, "gosgd", "3")
     given = parse(torchrun.training_script_args)

@@ -33,7 +33,7 @@ case $1 in
     requeue) echo "$2" >> requeued ;;
 esac
 """
-# Like srun: the command once a node, each with its log; a signal to it goes to those processes and to no other.
+# A fake srun: runs the command once per node, each with its own log, and forwards signals to those processes only.
 SRUN = """\
 #!/bin/bash
 while [[ $1 == --* ]]; do
@@ -55,7 +55,7 @@ for task in "${tasks[@]}"; do
 done
 exit "$code"
 """
-# For `python -m torch.distributed.run`: its workers are forks, which have imported everything.
+# A fake `python` for `python -m torch.distributed.run`, whose workers are forked so that they skip the imports.
 PYTHON = f"""\
 #!{sys.executable}
 import sys
@@ -69,14 +69,15 @@ SLEEP = """\
 #!/bin/bash
 command -p sleep 1  # in place of 5 s between two signals, which outlive the job
 """
-# For the failure of the batch host. The task of the second node is in a process group of its own, and survives srun.
+# A fake srun for simulating a failed batch host. The second node's task has its own process group and outlives srun.
 SRUN_OF_SECOND_NODE = """\
 #!/bin/bash
 while [[ $1 == --* ]]; do shift; done
 SLURM_NODEID=1 setsid "$@" &
 wait
 """
-# Lists the nodes of the job if it is in the requested state, and fails like squeue without a controller if it has none.
+# A fake squeue: lists the job's nodes if it is in the requested state. Without a state file, it fails like squeue
+# without a controller.
 SQUEUE = """\
 #!/bin/bash
 echo >> asked
@@ -99,7 +100,7 @@ else:
 
 @pytest.fixture
 def slurm(job, monkeypatch):
-    """Working directory with a small job, and the substitutes for SLURM's commands in PATH."""
+    """Return a working directory with a small job, and put the fake SLURM commands on PATH."""
     folder = job / "bin"
     folder.mkdir()
     commands = {"sbatch": SBATCH, "scontrol": SCONTROL, "srun": SRUN, "python": PYTHON, "sleep": SLEEP}
@@ -111,7 +112,7 @@ def slurm(job, monkeypatch):
 
 
 def directives(script: Path) -> list[str]:
-    """Options of sbatch in a script."""
+    """Return the #SBATCH options of a script."""
     return re.findall(r"^#SBATCH (.*)$", script.read_text(), re.MULTILINE)
 
 
@@ -125,7 +126,8 @@ def test_job_checkpoints_before_time_limit_requeues_and_completes(slurm, capsys)
 
     (slurm / "slowly").touch()
     given = ["own.yaml", "train.steps=400", "run.checkpoint_every=0", "--nodes", "1", "--workers-per-node", "2"]
-    assert main(["launch", "slurm", *given, "--setup", "true"]) == 0  # with it the script runs `python`, not this one
+    # With --setup, the script runs the `python` on PATH instead of this interpreter.
+    assert main(["launch", "slurm", *given, "--setup", "true"]) == 0
     assert capsys.readouterr().out == "runs/own/slurm.sh\n"
     checkpoints = slurm / "runs" / "own" / "checkpoints"
     with batch_job() as first:
@@ -163,7 +165,7 @@ def test_job_checkpoints_before_time_limit_requeues_and_completes(slurm, capsys)
     assert capsys.readouterr().err == "gosgd: the job will resume the existing run in runs/own\n"
     longer = RunDirectory("runs/own")
     longer.prepare(read_run_config("runs/own/launch.yaml", []), 2)
-    longer.release()  # the longer job has started, and was lost before its end
+    longer.release()  # as if the extended job had started and then failed
     assert main([*again, "train.steps=500"]) == 0
 
 
@@ -186,10 +188,10 @@ def test_preempted_job_is_requeued_but_failed_job_is_not(slurm, preempted):
 
 @pytest.mark.parametrize("finished", [False, True])
 def test_surviving_nodes_checkpoint_and_release_allocation_if_batch_host_fails(slurm, finished):
-    """With --no-kill SLURM only removes a failed node from the running job, also the one with the batch script.
+    """With --no-kill, SLURM removes a failed node from the job and keeps it running, even if that is the batch host.
 
-    See `_foreach_kill_running_job_by_node` and `excise_node_from_job` in src/slurmctld/job_mgr.c of SLURM 26. The list
-    of nodes also shrinks while a cancelled job is COMPLETING: see %N in the manual of squeue.
+    See `_foreach_kill_running_job_by_node` and `excise_node_from_job` in src/slurmctld/job_mgr.c of SLURM 26. The node
+    list also shrinks while a cancelled job is COMPLETING: see %N in the squeue manual.
     """
     commands = {
         "srun": SRUN_OF_SECOND_NODE,
@@ -272,7 +274,7 @@ def test_sbatch_script_is_valid_bash_and_has_requested_directives(slurm, method,
     secret = (slurm / "my run" / "secret").read_text()
     assert re.fullmatch(r"[0-9a-f]{64}\n", secret)
     assert secret.strip() not in text
-    assert main(["launch", "slurm", *arguments]) == 0  # once more, for the same run
+    assert main(["launch", "slurm", *arguments]) == 0  # launching the same run again keeps its secret
     assert (slurm / "my run" / "secret").read_text() == secret
 
 
@@ -293,8 +295,9 @@ def requested_gib(script):
 @pytest.mark.parametrize(
     ("settings", "least_gib"),
     [
-        (["model.hidden=[32768, 32768]", "optimizer={name: adamw, lr: 0.1}"], 4 * 4),  # with gradients and moments
-        (["model.hidden=[1048576]", "data.batch_size=1024"], 2 * 4),  # the hidden layer, before and after ReLU
+        # Weights, gradients and two Adam moments of 4 GiB each.
+        (["model.hidden=[32768, 32768]", "optimizer={name: adamw, lr: 0.1}"], 4 * 4),
+        (["model.hidden=[1048576]", "data.batch_size=1024"], 2 * 4),  # activations before and after the ReLU
     ],
 )
 def test_memory_request_covers_state_and_activations_of_all_workers(slurm, settings, least_gib):
@@ -349,10 +352,10 @@ def test_job_is_submitted_only_with_submit_flag(slurm, capsys, monkeypatch):
 
 
 def test_run_directory_owned_by_another_user_is_rejected(job, monkeypatch):
-    """Its owner could replace the script before sbatch reads it."""
+    """The directory's owner could replace the script before sbatch reads it."""
     (job / "theirs").mkdir()
     owner = os.getuid() or 1000
-    os.chown(job / "theirs", owner, -1)  # that of root is accepted
+    os.chown(job / "theirs", owner, -1)  # not root, whose directories are accepted
     checked = load_yaml_job("small.yaml", ["run.dir=theirs"], 1, 2)
     with monkeypatch.context() as patch, pytest.raises(ValueError, match=f"theirs, which belongs to user {owner}"):
         patch.setattr(os, "getuid", lambda: owner + 1)

@@ -42,7 +42,7 @@ def growing():
 
 @pytest.fixture
 def images(job):
-    """Arguments of a job whose batches have 12 MiB."""
+    """Create an image folder, and return the arguments of a job with 12 MiB batches."""
     (job / "large_batches.py").write_text(OWN)
     for index in range(24):
         folder = job / "photos" / ("train" if index < 16 else "test") / str(index % 2)

@@ -75,7 +75,7 @@ def start(*words):
 
 
 def compare(*words, code=0):
-    """Return the verdict, the table and verdict in the terminal, and the messages."""
+    """Run `gosgd compare`, and return the contents of verdict.json, stdout and stderr."""
     with start(*words) as process:
         out, err = process.communicate()
         assert process.returncode == code, err

@@ -1,4 +1,4 @@
-"""The settings and the steps that `gosgd compare` plans for each row, without training."""
+"""The settings and step counts that `gosgd compare` plans for each method, checked without training."""
 
 import pytest
 import torch
@@ -29,7 +29,7 @@ def planned(*overrides, **options):
 def test_each_row_gets_the_steps_and_the_schedule_that_fit():
     runs = planned("optimizer.schedule={name: multistep, warmup: 20, milestones: [100, 0.75]}")
     assert list(runs) == ROWS
-    # DDP sends 2 x 7/8 x 500 MB at 125 MB/s, after a third of the step.
+    # DDP sends 2 x 7/8 x 500 MB at 125 MB/s, starting a third of the way into the step.
     steps = [runs[name].train.steps for name in ("DDP", "DDP bf16", "GoSGD", "one worker")]
     assert steps == pytest.approx([200 // (7 + 1 / 3), 200 // (3.5 + 1 / 3), 200, 200], abs=1)
     assert (runs["DDP"].optimizer.schedule.warmup, runs["DDP"].optimizer.schedule.milestones) == (3, [14, 0.75])

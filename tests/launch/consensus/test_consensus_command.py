@@ -109,7 +109,7 @@ def test_long_simulation_is_subsampled_without_aliasing_exchange_period(here, ca
     stride = steps[1] - steps[0]
     assert 4 % stride and 5 % stride
     assert found[0]["sem"] == [None] * len(steps)
-    # On average over whole periods of persyn, (M - 1) (tau M - 1) / 2M per dimension.
+    # Averaged over whole periods, PerSyn's consensus error per dimension is (M - 1) (tau M - 1) / (2 M).
     late = [mean for step, mean in zip(steps, found[1]["mean"], strict=True) if step > 4500]
     assert sum(late) / len(late) / 5 == pytest.approx(3 * 19 / 8, rel=0.1)
 
@@ -129,7 +129,7 @@ def test_single_worker_has_zero_consensus_error(here, capsys):
 
 @pytest.mark.slow
 def test_real_processes_match_simulated_consensus_error(here, capsys):
-    """A file in the working directory does not hide a package of the same name."""
+    """Also check that launch.py in the working directory does not shadow gosgd's package of that name."""
     (here / "launch.py").write_text("raise RuntimeError('theirs')\n")
     before = job_directories()
     arguments = [
@@ -148,7 +148,8 @@ def test_real_processes_match_simulated_consensus_error(here, capsys):
     assert [run["method"] for run in found["live"]] == ["gosgd", "persyn", "none", "easgd_async"]
     gosgd, persyn, none, easgd = found["live"]
     assert gosgd["steps"] == list(range(1, 41)) and gosgd["repeats"] == 1
-    # Per dimension: 2 s, with s = 0 at every second step; 2 t.
+    # The error per dimension is M - 1 = 2 times the steps since the last average. PerSyn averages on every second step,
+    # and `none` never does.
     assert [value / 200 for value in persyn["mean"][:4]] == pytest.approx([2, 0, 2, 0], abs=0.6)
     assert none["mean"][-1] / 200 == pytest.approx(80, rel=0.3)
     exact = found["runs"][3]["theory"][20:]
@@ -168,13 +169,13 @@ def test_custom_merge_rule_and_delayed_averaging_give_predicted_consensus_error(
     )
     options = "--methods gosgd,persyn --option rule=deaf:Deaf --option overlap_steps=2 --rhos 0.5 --workers 2 --real"
     deaf, overlapped = document(capsys, *options.split(), "--dim", "2000")["live"]
-    # Per parameter, two workers drift apart by 1 in each step that has not been averaged.
+    # With two workers, each step that has not been averaged yet adds 1 to the consensus error per parameter.
     assert deaf["level"] / 2000 == pytest.approx(30.5, rel=0.1) and not deaf["converged"]
     assert overlapped["level"] / 2000 == pytest.approx(2.5, rel=0.1) and overlapped["converged"]
 
 
 def test_worker_process_failure_is_reported_with_its_rank():
-    """The error is not confused with a closed output pipe."""
+    """The broken pipe to the worker must not be mistaken for a closed stdout."""
     environment_before = dict(os.environ)
     with WorkerPool(1, LiveWorker, ConsensusSimConfig(1, 1, 1)) as pool:
         assert os.environ == environment_before
@@ -212,7 +213,7 @@ def test_ctrl_c_stops_workers_and_frees_shared_memory(here):
 
 
 def in_session(leader: int) -> list[int]:
-    """Running processes of a session."""
+    """Return the PIDs of the running processes in the session of `leader`."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -274,7 +275,7 @@ BAD = {
 def test_invalid_options_end_with_code_2_and_at_most_two_lines(arguments, says, here, capsys):
     try:
         code = main([*SMALL, *arguments])
-    except SystemExit as stopped:  # argparse
+    except SystemExit as stopped:  # raised by argparse
         code = stopped.code
     out, said = capsys.readouterr()
     assert code == 2 and out == ""

@@ -70,7 +70,7 @@ def test_train_command_fails_when_same_exception_recurs_at_same_step(tmp_path):
 
 
 def in_control_group(arguments):
-    """Run `gosgd` as if the folder `group` were its control group."""
+    """Run `gosgd` as if the folder `group` were its cgroup."""
     usable_memory._CGROUP_ROOT, usable_memory._PROC_CGROUP_FILE = Path("group"), Path("group/own")
     return gosgd(arguments)
 

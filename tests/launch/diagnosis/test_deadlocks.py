@@ -56,7 +56,8 @@ def test_unmatched_all_reduce_is_diagnosed_during_load_balancing(tmp_path):
 def test_fsdp_deadlock_is_detected_with_flight_recorder(tmp_path):
     with troubled(tmp_path, "fsdp fsdp_save=3") as job:
         job.ends(1)
-        job.says(f"rank 0 waits in all_gather* at {line('fsdp_save')}")  # torch 2.16 names the variant
+        # torch 2.16 reports the specific all-gather variant.
+        job.says(f"rank 0 waits in all_gather* at {line('fsdp_save')}")
         job.says(f"rank 1 waits in barrier at {line('after_fsdp_save')}")
         job.says("deadlock; no model has been saved")
 
@@ -69,7 +70,7 @@ def test_fsdp_connection_failure_is_attributed_to_exited_rank(tmp_path):
 
 
 def states(*waits_and_operations, **facts):
-    """Return the states of ranks, each of which waits in one of its operations, or works."""
+    """Return a `RankState` for each pair of a rank's collective history and its current operation (None if working)."""
     return [
         RankState(
             rank=rank,

@@ -88,7 +88,7 @@ def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallel
         )
         job.says(f"; rank 1 waits in * at {line('after_evaluation')}")
         for step in (3, 5):
-            time.sleep(3.5)  # longer than the proof of a deadlock
+            time.sleep(3.5)  # longer than it takes to confirm a deadlock
             (tmp_path / f"evaluation-{step}.go").touch()
         job.says(f"at {line('stuck_after_loop')}")
         job.release("stuck_after_loop")
@@ -107,7 +107,7 @@ def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallel
     ids=["fully_sync", "balanced_sync", "gosgd"],
 )
 def test_hung_worker_of_train_command_is_reported_with_source_line(tmp_path, method, options, wait):
-    """The options keep worker 0 from taking over the work of worker 1 before that hangs."""
+    """The options stop worker 0 from taking over worker 1's share of the work before worker 1 hangs."""
     (tmp_path / "hanging.py").write_text(MODEL)
     os.mkfifo(tmp_path / "stuck")
     given = ["model={name: 'hanging:Hanging'}", f"exchange={{method: {method}}}", "train={steps: 30}", "run.dir=run"]
@@ -120,7 +120,7 @@ def test_hung_worker_of_train_command_is_reported_with_source_line(tmp_path, met
 
 @pytest.fixture
 def node(tmp_path):
-    """Starts one of two nodes. Those on one machine have the same shared memory."""
+    """Yield a function that starts one of two nodes. Nodes with the same `machine` use the same shared memory."""
 
     def start(number, machine, *troubles):
         (folder := tmp_path / str(number)).mkdir()

@@ -18,7 +18,7 @@ from gosgd.launch.diagnosis.waits import Wait
 
 
 class Told(Reporter):
-    """Is told whether its thread waits, and keeps its last report."""
+    """A reporter whose wait state is set by the test, and which keeps its last report instead of writing it."""
 
     def _add_wait(self, state, stack):
         state.wait = self.wait
@@ -75,7 +75,7 @@ for threshold in range(1, 50):
 
 @pytest.mark.slow
 def test_garbage_collection_does_not_deadlock_stack_sampling():
-    """To free a `threading.local` needs the lock that `sys._current_frames` holds."""
+    """Freeing a `threading.local` needs the lock that `sys._current_frames` holds."""
     subprocess.run([sys.executable, "-c", COLLECTS_THREAD_LOCALS], check=True, timeout=60)
 
 

@@ -1,6 +1,6 @@
-"""A script with the troubles that its arguments name, as `NAME=STEP`. Most are on rank 1.
+"""A training script that injects the faults given as `NAME=STEP` arguments, most of them on rank 1.
 
-A test ends a pause by opening its FIFO, or with a file `NAME.go`. Comments mark the lines that tests expect.
+A test ends a hang by opening its FIFO or by creating the file `NAME.go`. Tests find lines by their one-word comments.
 """
 
 import ctypes
@@ -116,8 +116,8 @@ for step, (inputs, targets) in enumerate(loader):
     scaler.step(optimizer)
     scaler.update()
     if "evaluation" in GIVEN and step in (GIVEN["evaluation"], GIVEN["evaluation"] + 2):
-        dist.barrier()  # the first operation of a group blocks for a roll call
-        # The background operation of rank 1 is unfinished, and the ranks are in different ones, but rank 0 will come.
+        dist.barrier()  # a group's first collective blocks until all ranks have joined it
+        # Rank 1 has a pending async all-reduce and waits in the barrier. This is no deadlock, as rank 0 will follow.
         work = dist.all_reduce(torch.ones(1), async_op=True) if RANK == 1 else None
         if RANK == 0:
             evaluate(module, f"evaluation-{step}")  # call_of_evaluation

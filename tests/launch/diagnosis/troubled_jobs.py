@@ -1,4 +1,4 @@
-"""Starts troubled.py under a supervisor with little patience, and reads what that says."""
+"""Helpers that run troubled.py under a supervisor with short timeouts, and read the supervisor's output."""
 
 import contextlib
 import os
@@ -13,14 +13,14 @@ SCRIPT = Path(__file__).with_name("troubled.py")
 
 
 def line(mark):
-    """Return `file:line` of the line that has a comment."""
+    """Return `file:line` for the line of troubled.py that ends with the comment `mark`."""
     lines = SCRIPT.read_text().splitlines()
     (number,) = [number for number, text in enumerate(lines, 1) if text.endswith(f"  # {mark}")]
     return f"troubled.py:{number}"
 
 
 class Job:
-    """A launcher that runs in a folder."""
+    """A running launcher process and its working directory."""
 
     def __init__(self, folder, command):
         self.folder, self.command, self.run = folder, command, folder / "run"
@@ -30,13 +30,13 @@ class Job:
         return self.command.output(1)
 
     def says(self, text):
-        """Wait for a text, in which `*` stands for any words of a line."""
+        """Wait until the output contains `text`, in which `*` matches anything within a line."""
         pattern = re.compile(".*".join(map(re.escape, text.split("*"))))
         until(lambda: pattern.search(self.output) or self.command.poll() is not None)
         assert pattern.search(self.output), self.output
 
     def release(self, name):
-        """End the pause of a rank that opens a FIFO."""
+        """Unblock the rank that is waiting to open the FIFO `name`."""
         until((self.folder / name).exists)
         os.close(os.open(self.folder / name, os.O_WRONLY))
 

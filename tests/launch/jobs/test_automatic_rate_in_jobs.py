@@ -18,7 +18,7 @@ LINE = r"rho auto: \S+ messages per step, limited by [^;]+; a step takes \S+ m?s
 @pytest.mark.parametrize("shard", [1, 2])
 @pytest.mark.in_ci("2")
 def test_auto_message_rate_is_recorded_and_its_bottleneck_is_logged_once(job, capsys, shard):
-    (job / "slowly").touch()  # no worker makes all steps before another has made its first
+    (job / "slowly").touch()  # slows the steps, so that no worker finishes before the other has started
     given = ["exchange.rho=auto", "train.steps=120", "train.stop=each", "run.log_every=10", f"train.shard={shard}"]
     assert main(["train", "own.yaml", *given, "run.dir=run"]) == 0
     assert len(re.findall(LINE, capsys.readouterr().err)) == 1

@@ -149,7 +149,8 @@ def test_kills_and_resume_with_different_world_size_do_not_change_final_model(jo
         assert command.wait() == 0
     summary = job / "runs/own/final/summary.json"
     assert json.loads(summary.read_text())["interrupted"]
-    steps = json.loads(summary.read_text())["steps"] + 40  # restarts take more steps on a busy machine
+    # relative, because the step reached during the restarts depends on the machine's load.
+    steps = json.loads(summary.read_text())["steps"] + 40
     (job / "slowly").unlink()
     with started(job, *command_line, f"train.steps={steps}", "--workers=2", "--resume=auto") as command:
         assert command.wait() == 0

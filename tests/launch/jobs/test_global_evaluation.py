@@ -1,4 +1,4 @@
-"""`exchange.evaluate: global` evaluates the weights that all workers hold."""
+"""`exchange.evaluate: global` evaluates the global weights that all workers share."""
 
 import json
 from pathlib import Path

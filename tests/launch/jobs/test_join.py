@@ -85,7 +85,7 @@ def test_joined_workers_finish_run_after_initial_workers_stop(job, capfd, monkey
 
 @pytest.fixture
 def announced(job):
-    """Create a job for two to three workers with a launcher, but without running workers."""
+    """Yield a function that registers a job of two to three workers, which has a launcher but no running workers."""
     with reaped([in_new_process(Holder, "")]) as (launcher,):
         launcher.answer()
 
@@ -114,7 +114,7 @@ def test_an_invalid_join_is_rejected_with_one_line_message(job, capsys, announce
     assert "expected --join RUN_DIR alone" in refused(capsys, "--join", "run", "--resume", "auto")
     here = announced()
     assert "got --workers 0, expected 1 or more" in refused(capsys, "--join", "run", "--workers", "0")
-    (job / "🚀").symlink_to("run")  # JSON has two escapes for it, which YAML does not join
+    (job / "🚀").symlink_to("run")  # JSON escapes this as a surrogate pair, which YAML does not recombine
     said = refused(capsys, "--join", "🚀", "--workers", "2")
     assert said.startswith("gosgd: --join: got --workers 2, expected at most 1: the job allows 3 workers")
     assert here.ranks_in_use() == set(), "the reserved ranks are released"

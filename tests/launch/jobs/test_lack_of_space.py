@@ -45,14 +45,14 @@ with gosgd.attach(model, optimizer, rho=0.5) as exchange:
 if exchange.holds_consensus:
     torch.save(model.state_dict(), "model.pt")
 """
-"""Its weights take 1 MB."""
+"""A training script whose model has 1 MB of weights."""
 WIDE = "model.hidden=[3400]"
-"""Gives small.yaml weights of 1 MB."""
+"""An override that gives the model of small.yaml 1 MB of weights."""
 TWO = ["--standalone", "--nproc-per-node=2"]
 
 
 def with_small_dev_shm(program, arguments):
-    """Run a program in this process, with a /dev/shm of its own that has 512 KiB."""
+    """Run a program in this process, with a private 512 KiB /dev/shm."""
     unshare_mounts()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k", "tmpfs", "/dev/shm"], check=True)
     return program(arguments)

@@ -44,7 +44,7 @@ def train(method, *overrides):
 
 
 def checked_run():
-    """Compare the reported losses with those that follow from the saved weights."""
+    """Open the run, check its reported losses against those computed from the saved weights, and return it."""
     run = gosgd.open_run("run")
     summary = run.summary
     best = summary["best"]["metrics"]["loss"]
@@ -158,7 +158,7 @@ def test_the_best_model_survives_a_kill_of_the_whole_job(job, method):
 @pytest.mark.parametrize(("rank", "step", "seconds"), [(0, 30, 0), (1, 30, 2), (0, 60, 2), (1, 60, 0)])
 @pytest.mark.parametrize("method", ["persyn", "fully_sync", "easgd", "matrix", "balanced_sync"])
 def test_evaluation_due_at_shutdown_counts_toward_early_stopping(job, method, rank, step, seconds):
-    rank = "all" if method == "balanced_sync" else rank  # its other workers would continue
+    rank = "all" if method == "balanced_sync" else rank  # with balanced_sync, the other workers would continue
     stop = [f"task.stop=[{rank}, {step}, {seconds}]", "run.grace_s=10", "data.eval_batch_size=1"]
     main(["train", "job.yaml", f"exchange={METHODS[method]}", "run.dir=run", *stop])
     assert list(job.glob("stopped-*"))

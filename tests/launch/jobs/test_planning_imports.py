@@ -1,4 +1,4 @@
-"""Under torchrun, all hosts wait until the first has checked the job, so these checks avoid slow imports."""
+"""Under torchrun, all hosts wait for the first one to validate the job, so validation must avoid slow imports."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Workers of several processes that average their gradients with DDP (`train.replicate`)."""
+"""Multi-process workers that average their gradients with DDP (`train.replicate`)."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The command line that has started a run also resumes it, for every recipe."""
+"""For every recipe, the command line that started a run also resumes it."""
 
 import json
 import pickle
@@ -73,7 +73,7 @@ PREPARATIONS = {
     "finetune": write_model_and_corpus,
     "finetune_images": write_model_and_images,
 }
-"""Functions that write the files of a recipe, and return the keys that make it small."""
+"""For each recipe, a function that writes its input files and returns the overrides that make it small."""
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ PREPARATIONS = {
 @pytest.mark.in_ci("digits", "gpt")
 def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
     def train(steps):
-        """Return the messages of one start."""
+        """Run the command up to `steps` steps, and return its log output."""
         words = [*command, f"train.steps={steps}"]
         if recipe.startswith("finetune"):
             Path("output").unlink(missing_ok=True)

@@ -120,7 +120,7 @@ def test_job_fails_if_update_rule_makes_different_averaging_calls_across_workers
 
 @pytest.mark.nightly
 def test_train_accepts_non_importable_update_rule_and_topology(job, monkeypatch):
-    monkeypatch.syspath_prepend(job)  # as for a script in that folder: `load_model` imports the model's class
+    monkeypatch.syspath_prepend(job)  # as if run from a script there, because `load_model` imports the model's class
 
     class Constant(gosgd.UpdateRule):
         def exchange(self, weights, state, mix):

@@ -1,4 +1,4 @@
-"""Workers whose model FSDP2 distributes over several processes (`train.shard`)."""
+"""Workers whose model is sharded over several processes with FSDP2 (`train.shard`)."""
 
 import json
 import os
@@ -56,7 +56,7 @@ def test_frozen_and_central_weights_are_restored_with_different_shard_count(job)
     given += ["train.steps=23", "run.eval_every=0"]
     assert main([*given, "run.dir=run", "train.shard=2"]) == 0
     before = load_file(job / "run" / "final" / "model.safetensors")
-    (job / "run" / "final" / "summary.json").unlink()  # without it the run is not finished, and is continued
+    (job / "run" / "final" / "summary.json").unlink()  # marks the run as unfinished, so that it resumes
     assert main([*given, "run.dir=run", "--resume=auto"]) == 0
     after = load_file(job / "run" / "final" / "model.safetensors")
     assert all(torch.equal(before[name], after[name]) for name in before)

@@ -16,7 +16,7 @@ SMALL_SHARED_MEMORY = 64 << 20
 
 
 def with_small_shared_memory(arguments):
-    """Run `gosgd` in this process with a small /dev/shm of its own."""
+    """Run `gosgd` in this process, with a small private /dev/shm."""
     unshare_mounts()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={SMALL_SHARED_MEMORY}", "tmpfs", "/dev/shm"], check=True)
     return gosgd(arguments)

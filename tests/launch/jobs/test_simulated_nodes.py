@@ -1,4 +1,4 @@
-"""Nodes of several GPUs: simulated jobs and `gosgd explain` both give the times that are computed by hand."""
+"""On multi-GPU nodes, simulated jobs and `gosgd explain` both match analytically computed times."""
 
 import json
 import shutil
@@ -19,12 +19,13 @@ NODES = ["run.workers=4", "simulate.workers_per_node=2"]
 REPLICATED = ["run.workers=2", "train.replicate=2"]
 LINKS = "simulate={step_time: 1s, model_size: 1MB, bandwidth: 0.5MB/s, intra_node_bandwidth: 4MB/s, latency: 100ms}"
 COPY, INSIDE, LATENCY = 2.0, 0.25, 0.1
-"""Seconds for the weights between two nodes and inside one."""
+"""Seconds to send the weights between nodes and within a node, and the latency."""
 ALL_REDUCE = 1.5 * COPY + 2 * LATENCY
 OVERLAPPED = "{method: matrix, schedule: ring, tau: 5, overlap_steps: 1}"
 CARDS = "simulate.links_per_node=2"
 STREAMED = "tau: 5, blocks: 5"
-CASES = {  # the workers, the exchange, and the copies that a node sends and the seconds in five steps
+# Each case has the worker layout, the exchange, and a node's model copies sent and seconds taken in five steps.
+CASES = {
     "ddp": (NODES, "{method: fully_sync}", 7.5, 5 * (1 + ALL_REDUCE)),
     "replicated ddp": (REPLICATED, "{method: fully_sync}", 7.5, 5 * (1 + ALL_REDUCE)),
     "balanced": (NODES, "{method: balanced_sync}", 7.5, 5 * (1 + ALL_REDUCE + LATENCY)),

@@ -34,7 +34,7 @@ DOWNPOUR = "exchange={method: downpour, n_fetch: 3, n_push: 2}"
 
 
 def server_of(job) -> int:
-    """Process id of the server."""
+    """Return the PID of the parameter server."""
     return int((job / "run" / "server" / "pid").read_text())
 
 
@@ -93,7 +93,7 @@ def test_killed_worker_restarts_alone_from_central_weights(job, capsys):
 
 @pytest.mark.slow
 def test_killed_server_restarts_without_losing_progress(job, capsys):
-    """The server is killed twice, the second time with a worker, which restarts before the server."""
+    """Kill the server twice. The second time, also kill a worker, which restarts before the server does."""
 
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -181,7 +181,7 @@ def test_supervisor_waits_for_slow_final_server_snapshot(job, monkeypatch):
         time.sleep(0.5)
         write(*arguments)
 
-    monkeypatch.setattr(snapshots, "write", slowly)  # also in the processes, which are forks of this one
+    monkeypatch.setattr(snapshots, "write", slowly)  # the forked server inherits the patch
     monkeypatch.setattr(supervisor, "_STOP_TIMEOUT_S", 0.0)
     plan = make_plan(read_run_config("small.yaml", [DOWNPOUR, "train.steps=5", f"run.dir={job}/run"]), "never")
     with fork_server.ForkServer() as server:

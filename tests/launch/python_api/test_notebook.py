@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def kernel(job, monkeypatch):
-    """Executes source in a kernel of this interpreter, and returns what the cell has printed."""
+    """Yield a function that runs a cell in a Jupyter kernel and returns its output."""
     for name in ("IPYTHONDIR", "JUPYTER_DATA_DIR", "JUPYTER_RUNTIME_DIR"):
         monkeypatch.setenv(name, str(job / "jupyter"))
     client = NotebookClient(new_notebook(), kernel_name="python3", allow_error_names=["KeyboardInterrupt"])

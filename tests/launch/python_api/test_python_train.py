@@ -22,7 +22,7 @@ def uneven(step, workers):
 
 @pytest.fixture
 def script(job):
-    """Starts a script that has no guard for its main module."""
+    """Yield a function that starts a script without an `if __name__ == "__main__"` guard."""
     started = []
 
     def start(text):

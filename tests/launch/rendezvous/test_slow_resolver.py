@@ -15,7 +15,7 @@ from gosgd.launch.rendezvous import tcp_store
 from gosgd.launch.rendezvous.address import Address
 
 LOOKUP_S = 1.1
-"""The two lookups of the server take longer than torch waits for its first answer."""
+"""The store server makes two such lookups, which together exceed the timeout for its first response."""
 NO_SUCH_NAME = b"\x81\x83"
 
 
@@ -26,7 +26,7 @@ def answer_slowly(resolver):
 
 
 def use_a_store(arguments):
-    """Serve and use a store, with a resolver of this process that takes longer than an answer may."""
+    """Serve and use a TCP store with a local DNS resolver that is slower than the store's response timeout."""
     Path("resolv.conf").write_text("nameserver 127.0.0.1\n")
     subprocess.run(["mount", "--bind", "resolv.conf", "/etc/resolv.conf"], check=True)
     resolver = socket.socket(type=socket.SOCK_DGRAM)

@@ -1,4 +1,4 @@
-"""The exported trace follows the rules by which Perfetto assigns slices to tracks and arrows to slices."""
+"""The exported trace follows Perfetto's rules for assigning slices to tracks and flow arrows to slices."""
 
 import json
 from collections import defaultdict

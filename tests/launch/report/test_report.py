@@ -24,7 +24,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    """A gossip run, and a copy that claims to be a PerSyn run with a killed worker."""
+    """Return a finished gossip run, and a copy that is edited to look like a PerSyn run with a killed worker."""
     pytest.importorskip("matplotlib")
     folder = tmp_path_factory.mktemp("runs")
     exchange = "exchange={method: gosgd, rho: 0.5}"
@@ -49,7 +49,7 @@ def finished(tmp_path_factory):
 
 
 def report(arguments):
-    """`gosgd report` in this process, which imports matplotlib once for all tests."""
+    """Run `gosgd report` in this process, so that matplotlib is imported only once for all tests."""
     return command_line(["report", *arguments])
 
 

@@ -1,4 +1,4 @@
-"""The tables and curves of a report equal those of local SGD in plain PyTorch, with times and bytes in closed form."""
+"""A report's tables and curves match local SGD in plain PyTorch, and closed-form times and byte counts."""
 
 import csv
 import os
@@ -42,7 +42,7 @@ def scores(weights, data):
 
 
 def local_sgd(seed):
-    """Return each quantity after every step of two workers that train on full batches."""
+    """Return the reference metrics after every step of two workers that train on full batches."""
     weights = parameters_to_vector(linear(seed).parameters()).detach().repeat(2, 1)
     rows = []
     for step in range(1, STEPS + 1):

@@ -93,7 +93,7 @@ def test_throughput_of_the_job_and_of_each_worker(overrides):
 
 
 def test_a_wait_for_the_metrics_does_not_postpone_the_start(monkeypatch):
-    """On a GPU, reading the metrics waits for the steps that are still queued."""
+    """Simulate a GPU, on which reading the metrics blocks until the queued steps have finished."""
     really, called = LocalTrainer.figures, []
 
     def slowly(self):

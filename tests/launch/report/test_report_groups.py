@@ -28,7 +28,7 @@ def write_lines(path, lines):
 
 
 def write_run(path, loss=1.0, error=0.5, steps=(10, 20, 30), times=(1, 2, 3), summary=(), **config):
-    """Write a run of two workers, which send 100 and 300 bytes in the second before each line."""
+    """Write a fake run of two workers, which send 100 and 300 bytes in the second before each metrics record."""
     config = {"name": path.name, "seed": 0, "exchange": GOSSIP, "regularizers": []} | config
     config["run"] = {"dir": str(path), "log_every": 10}
     lines = [{"step": step, "job_step": step, "time": 1000 + time} for step, time in zip(steps, times, strict=True)]
@@ -211,7 +211,7 @@ def test_local_metrics_are_averaged_only_if_all_workers_have_evaluated(tmp_path)
     runs = read_runs([tmp_path], Target.parse("local_loss=3"))
     curve = [(row["step"], row["seconds"], row["loss"], row["local_loss"]) for row in rows_of(tables.curves_csv(runs))]
     assert curve == [("10", "1.0", "3.0", ""), ("20", "2.0", "2.0", "3.0"), ("30", "3.0", "1.0", "3.0")]
-    assert tables.run_results(runs[0])["seconds_to_target"] == 3.0  # when the slower worker got there
+    assert tables.run_results(runs[0])["seconds_to_target"] == 3.0  # when the slower worker reached the target
     assert "lack a worker: 1 in a" in tables.terminal_table(group_runs(runs))
 
 

@@ -1,4 +1,4 @@
-"""The report's first screen, its plots of where the time goes, and the same numbers in `gosgd status`."""
+"""The report's overview and time breakdown plots, and the same numbers in `gosgd status`."""
 
 import io
 import json
@@ -25,7 +25,7 @@ from gosgd.trainers.run_files.time_breakdown import ACTIVITIES
 
 
 def write_loop_run(path, workers=2, metric="reward"):
-    """Write a run without evaluations. Its last worker computes all the time, and the others wait 75% of it."""
+    """Write a run without evaluations, whose last worker always computes while the others wait 75% of the time."""
     write_run(path, loop={"name": "ppo:main"}, summary={"loss": None, "samples_per_second": None})
     (path / "metrics.jsonl").unlink()
     for rank in range(workers):
@@ -79,12 +79,13 @@ def test_a_script_has_its_method_and_bytes_and_no_empty_panel(tmp_path):
     summary = {"method": "async_diloco", "samples_per_second": 0.0}
     write_run(tmp_path, script={"path": "train.py"}, exchange=None, summary=summary)
     for path in tmp_path.glob("workers/*/metrics.jsonl"):
-        counters = enumerate((100, 200, 50), start=1)  # a restart before the third line
+        counters = enumerate((100, 200, 50), start=1)  # the counter resets at a restart before the third record
         write_lines(path, [{"step": 5 * at, "time": at, "exchange": {"sent_bytes": sent}} for at, sent in counters])
     (run,) = read_runs([tmp_path])
     assert (run.method, run.sent_bytes, tables.run_results(run)["samples_per_second"]) == ("async_diloco", 250, None)
     (axis,) = figures("pace", tmp_path)[0].axes
-    assert (axis.get_ylabel(), list(axis.get_lines()[0].get_ydata())) == ("steps/s", [5])  # none across the restart
+    # No rate is computed across the restart.
+    assert (axis.get_ylabel(), list(axis.get_lines()[0].get_ydata())) == ("steps/s", [5])
 
 
 def test_a_loop_without_evaluations_is_compared_by_its_logged_metrics(tmp_path):

@@ -1,4 +1,4 @@
-"""Reports keep simulated and wall-clock time apart, and give the time and the bytes until a target."""
+"""Reports separate simulated from wall-clock time, and give the time and bytes needed to reach a target."""
 
 import pytest
 from support.run_files import lines
@@ -16,7 +16,7 @@ from gosgd.launch.sweep.comparison import read_runs
 
 
 def write_simulated_run(path, deviations=(), **options):
-    """As `write_run`, with ten simulated seconds per step."""
+    """Write a run like `write_run`, with ten simulated seconds per step."""
     write_run(path, simulate={"step_time": 10}, summary={"simulated_seconds": 300, "deviations": deviations}, **options)
     for file in path.rglob("metrics.jsonl"):
         write_lines(file, [line | {"simulated_seconds": 10 * line["step"]} for line in lines(file)])
@@ -141,7 +141,7 @@ def test_a_point_has_the_step_and_time_of_its_newest_weights(tmp_path):
 def test_the_partial_consensus_error_of_an_earlier_release_is_hidden(tmp_path):
     write_run(tmp_path / "run", summary={"consensus_error": 0.5, "job": 1})
     *others, last = lines(tmp_path / "run/metrics.jsonl")
-    others[0]["workers"] = 1  # complete, if the run was resumed with more workers
+    others[0]["workers"] = 1  # may be complete, because the run could have been resumed with more workers
     write_lines(tmp_path / "run/metrics.jsonl", [*others, last | {"workers": 1}])
     runs = read_runs([tmp_path])
     assert [row["consensus_error"] for row in rows_of(tables.curves_csv(runs))] == ["0.5", "0.5", ""]

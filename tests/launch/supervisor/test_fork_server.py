@@ -219,7 +219,7 @@ def test_exactly_one_process_starts_if_fork_server_fails_mid_request(tmp_path, m
 
 @pytest.mark.parametrize("is_adopted", [True, False])
 def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypatch, is_adopted):
-    """The launcher adopts a fork only while it waits for it."""
+    """The launcher becomes the parent of a forked process (as subreaper) only while it waits for the server's reply."""
     live, wait, late_pid = fork_server_module._run_forked_process, ForkServer._answer, tmp_path / "late"
 
     def late(*arguments):
@@ -241,7 +241,7 @@ def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypa
 
 
 def count_started(folder, monkeypatch, all_ended=lambda: True) -> int:
-    """Request one process, and count those that start."""
+    """Request one process from the fork server, and return how many actually started."""
     monkeypatch.chdir(folder)
     monkeypatch.setenv("PYTHONPATH", str(folder))
     monkeypatch.syspath_prepend(str(folder))
@@ -299,7 +299,8 @@ def test_a_job_continues_when_its_fork_server_is_killed(job):
 
 def test_killing_launcher_during_fork_server_imports_leaks_no_resources(job):
     with started(job, "train", "own.yaml", f"run.dir={job}/run", program=with_endless_imports) as process:
-        until(lambda: signal_is(process.pid, "SigCgt", signal.SIGUSR2))  # it has read the configuration, and waits
+        # Wait until the launcher has read the config and is waiting for the fork server.
+        until(lambda: signal_is(process.pid, "SigCgt", signal.SIGUSR2))
         process.kill()
         until(lambda: not processes(job))
     assert not job_directories()
@@ -348,7 +349,7 @@ def test_sys_path_has_user_modules_between_stdlib_and_site_packages(tmp_path, mo
     monkeypatch.setattr(sys, "path", [*before, *after])
     add_working_directory_to_path()
     assert sys.path == [*before, str(tmp_path), *after]
-    # Environment modules of clusters put installed packages on PYTHONPATH, which comes first.
+    # A cluster's environment modules put installed packages on PYTHONPATH, ahead of the standard library.
     library = ["/usr/lib/python3.12", "/usr/lib/python3.12/lib-dynload"]
     monkeypatch.setattr(sys, "path", ["/own", "/apps/site-packages", *library, "/x/site-packages"])
     add_working_directory_to_path()

@@ -1,4 +1,4 @@
-"""The time that torchrun and SLURM leave after their SIGTERM."""
+"""The grace period that torchrun and SLURM allow between SIGTERM and SIGKILL."""
 
 import os
 import subprocess

@@ -24,7 +24,7 @@ def test_only_the_end_of_a_log_is_read(tmp_path):
 
 
 def test_output_goes_to_devnull_if_log_file_cannot_be_created(tmp_path):
-    (tmp_path / "worker-0").touch()  # a disk without room for a folder fails likewise
+    (tmp_path / "worker-0").touch()  # makes creating the folder fail, as on a full disk
     logs = ProcessLogs(tmp_path, "worker-0")
     assert logs.stdout == logs.stderr == Path(os.devnull)
     assert logs.errors() == []

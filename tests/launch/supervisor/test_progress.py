@@ -31,7 +31,7 @@ def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monk
         shown.update()
         return capsys.readouterr().err
 
-    write(0, 9.0)  # of an earlier job
+    write(0, 9.0)  # a loss from an earlier job
     directory = ShmDirectory.create(2, 2)
     try:
         with progress.ProgressBar(plan, directory) as shown:

@@ -32,13 +32,13 @@ SLOW = ("train.steps=1500", "exchange={method: persyn, tau: 50}")
 
 
 def saved(job) -> list[int]:
-    """Step of the newest checkpoint of each worker."""
+    """Return the step of each worker's newest checkpoint."""
     folders = [job / "run" / "checkpoints" / f"worker-{rank}" for rank in range(2)]
     return [int(sorted(folder.iterdir())[-1].stem.removeprefix("step-")) for folder in folders]
 
 
 def test_preemption_signal_checkpoints_all_workers_and_exits_0(job):
-    """Also under nohup, where SIGHUP is ignored."""
+    """Run under nohup, so that SIGHUP must be ignored."""
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run", program=under_nohup) as process:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -59,7 +59,10 @@ def test_preemption_signal_checkpoints_all_workers_and_exits_0(job):
 
 @pytest.mark.slow
 def test_workers_checkpoint_when_logout_sends_two_signals_to_every_process(job):
-    """As from systemd, also before a reboot. Workers need their loader processes and the server to end their step."""
+    """systemd sends SIGTERM and SIGHUP at logout and before a reboot.
+
+    The DataLoader workers and the parameter server must survive them, because the workers need both to finish a step.
+    """
     (job / "slowly").touch()
     options = ("exchange={method: downpour}", "train.steps=1500", "data.loader_workers=1", f"run.dir={job}/run")
     with started(job, "train", "own.yaml", *options) as process:
@@ -78,7 +81,7 @@ def test_workers_checkpoint_when_logout_sends_two_signals_to_every_process(job):
 
 
 def test_second_sigterm_force_kills_workers_only_after_debounce_interval(job, monkeypatch, capsys):
-    """Shells and systemd send two signals at once."""
+    """Shells and systemd may send two signals at once, which must count as one."""
     polls, poll = [], supervisor.WorkerProcess.poll
 
     def counted(process):
@@ -91,7 +94,7 @@ def test_second_sigterm_force_kills_workers_only_after_debounce_interval(job, mo
         worker = pid_of(job, 0)
         for _ in range(2):
             os.kill(os.getpid(), signal.SIGTERM)
-            enough = len(polls) + 5  # the launcher has handled the signal and still waits for the worker
+            enough = len(polls) + 5  # by then, the launcher has handled the signal and is waiting for the worker
             until(lambda enough=enough: len(polls) > enough or process_state(worker) in ("", "Z"))
             assert process_state(worker) not in ("", "Z")
         monkeypatch.setattr(interruption, "_SIGNAL_DEBOUNCE_S", 0.0)
@@ -134,7 +137,7 @@ def test_job_completes_if_worker_is_terminated_during_startup(job, monkeypatch):
     given = ["exchange={method: easgd, mode: async}", "train.steps=100", f"run.dir={job}/run"]
     with started(job, "train", "own.yaml", *given) as process:
         second = until(lambda: (job / "run" / "workers" / "1" / "pid").exists() and pid_of(job, 1))
-        until(lambda: signal_is(second, "SigBlk", signal.SIGTERM))  # as a worker does while it imports
+        until(lambda: signal_is(second, "SigBlk", signal.SIGTERM))  # a worker blocks SIGTERM during its imports
         os.kill(second, signal.SIGTERM)
         _, err = process.communicate()
     assert process.returncode == 0, err
@@ -170,7 +173,7 @@ def test_worker_exceeding_grace_period_is_killed_and_reported(job):
 
 @pytest.mark.slow
 def test_torchrun_workers_restart_individually_and_checkpoint_on_signal(job):
-    """The workers do not wait for each other. The signal goes to them, because torchrun does not handle SIGUSR2."""
+    """The workers do not wait for each other. They are signalled directly, because torchrun does not handle SIGUSR2."""
     (job / "slowly").touch()
     with start_torchrun(job, "-m", "gosgd", "train", "own.yaml", "train.steps=1500", f"run.dir={job}/run") as process:
         try:
@@ -183,7 +186,7 @@ def test_torchrun_workers_restart_individually_and_checkpoint_on_signal(job):
             before = steps_made(1)
             until(lambda: steps_made(1) > before)
             children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
-            os.kill(int(children[-1]), signal.SIGUSR2)  # it passes the signal on to the supervisor
+            os.kill(int(children[-1]), signal.SIGUSR2)  # torchrun's child forwards the signal to the supervisor
             out, err = process.communicate()
         finally:
             process.kill()

@@ -22,7 +22,7 @@ def run_dir(job) -> str:
 
 @pytest.mark.slow
 def test_ctrl_c_stops_all_workers_and_run_is_resumable(job, capsys):
-    """The workers have loader processes, which must run until the workers have saved."""
+    """The DataLoader workers must stay alive until the training workers have saved their checkpoints."""
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, run_dir(job)) as process:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -41,7 +41,7 @@ def test_ctrl_c_stops_all_workers_and_run_is_resumable(job, capsys):
     assert (summary_of(job)["steps"], summary_of(job)["interrupted"]) == (300, False)
     assert summary_of(job)["steps_total"] in (600, 601)
     metrics = [line for path in job.glob("run/workers/*/metrics.jsonl") for line in lines(path)]
-    # One step of one worker is only half a step of the job.
+    # With two workers, one local step advances the global step by only one half.
     assert min(line["job_step"] for line in metrics if line["time"] > again) >= step
 
 
@@ -95,7 +95,7 @@ def test_a_stuck_worker_ends_after_the_grace_period_when_its_supervisor_is_kille
         process.kill()
         until(lambda: not processes(job))
         # A dying process disappears from /proc before it releases its locks.
-        until(lambda: len(remove_stale()) == 1)  # as at the start of the next job
+        until(lambda: len(remove_stale()) == 1)  # the cleanup that the next job would run at its start
 
 
 @pytest.mark.slow
@@ -129,7 +129,7 @@ def test_collective_job_without_restarts_reports_first_failed_worker(job, capsys
     reason = "worker 1 was killed by SIGKILL; a fully_sync job cannot continue without it"
     used = "and no restart is left (run.restarts = 0)"
     assert last == f"gosgd: {reason}, {used}; its log: {job}/run/logs/worker-1/attempt-0/stderr.log"
-    until(lambda: not processes(job))  # the killed loader process may need some time
+    until(lambda: not processes(job))  # the killed DataLoader worker may take a moment to exit
     assert job_directories() == []
 
 

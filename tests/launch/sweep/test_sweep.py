@@ -55,7 +55,7 @@ def summary(name):
 
 
 def states(config, *words, ignore_changed_files=False):
-    """The runs that a command would use, with their states."""
+    """Return the runs that a sweep command would use, with their states."""
     entries = SweepFolder(Path("out")).assign(combinations(config, words), ignore_changed_files)
     return {entry.run.name: entry.run.state().value for entry in entries}
 
@@ -198,7 +198,7 @@ def test_slurm_array_task_checkpoints_at_time_limit_and_requeues_only_itself(job
 
     for name in ("slowly", "very_slowly"):
         (job / name).unlink()
-    with started(job, "out", "seed-1", program=attempt.main) as task:  # a fork saves the imports
+    with started(job, "out", "seed-1", program=attempt.main) as task:  # forked to skip the imports
         assert task.wait() == 0
     assert [(row["state"], row["job"]) for row in rows()] == [("pending", ""), ("finished", "1")]
     assert main(command) == 0

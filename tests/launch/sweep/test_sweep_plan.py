@@ -130,7 +130,7 @@ def test_runs_get_unique_directory_names_inside_sweep_directory(job):
     ],
 )
 def test_invalid_run_config_is_rejected_before_writing_files(job, capsys, monkeypatch, text, words, said):
-    monkeypatch.setenv("GOSGD_START_METHOD", "spawn")  # saves the fork server
+    monkeypatch.setenv("GOSGD_START_METHOD", "spawn")  # avoids starting the fork server
     (job / "study.yaml").write_text(f"base: small.yaml\n{text}")
     (job / "runs.csv").write_text("of the user")
     before = sorted(job.rglob("*"))

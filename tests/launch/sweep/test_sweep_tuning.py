@@ -37,7 +37,7 @@ def planned(text, *words):
 
 
 def selected(text, *outcomes):
-    """Select among trials that are given by their accuracy in each second, or by their state."""
+    """Run the selection on fake trials, each given as its accuracy at every second, or as the name of its state."""
     wanted = planned(text)
     results = []
     for trial, outcome in zip(tuning_trials(wanted), outcomes, strict=True):

@@ -34,7 +34,9 @@ train: {steps: 60}
 
 @pytest.fixture
 def finished(tmp_path):
-    """Directory of a completed run with an incomplete checkpoint, and one of a worker that was three times as fast."""
+    """Create a finished run with an incomplete checkpoint, and a checkpoint of a worker that ran three
+    times as fast.
+    """
     directory = RunDirectory(tmp_path / "run")
     directory.final.mkdir(parents=True)
     (tmp_path / "job.yaml").write_text(CONFIG)
@@ -79,7 +81,7 @@ def test_analyze_prints_table_and_writes_metrics_and_plots(finished, capsys, mon
 
 @pytest.mark.slow
 def test_analyze_samples_all_classes_from_class_sorted_dataset(tmp_path, capsys):
-    """As in a folder of images."""
+    """The samples are sorted by class, as in an image folder."""
     y = np.repeat([0, 1], 50)
     np.savez(tmp_path / "sorted.npz", x=np.eye(2)[y], y=y)
     data = f"table, path: '{tmp_path}/sorted.npz', test_path: '{tmp_path}/sorted.npz'"
@@ -90,7 +92,7 @@ def test_analyze_samples_all_classes_from_class_sorted_dataset(tmp_path, capsys)
     directory.resolved.write_text(dump(run))
     model = build_initial_model(run, datasets.build(run.data), torch.device("cpu"))
     with torch.no_grad():
-        model.head.classifier.bias[0] = 100  # always class 0
+        model.head.classifier.bias[0] = 100  # makes the model always predict class 0
     save_file(model.state_dict(), directory.final / "model.safetensors")
     assert main(["analyze", str(directory.path), "--only", "scores", "--samples", "40", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["accuracy"] == 0.5
@@ -116,7 +118,7 @@ def test_analyze_does_not_write_through_symlinks(finished, tmp_path, capsys):
 
 
 class SharedRelu(nn.Module):
-    """Calls one ReLU after several layers, and has extra state."""
+    """A model that reuses one ReLU module after several layers, and defines `get_extra_state`."""
 
     def __init__(self):
         super().__init__()

@@ -1,4 +1,4 @@
-"""Jobs under injected faults: accuracy, mass and the comparison of `gosgd chaos`."""
+"""Jobs under injected faults: accuracy, push-sum mass, and the comparison that `gosgd chaos` prints."""
 
 import json
 import re
@@ -43,7 +43,7 @@ run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_eight_workers_survive_fifteen_faults_and_conserve_push_sum_mass(tmp_path, monkeypatch, capsys):
-    """The faults begin while workers start, end while they leave, and also hit restarted workers."""
+    """The faults span worker start-up and shutdown, and also hit restarted workers."""
     monkeypatch.syspath_prepend(str(ROOT))
     (tmp_path / "sleepy.yaml").write_text(SLEEPY)
     seconds = 10
@@ -120,7 +120,7 @@ def test_invalid_options_of_chaos_are_rejected(options, expected, tmp_path, caps
 def test_chaos_rejects_too_short_run_and_expands_tilde_in_output_path(job, capsys, monkeypatch):
     monkeypatch.setenv("HOME", str(job))
     command = ["chaos", "small.yaml", "--steps", "5", "train.stop=each", "--duration", "1s", "--kill-every", "1h"]
-    assert main([*command, "--out=~/out"]) == 1  # no shell expands this ~
+    assert main([*command, "--out=~/out"]) == 1  # the shell does not expand this ~
     assert capsys.readouterr().err.endswith("which is too short for a comparison; raise --steps\n")
     assert main([*command, "--out=~/out"]) == 2
     assert f"--out: got {job}/out, which is not empty" in capsys.readouterr().err
@@ -140,7 +140,7 @@ def test_sigterm_aborts_chaos_even_if_job_exits_0(job, capsys):
 
 
 def stepping(directory: ShmDirectory, after: int, steps: int) -> gosgd.GoSGD:
-    """The only worker of a job, after resuming at step `after` and making `steps` further steps."""
+    """Return the exchange of a single-worker job that resumed at step `after` and took `steps` more steps."""
     exchange = gosgd.GoSGD(nn.Linear(2, 2), job=Job(0, 1, 0, directory, supervised=True), rho=0.5)
     exchange.start(after)
     for _ in range(steps):
@@ -160,7 +160,7 @@ def test_fault_injector_tracks_steps_across_full_job_restart():
             assert victim.wait() == -signal.SIGKILL
         worker.close()
         injector.prepare(second)
-        time.sleep(0.3)  # between two snapshots
+        time.sleep(0.3)  # long enough for the injector to take a new snapshot
         process.began = time.time()
         injector.poll([process])
         worker = stepping(second, 3, 1)
@@ -203,7 +203,7 @@ def told(steps, down=(), waits=(), recoveries=(), workers=2) -> JobRecord:
 
 
 def test_metrics_comparing_faulty_and_fault_free_runs_match_known_values():
-    """Two workers with ten steps per second each, for ten seconds; with faults one of them is down for four seconds."""
+    """Two workers take ten steps per second each, for ten seconds. In the faulty run, one is down for four seconds."""
     undisturbed = told([20 * second for second in range(11)], waits=[(0, 100.0, 101.0, 3.0)])
     steps = [0, 20, 40, 50, 60, 70, 80, 100, 120, 140, 160]
     waits = [(1, 101.0, 103.0, 9000.0), (0, 103.0, 104.0, 4.0), (1, 108.0, 109.0, 5.0)]

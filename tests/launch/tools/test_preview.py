@@ -85,7 +85,7 @@ def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, m
     assert part.out == whole.out
     assert ("only the beginning" in part.err, "only the beginning" in whole.err) == (True, False)
     assert f"1 file, {len(rows):,} " in whole.err
-    assert page(capsys, *job).err == whole.err  # the cache has it now
+    assert page(capsys, *job).err == whole.err  # the whole corpus is now cached
 
     with Path("large.jsonl").open("a") as file:
         file.write('{"text": "no JSON\n')

@@ -22,7 +22,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 
 @pytest.fixture
 def status(capsys):
-    """Returns the output of `gosgd status --json`, as soon as it meets a condition."""
+    """Return a function that polls `gosgd status --json` until the output meets a condition, and returns it."""
 
     def read(job, condition=lambda found: True):
         found = {}
@@ -68,7 +68,7 @@ def test_status_shows_local_job_while_running_and_after_exit(job, status, capsys
             found = status("runs/own", all_exchange)
         assert (found["state"], found["hosts"][0]["name"]) == ("running", None)
 
-        # A long window is read from the log, so this would time out if it were waited for.
+        # A long --over window is read from the logs. If the command waited for an hour instead, this would time out.
         program = "from gosgd.launch.cli.main import main; import sys; main(); assert 'torch' not in sys.modules"
         output = subprocess.check_output([sys.executable, "-c", program, "status", "runs/own", "--json", "--over=1h"])
         for one in workers(json.loads(output)):
@@ -106,7 +106,7 @@ BALANCED = ["own.yaml", "exchange={method: balanced_sync, split: [3, 1]}", "trai
 
 
 def check_divided_batch(status, job, parts):
-    """Wait for these parts. The job began with two workers, so it counts each step of worker 0 twice."""
+    """Wait until the batch is split into `parts`. The job started with two workers, so each step counts twice."""
     before = steps_made(0)
 
     def is_new(found):
@@ -184,9 +184,9 @@ def test_status_queried_over_network_shows_workers_as_unknown_when_host_hangs(
                 stranger.setenv("GOSGD_SECRET", "the secret of another job")
                 assert main(["status", str(address)]) == 2
                 assert "has a different secret than this host" in capsys.readouterr().err
-                stranger.setattr(RunDirectory, "running", lambda directory: None)  # as on the login node of SLURM
+                stranger.setattr(RunDirectory, "running", lambda directory: None)  # as on a SLURM login node
                 assert "The other hosts are unknown" in status("runs/own")["detail"]
-                (job / "runs/own/secret").write_text("the secret of this job\n")  # of `gosgd launch slurm`
+                (job / "runs/own/secret").write_text("the secret of this job\n")  # as `gosgd launch slurm` writes it
                 assert status("runs/own")["job"] == str(address)
 
             monkeypatch.setattr(of_address, "_HEARTBEAT_TIMEOUT_S", 0.1)
