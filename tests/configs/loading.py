@@ -8,7 +8,7 @@ from loader_schema import Schema
 from gosgd.configs import ConfigError, LoadedConfig, load
 
 FIELDS = "name, model, exchange, extras, evaluator, train, dir, labels"
-"""Of the schema."""
+"""The top-level fields of the schema, as error messages list them."""
 
 
 def read(text: str | bytes, *overrides: str) -> LoadedConfig[Schema]:
@@ -18,7 +18,7 @@ def read(text: str | bytes, *overrides: str) -> LoadedConfig[Schema]:
 
 
 def mistake(text: str | bytes, *overrides: str) -> str:
-    """Error message for an invalid text."""
+    """Return the error message for an invalid config text."""
     with pytest.raises(ConfigError) as caught:
         read(text, *overrides)
     assert isinstance(caught.value, ValueError)

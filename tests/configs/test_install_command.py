@@ -1,4 +1,4 @@
-"""The command with which messages tell users to install an extra; gosgd is not on PyPI."""
+"""The command that error messages suggest for installing an extra, given that gosgd is not on PyPI."""
 
 import json
 import re

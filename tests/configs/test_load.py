@@ -13,7 +13,7 @@ from gosgd.configs import ConfigError, Custom, dump, recipe_path, recipes
 from gosgd.configs import load as load
 from gosgd.trainers.config import RunConfig
 
-loader = importlib.import_module("gosgd.configs.loader")  # the package's `load` is the function
+loader = importlib.import_module("gosgd.configs.loader")  # the module, whose internals some tests access
 
 pytestmark = pytest.mark.usefixtures("in_a_folder_of_its_own")
 

@@ -1,4 +1,4 @@
-"""Large documents are loaded or rejected with a bounded amount of work, which the tests count."""
+"""Large documents are loaded or rejected with a bounded amount of work, measured by counting calls."""
 
 import difflib
 
@@ -15,7 +15,7 @@ LIMIT = 4 << 20
 
 
 def calls_of(monkeypatch, owner, name):
-    """A list that grows by one entry with each call of a function."""
+    """Patch a function, and return a list that gets one entry per call."""
     calls, function = [], getattr(owner, name)
 
     def counted(*arguments, **options):

@@ -42,7 +42,7 @@ OPTIONS = st.dictionaries(
 
 
 def custom(options: dict[str, Any]) -> Custom:
-    """`Custom` options of the schema's class."""
+    """Return the `Custom` config that the schema builds for a custom model with these options."""
     model = Schema.model_validate({"model": {**options, "name": "my.module:Net"}, "train": TrainConfig(steps=1)}).model
     assert isinstance(model, Custom)
     return model

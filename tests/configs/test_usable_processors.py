@@ -1,4 +1,4 @@
-"""The CPU count follows the affinity, cgroup quotas and the share of a run."""
+"""The usable CPU count respects the CPU affinity, cgroup quotas, and a run's share of the machine."""
 
 import os
 

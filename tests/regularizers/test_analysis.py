@@ -50,7 +50,7 @@ def test_edm_regularizer_penalizes_covariance_between_neuron_groups():
 
 
 class Tokens(nn.Module):
-    """A linear layer on each of several tokens."""
+    """A model that applies a linear layer to each token of a sequence."""
 
     def __init__(self):
         super().__init__()
@@ -176,7 +176,7 @@ class Output(NamedTuple):
 
 
 class Named(nn.Module):
-    """Returns its logits by name, as the models of transformers do."""
+    """A model that returns an object with a `logits` field, as transformers models do."""
 
     def __init__(self, model):
         super().__init__()

@@ -15,7 +15,7 @@ TARGETS = torch.zeros(6)
 
 
 class Model(nn.Module):
-    """A classifier that is defined first, after a function that marks the expected tensors with `mark`."""
+    """A model whose classifier is registered first but runs last. `function` tags the expected tensors with `mark`."""
 
     def __init__(self, function):
         super().__init__()

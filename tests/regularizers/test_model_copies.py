@@ -32,7 +32,7 @@ def strictly_exported(model):
 EXPORTS = [pytest.param(export, marks=pytest.mark.slow) for export in (exported, strictly_exported)]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's imports
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by torch.compile's imports
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("duplicate", [copy.deepcopy, saved_and_loaded, AveragedModel, *EXPORTS])
 @pytest.mark.in_ci("*exported-shade")

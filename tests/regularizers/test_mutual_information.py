@@ -1,4 +1,4 @@
-"""Mutual information: bound against NumPy and closed forms, gradient of the critic, regularizer."""
+"""Mutual information: the bound against NumPy and closed forms, the critic's gradient, and the regularizer."""
 
 import copy
 import math
@@ -201,7 +201,7 @@ class Output(NamedTuple):
 
 
 class Named(nn.Sequential):
-    """Returns its logits by name, as the models of transformers do."""
+    """A model that returns an object with a `logits` field, as transformers models do."""
 
     def forward(self, x):
         return Output(super().forward(x))

@@ -8,7 +8,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gosgd.regularizers import MeanSquare
 
-pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler usually hides it
+pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile normally hides this warning
 X, Y = torch.randn(6, 4, generator=torch.Generator().manual_seed(0)).requires_grad_(), torch.zeros(6)
 
 

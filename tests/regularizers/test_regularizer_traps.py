@@ -38,7 +38,7 @@ class Block(nn.Module):
 
 
 class Network(nn.Module):
-    """Calls its block twice."""
+    """A model that calls the same block twice."""
 
     def __init__(self, way):
         super().__init__()
@@ -58,7 +58,7 @@ def batch(seed):
 
 
 def three_passes(name, way):
-    """The penalties of three batches, the sum of their gradients, and the buffers of the regularizer."""
+    """Return the penalties of three batches, their summed gradients, and the regularizer's buffers."""
     model = called = Network(way)
     needs_example = way.example or name in ("vcl", "mutual_information")
     regularizer = KINDS[name](model, weight=1.0, example_inputs=batch(9)[0] if needs_example else None)
@@ -94,8 +94,8 @@ WAYS = [
 ]
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of the compiler's imports
-@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # raised by torch.compile's imports
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides it unless warnings are errors
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.in_ci("compiled-shade", "compiled-vcl")

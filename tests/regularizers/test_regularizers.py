@@ -1,4 +1,4 @@
-"""Contract of the regularizers, one row per regularizer."""
+"""Contract tests that run for every regularizer."""
 
 import copy
 import json
@@ -36,12 +36,13 @@ def points(*shape: int) -> Tensor:
 
 @dataclass
 class Row:
-    """Regularizer under test.
+    """A regularizer under test.
 
     Attributes:
-        options: options for the models below.
-        core: functional core as a function of its differentiable arguments.
-        zero: call of the core whose exact result is 0, if there is one.
+        options: its options for the models below.
+        core: its functional loss, as a function of the differentiable argument.
+        point: the argument at which `core` is checked.
+        zero: a call of the functional loss whose exact result is 0, if there is one.
     """
 
     options: dict[str, Any]
@@ -238,7 +239,7 @@ def job(tmp_path, monkeypatch):
 
 
 def states(folder: Path) -> list[dict[str, Any]]:
-    """Newest checkpoint of each of the two workers."""
+    """Return the newest checkpoint state of each of the two workers."""
     found = [sorted((folder / "checkpoints" / f"worker-{rank}").iterdir())[-1] for rank in (0, 1)]
     return [read(path)[1] for path in found]
 
@@ -247,7 +248,8 @@ def states(folder: Path) -> list[dict[str, Any]]:
 @pytest.mark.slow
 @pytest.mark.in_ci("gosgd")
 def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
-    wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]  # no worker takes the other's steps
+    # With train.stop=each, neither worker takes over the other's steps.
+    wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
     first_losses = []
     for rank in (0, 1):
@@ -258,7 +260,7 @@ def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
         assert added[0].keys() == {config["name"] for config in yaml.safe_load(JOB)["regularizers"]}
         assert all(torch.tensor([*one.values()]).isfinite().all() and any(one.values()) for one in added)
         first_losses.append(losses[0])
-        if method not in ("gosgd", "async_diloco"):  # there a late worker's weights may undo the other's progress
+        if method not in ("gosgd", "async_diloco"):  # with these, a late worker's weights may undo the other's progress
             assert losses[-1] < losses[0]
     summary = json.loads((job / "run" / "final" / "summary.json").read_text())
     assert summary["accuracy"] > 0.3
@@ -283,7 +285,7 @@ def test_regularizer_moving_averages_are_synced_across_workers_when_enabled(job,
 
 
 def test_a_resumed_run_equals_the_uninterrupted_one(job, monkeypatch):
-    """The checkpoint contains moving averages, beta and critics."""
+    """The checkpoint must include the regularizers' state: moving averages, VCL's beta and the critics."""
     ends = []
     for parts in ([40], [17, 40]):
         for steps_, resume in zip(parts, (False, True), strict=False):

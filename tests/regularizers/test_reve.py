@@ -29,7 +29,7 @@ def tensors(h, weight, bias, targets, noise):
 
 
 def by_hand(h, weight, bias, targets, noise, variable="z", mixture=True):
-    """Value of (5.13) and its gradients for h, W and b, computed with SciPy's densities."""
+    """Return the REVE loss (equation 5.13) and its gradients for h, W and b, computed with SciPy's densities."""
     y = h + noise
     projection = np.linalg.pinv(weight) @ weight if variable == "z" else np.eye(D)
     z = y @ projection
@@ -60,7 +60,7 @@ def by_hand(h, weight, bias, targets, noise, variable="z", mixture=True):
             slope[..., i] += (flat - mean) / variance
         value -= np.log(density).sum()
     count = K * S
-    # d/dz of everything, through z = P (h + noise) alone; W and b are reached by the classifier's term only.
+    # The gradient reaches h only through z = P (h + noise). Only the classification term contributes to W and b.
     of_h = slope.sum(0) @ projection / count
     of_weight = np.einsum("skc,skd->cd", delta, z) / count
     return value / count, of_h, of_weight, delta.sum((0, 1)) / count
@@ -122,7 +122,8 @@ def test_log_density_with_fixed_mixture_components_passes_gradcheck():
     assert torch.autograd.gradcheck(lambda z: mixture_log_density(z, alpha - 1, modes[:2], modes[2:]), z)
     h, weight, bias, targets, noise = tensors(*drawn())
 
-    def classified(h, weight, bias):  # with the density cancelled, whose fit follows a numerical difference
+    # Cancel the density term, because finite differences would refit the density, which autograd treats as constant.
+    def classified(h, weight, bias):
         basis = row_space(weight.detach())
         z = ((h + noise) @ basis @ basis.mT).flatten(0, 1)
         return reve_loss(h, weight, bias, targets, noise) + log_density(z).sum() / len(z)
@@ -179,7 +180,7 @@ def test_module_adds_noise_of_configured_variance_to_classifier_input():
     model(x)
     expected = 0.5 * reve_loss(h, model[2].weight, model[2].bias, y, torch.zeros(1, K, D))
     assert torch.allclose(reve(y), expected, rtol=1e-5)
-    # With noise: the same law as of noise in all D coordinates, whose mean is estimated by many draws.
+    # The noise must be distributed as if added in all D coordinates, so compare the mean losses over many draws.
     many = Reve(model, weight=1.0, draws=4000, variance=0.04)
     model(x)
     ours = many(y)
@@ -326,7 +327,7 @@ class Backwards(nn.Module):
 
 
 @pytest.mark.parametrize("compiled", [False, True])
-@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides it unless warnings are errors
 @pytest.mark.slow
 def test_classifier_not_registered_last_must_be_selected_explicitly(compiled):
     model, x, y = Backwards(), torch.randn(K, 5), torch.arange(K) % C

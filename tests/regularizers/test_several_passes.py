@@ -18,7 +18,7 @@ X, Y = torch.randn(8, 64, generator=torch.Generator().manual_seed(0)), torch.ara
 
 
 class Passes(Task):
-    """Calls each function with the model, and ignores the batch."""
+    """A task whose forward pass applies each of the given functions to the model, and ignores the batch."""
 
     def __init__(self, *functions, labels=Y):
         self.functions, self.labels = functions, labels
@@ -117,7 +117,7 @@ def test_a_validation_step_leaves_the_record_of_a_training_pass():
     torch.testing.assert_close(shade(Y), shade_formula(small_classifier()[:3](X)))
 
 
-@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides it unless warnings are errors
 @pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_pass_that_crafts_an_adversarial_example_is_left_out_with_a_warning(compiled, caplog):
     model, x = small_classifier(), X.clone().requires_grad_()

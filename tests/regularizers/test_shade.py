@@ -14,12 +14,12 @@ FORMS = pytest.mark.parametrize("form", ["exp", "sigmoid"])
 
 
 def present(y: np.ndarray, form: str) -> np.ndarray:
-    """p(B = 1 | y)."""
+    """Return p(B = 1 | y), the probability that the neuron's binary latent variable is on."""
     return 1 / (1 + np.exp(-y)) if form == "sigmoid" else 1 - np.exp(-np.maximum(y, 0))
 
 
 def omega(y: np.ndarray, mu0: np.ndarray, mu1: np.ndarray, form: str) -> tuple[float, np.ndarray]:
-    """(4.10) and its gradient, neuron by neuron; y [K, C, ...] with one pair of means for each C."""
+    """Return the SHADE loss (thesis equation 4.10) and its gradient, for y [K, C, ...] with two means per channel C."""
     total, gradient = 0.0, np.zeros_like(y)
     for c in range(y.shape[1]):
         one = y[:, c]
@@ -75,7 +75,10 @@ def test_loss_passes_gradcheck_and_means_get_no_gradient(form):
 
 
 def test_single_neuron_gradient_matches_thesis_formula():
-    """(delta_1 + delta_2) x for a single linear neuron and sample; its discussion is true of the sigmoid only."""
+    """The gradient for one linear neuron and sample is (delta_1 + delta_2) x.
+
+    The thesis derives it for the sigmoid only.
+    """
     torch.manual_seed(1)
     x, weight = torch.randn(5).double(), torch.randn(5).double().requires_grad_()
     mu0, mu1 = torch.tensor([-0.7], dtype=torch.double), torch.tensor([1.1], dtype=torch.double)
@@ -145,7 +148,7 @@ def test_moving_averages_stay_finite_for_dead_neuron():
 def test_moving_averages_recover_from_inf_activation(monkeypatch):
     model = nn.Sequential(nn.Linear(1, 2), nn.ReLU(), nn.Linear(2, 2))
     shade = Shade(model)
-    monkeypatch.setattr(shade, "_finite", lambda *_: True)  # as in 49 of 50 calls on a GPU
+    monkeypatch.setattr(shade, "_finite", lambda *_: True)  # skips the check, as in 49 of 50 calls on a GPU
     for x in (math.inf, 1.0):
         model(torch.tensor([[x], [0.5]]))
         loss = shade(torch.zeros(2))

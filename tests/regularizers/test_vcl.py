@@ -10,7 +10,7 @@ from gosgd.regularizers.vcl import MIN_BETA, vcl_loss
 
 
 def loss_of(x: np.ndarray, beta: np.ndarray, n: int) -> tuple[float, np.ndarray, np.ndarray]:
-    """(17) with its gradients, from the definition of the unbiased variance."""
+    """Return the loss (equation 17 of the paper) and its gradients, from the definition of the unbiased variance."""
     halves = [x[:n], x[n : 2 * n]]
     means = [half.sum(0) / n for half in halves]
     s1, s2 = (((half - mean) ** 2).sum(0) / (n - 1) for half, mean in zip(halves, means, strict=True))
@@ -44,7 +44,7 @@ def test_batch_too_small_for_subset_size_is_rejected(n, size):
 
 
 def test_symmetric_bimodal_distribution_has_lowest_loss():
-    """Theorem 1: among distributions of one variance, a symmetric Bernoulli is the minimum."""
+    """Theorem 1: among distributions with the same variance, a symmetric Bernoulli has the lowest loss."""
     torch.manual_seed(0)
     units, n = 20_000, 10
     shape = (2 * n, units)
@@ -65,7 +65,7 @@ def test_symmetric_bimodal_distribution_has_lowest_loss():
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "separates"), [(0.12, False), (0.5, True), (0.3, True)])
 def test_minimizing_penalty_separates_two_clusters_only_if_their_sizes_are_balanced(p, separates):
-    """Theorem 2: a unit on two Gaussians turns towards their difference for p above 0.2113, away from it below."""
+    """Theorem 2: on two Gaussians with weights p and 1 - p, a unit aligns with their difference only if p > 0.2113."""
     torch.manual_seed(3)
     weight = nn.Parameter(torch.tensor([1.0, 1.0]).double())
     optimizer = torch.optim.Adam([weight], lr=0.03)

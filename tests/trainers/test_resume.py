@@ -85,7 +85,7 @@ def alone(source, name: str, *overrides: str, resume: bool = False) -> tuple[tor
 
 
 def position_and_samples(source) -> tuple[int, int]:
-    """Step of the job at the end of `run`, and the number of samples that the last job has used."""
+    """Return the final global step of `run`, and the number of samples that its last job processed."""
     summary = json.loads((source.parent / "run" / "final" / "summary.json").read_text())
     return summary["steps"], round(summary["samples_per_second"] * summary["seconds"])
 
@@ -170,7 +170,7 @@ def test_saving_checkpoints_does_not_change_final_weights(source, method):
 
 
 class Counting(nn.Module):
-    """Model with batch statistics over all previous batches, which it uses from the fourth batch on."""
+    """A model with cumulative batch norm statistics and a batch counter. It normalizes from the fourth batch on."""
 
     def __init__(self, classes):
         super().__init__()
@@ -219,7 +219,7 @@ def test_integer_buffers_with_mismatched_shape_are_not_restored():
 
 
 class Drawn(Dataset):
-    """Samples from the generators of Python and NumPy."""
+    """A dataset whose samples are drawn from the global random generators of Python and NumPy."""
 
     targets = tuple(index % 2 for index in range(64))
 
@@ -256,7 +256,8 @@ def test_temporarily_full_disk_skips_writes_without_changing_weights(source, mon
         step(self, count)
 
     monkeypatch.setattr(LocalTrainer, "step", stepping)
-    monkeypatch.setattr(threading, "excepthook", lambda arguments: None)  # tensorboard's thread
+    # Silences the write error in TensorBoard's thread.
+    monkeypatch.setattr(threading, "excepthook", lambda arguments: None)
     try:
         disturbed, _ = alone(source, "disturbed", *often, "exchange.trace=updates")
     finally:
@@ -301,7 +302,8 @@ def test_changed_optimizer_options_apply_after_resume(source):
 def test_resume_with_different_exchange_method_keeps_weights(source):
     weights, _ = alone(source, "run", "train.steps=20")
     for method, steps in (("persyn", 30), ("easgd", 40), ("none", 50)):
-        given = [f"exchange={METHODS[method]}", f"train.steps={steps}", "optimizer.lr=1e-30"]  # which changes nothing
+        # The tiny learning rate leaves the weights unchanged.
+        given = [f"exchange={METHODS[method]}", f"train.steps={steps}", "optimizer.lr=1e-30"]
         again, _ = alone(source, "run", *given, resume=True)
         torch.testing.assert_close(again, weights)
 
@@ -334,7 +336,7 @@ def test_stale_server_snapshot_does_not_overwrite_progress_of_another_method(sou
 
 def test_global_step_is_preserved_after_losing_worker_checkpoint_and_switching_to_sync(source):
     alone(source, "run", f"exchange={METHODS['easgd async']}", "train.steps=20")
-    shutil.rmtree(source.parent / "run" / "checkpoints" / "worker-0")  # its local steps begin at 0 again
+    shutil.rmtree(source.parent / "run" / "checkpoints" / "worker-0")  # the worker's local step restarts at 0
     for method, steps in (("easgd async", 30), ("easgd", 40)):
         alone(source, "run", f"exchange={METHODS[method]}", f"train.steps={steps}", resume=True)
         assert position_and_samples(source) == (steps, 10 * 32)
@@ -403,7 +405,7 @@ def signal_worker_1(exchange, position: int) -> None:
 
 
 def wait_until_all_are_in_a_step(folder, exchange, position: int) -> None:
-    """Otherwise the others may make all steps of the job before a worker's first, and it saves no checkpoint."""
+    """Without this barrier, the others could finish the job before a worker's first step, leaving it no checkpoint."""
     workers = exchange.job.workers
     (folder / f"in-step-{exchange.me.rank}-of-{workers}").touch()
     until(lambda: len([*folder.glob(f"in-step-*-of-{workers}")]) == workers)
@@ -411,7 +413,7 @@ def wait_until_all_are_in_a_step(folder, exchange, position: int) -> None:
 
 @pytest.mark.slow
 def test_synchronous_workers_stop_at_same_step_and_resume_their_own_weights(source, monkeypatch):
-    """Only one worker receives the signal; the different weights of all workers between two averages are restored."""
+    """Only one worker receives the signal, between two averages, so each worker must restore its own weights."""
     given = [f"exchange={METHODS['easgd before the gradient']}", "train.steps=200"]
     whole = train(source, source.parent / "whole", 2, *given)
     with monkeypatch.context() as patch:

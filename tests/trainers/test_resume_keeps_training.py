@@ -40,15 +40,15 @@ def launch(source, folder, workers, *more):
 
 
 def stopped_run(tmp_path, method, *workers):
-    """Make a run whose weights count the steps that they contain, and return its configuration and folder.
+    """Create an interrupted run whose weights equal the number of steps they contain. Return its config and folder.
 
-    For each worker, `workers` has the local step of its checkpoint, the job's step, and the job's step in its weights.
+    Each entry of `workers` gives a checkpoint's local step, its global step, and the global step of its weights.
     """
     source, folder = tmp_path / "small.yaml", tmp_path / "run"
     source.write_text(CONFIG)
     launch(source, folder, len(workers), f"exchange={METHODS[method]}", "train.stop=each")
     checkpoints = folder / "checkpoints"
-    shutil.rmtree(checkpoints / "server", ignore_errors=True)  # the job was killed before its first snapshot
+    shutil.rmtree(checkpoints / "server", ignore_errors=True)  # as if killed before the server's first snapshot
     for rank, (step, job_step, contained) in enumerate(workers):
         path = path_of(checkpoints, rank, saved_steps(checkpoints, rank)[-1])
         about, state = read(path)
@@ -112,7 +112,8 @@ def test_steps_count_although_no_worker_had_heard_of_them_when_it_saved(tmp_path
     assert (summary["steps"], summary["steps_total"]) == (25, 50)
 
 
-STOPPED_WORKERS = {  # for each worker its step and the job's step, and then the steps at which they resume
+# Each case has every worker's (local step, global step), and the steps at which the workers resume.
+STOPPED_WORKERS = {
     "second_not_begun": ([(13, 6), (0, 0)], [13, 0]),
     "first_not_begun": ([(0, 0), (13, 6)], [0, 13]),
     "finished_early": ([(60, 35), (50, 55)], [60, 50]),
@@ -179,7 +180,7 @@ def main(worker):
 
 @pytest.mark.slow
 def test_async_diloco_keeps_the_updates_in_transit_and_its_error_feedback(tmp_path, monkeypatch):
-    """The weights count the first 12 steps. Later steps only deliver the compression error."""
+    """The weights count the first 12 steps. Later steps add nothing and only deliver the error feedback."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "counting.py").write_text(COUNTING_LOOP)
     (tmp_path / "job.yaml").write_text("name: job\nloop: {name: 'counting:main'}\ntrain: {steps: 12, stop: each}")

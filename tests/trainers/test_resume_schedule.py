@@ -34,7 +34,7 @@ train: {steps: 40}
 
 
 class TrainWorker:
-    """Training, message queue and random generator of one worker."""
+    """One worker's trainer, message queue and random generator."""
 
     def __init__(self, run: RunConfig, data: datasets.base.Data, meeting: Meeting, rank: int, folder) -> None:
         device = torch.device("cpu")
@@ -86,7 +86,7 @@ class TrainWorker:
 
 
 def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[torch.Tensor]:
-    """Weights of the workers after the rounds of a schedule, which are lists of pairs; ends with a checkpoint."""
+    """Run a schedule of rounds, each a list of worker pairs, then save checkpoints and return the weights."""
     meeting = Meeting(WORKERS)
     trainees = [TrainWorker(run, data, meeting, rank, folder) for rank in range(WORKERS)]
     for one in trainees:

@@ -1,4 +1,4 @@
-"""Startup, divergence checks and checkpointing allocate no tensor-sized temporary memory."""
+"""Startup, divergence checks and checkpointing allocate no temporary memory as large as a weight tensor."""
 
 import math
 from functools import partial
@@ -21,9 +21,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
 LARGE = 48 << 20
-"""Bytes of the large tensor."""
+"""Size of the large tensor in bytes."""
 ALLOWED = LARGE // 3
-"""Room for a few pieces."""
+"""The temporary memory allowed, enough for a few chunks of the tensor."""
 SMALL = 1 << 16
 
 
@@ -43,7 +43,10 @@ def model_with(role, tensor):
 
 class Measurement:
     def temporary(self, case, folder, *arguments):
-        """`case` returns an action, and the bytes that this may keep or map. A small run loads the code first."""
+        """Return the peak temporary memory of an action. A run at a small size first loads the code.
+
+        `case` returns the action, and the number of bytes that it may keep or memory-map.
+        """
         for size in (SMALL, LARGE):
             place = folder / str(size)
             place.mkdir()
@@ -74,7 +77,7 @@ def start(size, folder, role, dtype, channels_last):
         flat.check()
         AddedTensorFinder(flat, [model]).search(compare_values=True)
 
-    return action, 0 if role == "frozen" else size  # the vector
+    return action, 0 if role == "frozen" else size  # the flat vector stays allocated
 
 
 @pytest.mark.slow
@@ -150,7 +153,7 @@ def saving(size, folder, role, dtype, channels_last):
         load_unexchanged_state(model, unexchanged_state(model, flat))
         save_model(model, folder)
 
-    # Like the writer, the checksum's thread holds two reordered pieces of 4 MiB.
+    # With channels_last, the checksum thread holds two reordered 4 MiB chunks, as the writer does.
     return action, (8 << 20) if channels_last else 0
 
 
@@ -182,7 +185,7 @@ def checkpoint(size, folder, restores):
         return partial(worker.services._checkpoints.save, 0, wait=True), 0
     worker.services._checkpoints.save(0, wait=True)
     worker.local.optimizer.state.clear()
-    # The pages of the file count as resident while it is mapped; it has the weights and the momentum.
+    # The mapped checkpoint file, which contains the weights and the momentum, counts as resident memory.
     return partial(worker.services._checkpoints.restore, resume=True), 2 * size + size
 
 

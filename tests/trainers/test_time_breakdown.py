@@ -1,4 +1,4 @@
-"""Where a job's time and bytes go: the summary, the closing sentence and the exported timeline."""
+"""A job's time and traffic breakdown: the summary, the final log message and the exported timeline."""
 
 import json
 import time
@@ -130,7 +130,8 @@ def test_bytes_per_peer_add_up_and_each_message_is_an_arrow(method, clock):
     starts, ends = ({event["id"]: event for event in events if event["ph"] == phase} for phase in "sf")
     assert len(starts) == len(ends) == sum(event["name"] == "send" for event in events) * (method != "downpour")
     assert all(starts[key]["ts"] <= ends[key]["ts"] and starts[key]["pid"] != ends[key]["pid"] for key in starts)
-    if clock == "simulated" or method not in ("gosgd", "p2p", "async_diloco"):  # whose peers may start too late
+    # In real time, the peers of an asynchronous worker may start too late to receive anything from it.
+    if clock == "simulated" or method not in ("gosgd", "p2p", "async_diloco"):
         assert {str(one["args"]["peer"]) for one in events if one["name"] == "send" and one["pid"] == 0} == peers
 
 

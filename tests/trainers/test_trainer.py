@@ -84,7 +84,7 @@ def test_single_worker_trains_and_writes_complete_run_directory(tmp_path, method
 
 
 def loaders():
-    """A DataLoader with a sampler of its own draws from the global generator whenever it is iterated."""
+    """Return DataLoaders with a custom sampler, which draw from the global generator whenever they are iterated."""
     x = torch.linspace(-1, 1, 256).view(64, 4)
     points = TensorDataset(x, (x.sum(1) > 0).long())
     return [DataLoader(points, batch_sampler=[range(start, start + 8) for start in range(0, 64, 8)])] * 2
@@ -98,7 +98,7 @@ def test_an_evaluation_before_the_first_step_does_not_change_the_training(tmp_pa
 
 
 class NoisyLinear(nn.Linear):
-    """Samples in evaluation mode too, like a VAE or Monte Carlo dropout."""
+    """A layer that draws random numbers even in evaluation mode, like a VAE or Monte Carlo dropout."""
 
     def forward(self, inputs):
         return super().forward(inputs + torch.randn_like(inputs))
@@ -138,7 +138,7 @@ def test_evaluations_include_all_workers_and_stay_ordered_despite_straggler(tmp_
     source.write_text(CONFIG)
 
     def hold(workers, steps) -> None:
-        """Stop worker 1 until worker 0 has made all its steps."""
+        """Suspend worker 1 until worker 0 has taken all its steps."""
         until(lambda: steps(1))
         workers[1].signal(signal.SIGSTOP)
         until((folder / "checkpoints" / "worker-0" / "step-000000040.safetensors").exists)
@@ -194,7 +194,7 @@ def test_a_regularizer_in_the_configuration_acts_on_the_activations(tmp_path):
 
 
 def fixed(inputs, targets, size):
-    """Endless batches of the same samples."""
+    """Return an endless stream of batches that cycles through the same samples."""
     batches = list(zip(inputs.split(size), targets.split(size), strict=True))
 
     def start(reader, epoch, position):

@@ -1,4 +1,4 @@
-"""A model whose workers also write their state dict, and each element's mass, whenever they save a checkpoint."""
+"""A model whose workers also dump their state dict and per-element push-sum mass with every checkpoint."""
 
 import os
 

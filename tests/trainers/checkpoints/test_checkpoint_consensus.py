@@ -1,4 +1,4 @@
-"""Without a final model, a run's model is the consensus of its newest checkpoints."""
+"""If a run has no final model, loading it gives the weighted average of the workers' newest checkpoints."""
 
 import json
 import shutil

@@ -23,7 +23,7 @@ DTYPES = [getattr(torch, name) for name in [*NAMES.split(), "complex64", "comple
 
 
 def same(one, other) -> bool:
-    """Whether two values have the same types and identical bits."""
+    """Return whether two nested values have the same types and are bitwise identical."""
     if type(one) is not type(other):
         return False
     if isinstance(one, torch.Tensor):
@@ -151,7 +151,7 @@ def refused(folder, content: bytes) -> str:
 @given(data=st.data())
 @settings(max_examples=150)
 def test_corrupted_checkpoint_is_always_detected(tmp_path_factory, whole, data):
-    """Random bytes, bytes cut off or added, bits flipped anywhere in the file."""
+    """Try random contents, truncation, appended bytes, and bit flips anywhere in the file."""
     kind = data.draw(st.sampled_from(["random", "cut", "added", "flipped", "header of random length"]))
     if kind == "random":
         content = data.draw(st.binary(max_size=300))
@@ -171,7 +171,7 @@ def test_corrupted_checkpoint_is_always_detected(tmp_path_factory, whole, data):
 
 
 def forged(told: dict, table: dict, data: bytes = b"") -> bytes:
-    """Write a file with a valid checksum and arbitrary contents."""
+    """Return the bytes of a checkpoint file with a valid checksum and arbitrary contents."""
     rest = json.dumps(told | {"format": told.get("format", "gosgd checkpoint 1")})[1:-1]
     tensors = json.dumps(table)[1:]
     header = f'{{"__metadata__":{{"sha256":"{"0" * 64}",{rest}}}{"," if table else ""}{tensors}'.encode()

@@ -65,7 +65,7 @@ def test_corrupt_checkpoint_is_logged_and_skipped(tmp_path, caplog):
 
 
 def test_concurrently_deleted_checkpoint_is_not_reported_as_corrupt(tmp_path, monkeypatch, caplog):
-    """`gosgd train --join` reads the checkpoints of a running job."""
+    """This can happen because `gosgd train --join` reads the checkpoints of a running job."""
     save(tmp_path, 0, 2)
     listed = [(step, path_of(tmp_path, 0, step)) for step in (1, 2)]
     monkeypatch.setattr(selection, "_list_checkpoints", lambda *_: listed)
@@ -104,7 +104,7 @@ def test_existing_worker_loads_own_checkpoint_and_new_worker_loads_newest(tmp_pa
 
 
 def test_worker_ignores_own_stale_checkpoint_from_earlier_job(tmp_path):
-    """Three workers, then two for a while, then three again."""
+    """The run has three workers, is resumed with two, and is then resumed with three again."""
     for worker in (0, 1, 2):
         save(tmp_path, worker, 10)
     for worker in (0, 1):
@@ -115,7 +115,7 @@ def test_worker_ignores_own_stale_checkpoint_from_earlier_job(tmp_path):
 
 
 def test_worker_without_weight_exchange_does_not_resume_from_peer_checkpoint(tmp_path):
-    """Worker 1 was killed before its first checkpoint; worker 2 had made all its steps before the run was resumed."""
+    """Worker 1 was killed before its first checkpoint, and worker 2 had finished before the run was resumed."""
     save(tmp_path, 2, 1000)
     save(tmp_path, 0, 800, job=1)
     found = [Checkpoints(tmp_path, worker, independent=True).newest() for worker in range(4)]
@@ -123,7 +123,7 @@ def test_worker_without_weight_exchange_does_not_resume_from_peer_checkpoint(tmp
 
 
 def test_resume_step_is_newest_step_saved_by_all_workers(tmp_path, caplog):
-    """Worker 2 was killed before it saved the last checkpoint of the others."""
+    """Worker 2 was killed before saving step 30, which the other workers have saved."""
     for worker, last in ((0, 30), (1, 30), (2, 20)):
         for step in range(10, last + 1, 10):
             save(tmp_path, worker, step, together=3)
@@ -153,7 +153,7 @@ def test_changed_world_size_resumes_from_newest_checkpoint(tmp_path, caplog, wor
 
 
 def test_resume_does_not_mix_same_step_checkpoints_from_different_jobs(tmp_path):
-    """Worker 0 has a checkpoint of step 30 from an earlier job that was resumed from step 20."""
+    """Worker 0's checkpoint of step 30 is from an earlier job, and the run was then resumed from step 20."""
     for worker, step, job in ((0, 30, 0), (0, 20, 1), (1, 20, 1), (1, 30, 1)):
         about = replace(ABOUT, worker=worker, step=step, job=job, workers=2)
         to_tensor_file(about, state()).write(path_of(tmp_path, worker, step))

@@ -46,7 +46,7 @@ def test_digits_dataset_matches_scikit_learn(moved, monkeypatch):
 
 
 def test_missing_scikit_learn_reports_install_command(monkeypatch):
-    digits._load_digits_array.cache_clear()  # of support/preloaded.py
+    digits._load_digits_array.cache_clear()  # support/preloaded.py has filled this cache
     monkeypatch.setitem(sys.modules, "sklearn", None)
     with pytest.raises(ValueError, match=r"'digits' needs scikit-learn: pip install .*\[demo\]"):
         built(name="digits")

@@ -87,7 +87,7 @@ def test_a_column_of_any_name_may_hold_conversations(nested):
 
 
 def test_message_list_in_numpy_repr_format_is_parsed():
-    """pandas writes this form to CSV after it has read Parquet."""
+    """pandas writes this format to CSV for a column that it has read from Parquet."""
     question = "A question with } { and }\n { in it"
     path = write_csv([{"messages": [user(question), assistant("A")]}], lambda messages: str(np.array(messages)))
     assert shown(read(path)) == [TURN.replace("Q", question)]

@@ -173,7 +173,7 @@ def test_multi_token_end_of_turn_marker_warns():
     [("qwen3", ["<|im_end|>"]), ("gptoss", ["<|return|>"]), ("glm4moe", ["<|user|>", "<|observation|>"])],
 )
 def test_stop_tokens_match_end_of_last_assistant_turn(name, markers):
-    """The <|end|> of gpt-oss ends earlier answers, but also the reasoning."""
+    """In gpt-oss, <|end|> closes earlier answers but also the reasoning, so it must not be a stop token."""
     assert stop_markers(chat_templates.tokenizer_for(trl_template(name))) == markers
 
 

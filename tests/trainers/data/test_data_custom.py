@@ -78,7 +78,7 @@ def test_batch_size_is_passed_to_data_factory_that_accepts_it():
 
 
 def test_data_factory_default_arguments_are_preserved_in_workers():
-    """They read the configuration with all of ours."""
+    """Workers read the serialized config, in which gosgd's own defaults are filled in and must not take precedence."""
     config = CONFIG.validate_python({"name": "support.custom_data:loaders", "classes": 4})
     data = build(CONFIG.validate_json(config.model_dump_json()))
     assert next(data.batches(rank=0, world_size=1, seed=0))[0].shape == (8, 2)
@@ -229,7 +229,7 @@ def test_unsized_iterable_dataset_resumes_position_with_different_world_size():
 
 
 def test_worker_cycles_through_all_shards_of_iterable_dataset():
-    """Otherwise the samples of a fast worker would be used more often than those of others."""
+    """If each worker kept one shard, a fast worker's samples would be used more often than the others."""
     data = built("streams", batch_size=4, classes=3)
     for rank in range(2):
         drawn = whole(take(data.batches(rank=rank, world_size=2, seed=0), 10))[0]
@@ -283,7 +283,7 @@ def test_batches_for_a_gpu_go_through_pinned_memory(loader_workers):
 
 
 def test_pin_memory_is_disabled_without_gpu():
-    assert next(iter(copy_loader(DataLoader(torch.arange(4), pin_memory=True)))).tolist() == [0]  # without a warning
+    assert next(iter(copy_loader(DataLoader(torch.arange(4), pin_memory=True)))).tolist() == [0]  # must not warn
 
 
 def test_map_style_train_set_can_be_combined_with_iterable_test_set():
@@ -351,7 +351,7 @@ def test_sharded_sampling_rejects_loader_without_random_access():
 
 
 class Local(Dataset):
-    """Cannot be pickled, as a data set with a lambda function."""
+    """A dataset that cannot be pickled, because it holds a lambda."""
 
     def __init__(self):
         self.double = lambda value: 2 * value
@@ -365,13 +365,15 @@ class Local(Dataset):
 
 @pytest.mark.parametrize("lock", [False, True])
 def test_dataloader_workers_use_fork_regardless_of_default_start_method(monkeypatch, lock):
-    """As on Python 3.14. Forked ones share the samples, and need no copy in /dev/shm."""
+    """Python 3.14 defaults to forkserver, but forked DataLoader workers share the dataset without a copy
+    in /dev/shm.
+    """
     default = multiprocessing.context._default_context
     monkeypatch.setattr(default, "_default_context", multiprocessing.get_context("forkserver"))
     monkeypatch.setattr(default, "_actual_context", None)
     monkeypatch.setattr(multiprocessing, "get_all_start_methods", lambda: ["forkserver", "spawn", "fork"])
     if lock:
-        multiprocessing.RLock()  # tqdm creates one, too; this selects the default for the whole process
+        multiprocessing.RLock()  # creating a lock, as tqdm does, fixes the start method for the whole process
     source = Local()
     assert next(load_batches(source, [3], 1, pin_memory=False))[0].tolist() == [6.0]
     loader = copy_loader(DataLoader(source, 4, num_workers=1))

@@ -18,7 +18,7 @@ from gosgd.trainers.data.images import cifar, mnist
 
 @pytest.fixture
 def server(tmp_path):
-    """A folder served over HTTP on this machine, and its address."""
+    """Serve a folder over HTTP on localhost, and yield the folder and its URL."""
     folder = tmp_path / "served"
     folder.mkdir()
 
@@ -35,7 +35,7 @@ def server(tmp_path):
 
 
 def served_at(address):
-    """MNIST with its real checksums at another address."""
+    """Return the MNIST download spec with its real checksums, but with URLs under `address`."""
     files = {name: RemoteFile(f"{address}{name}.gz", remote.md5) for name, remote in mnist.MNIST.files.items()}
     return replace(mnist.MNIST, files=files)
 
@@ -86,7 +86,7 @@ def test_download_does_not_write_through_symlinks(tmp_path, server, monkeypatch)
     (shared / ".download.lock").unlink()
     assert sizes(built(name="mnist", root=str(tmp_path / "data"), download=True))[0] == 6
     assert (tmp_path / "mine").read_text() == "mine"
-    # Other users may read the files, as they may read any new file of this user.
+    # Downloaded files get the same permissions as any new file of this user.
     assert {file.stat().st_mode for file in shared.glob("*.gz")} == {(tmp_path / "mine").stat().st_mode}
 
 

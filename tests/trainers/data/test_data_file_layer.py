@@ -1,4 +1,4 @@
-"""Corpora and tables accept the same compressions, encodings and formats, and refuse the same damaged files."""
+"""Corpora and tables accept the same compressions, encodings and formats, and reject the same corrupt files."""
 
 import bz2
 import gzip
@@ -29,7 +29,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 @pytest.fixture(params=["text", "table"])
 def read(request):
-    """A function that saves a file and reads it as a corpus or as a table."""
+    """Return a function that saves a file and reads it as a corpus or as a table."""
     own_options = {"text": {"context": 4}, "table": {"target": "text"}}[request.param]
 
     def save_and_read(name, content, **options):

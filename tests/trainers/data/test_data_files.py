@@ -182,7 +182,7 @@ class Attack:
 
 
 class Addresses:
-    """Unpickles into an array of objects whose addresses are in the file."""
+    """Unpickles into an object array whose pointers are bytes taken from the file."""
 
     def __reduce__(self):
         return (np.ndarray, ((1,), "O", b"AAAAAAAA"))

@@ -1,4 +1,4 @@
-"""A float64 model gets its inputs without a detour through float32."""
+"""A float64 model's inputs are not rounded to float32 on the way."""
 
 import pytest
 import torch

@@ -16,7 +16,7 @@ from gosgd.trainers.data.images import image_folder
 
 
 def folder(root, counts, size=(6, 6), start=0):
-    """One folder for each class, with images of a single grey value."""
+    """Create one folder per class, with images of a single grey value each."""
     for at, (name, count) in enumerate(counts.items()):
         (root / name).mkdir(parents=True, exist_ok=True)
         for number in range(count):
@@ -103,7 +103,7 @@ def test_large_image_folder_is_loaded_lazily_by_dataloader_workers(tmp_path, mon
 
 
 def with_labels(root, text):
-    """Read the layout of Tiny ImageNet."""
+    """Create and load a dataset in Tiny ImageNet's layout, with `text` as the validation label file."""
     folder(root / "train", {"n01/images": 3, "n02/images": 3})
     folder(root, {"val/images": 2, "test/images": 3})
     (root / "val/labels.txt").write_text(text)

@@ -1,4 +1,4 @@
-"""Missing numeric features get the mean of the training rows, and are counted."""
+"""Missing numeric features are imputed with the training mean, and counted."""
 
 from pathlib import Path
 

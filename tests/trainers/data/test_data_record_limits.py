@@ -1,4 +1,4 @@
-"""Records that are too large or nested too deeply are refused, and JSON is read one record at a time."""
+"""Records that are too large or nested too deeply are rejected, and JSON is read one record at a time."""
 
 import gzip
 import json
@@ -52,7 +52,7 @@ def peak_of(function):
 @pytest.mark.in_ci("line", "table")
 def test_a_record_of_3_gb_is_rejected_before_it_is_read(data, name, start, repeated):
     ten_megabytes = gzip.compress(repeated * (10**7 // len(repeated)))
-    # A reader that reached the end would report a damaged file.
+    # If the reader read to the end, it would report the corrupt trailer instead.
     Path(name).write_bytes(gzip.compress(start) + ten_megabytes * 300 + b"damaged")
 
     def refused():

@@ -32,7 +32,7 @@ def test_target_column_and_test_file_are_configurable(tmp_path):
 
 
 def test_numeric_column_names_are_accepted(tmp_path):
-    """As pandas writes a matrix to which a column of classes was added."""
+    """pandas writes such a header for a matrix to which a label column was added."""
     (tmp_path / "t.csv").write_text("0,1,label\n" + "".join(f"{at}.5,{at * at},{at % 2}\n" for at in range(20)))
     data = built(name="table", path=str(tmp_path / "t.csv"), batch_size=4)
     assert (data.classes, *sizes(data)) == (2, 16, 4)

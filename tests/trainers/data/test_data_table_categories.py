@@ -1,4 +1,4 @@
-"""Columns of categories become the features that `pandas.get_dummies` gives."""
+"""Categorical columns are one-hot encoded like `pandas.get_dummies`."""
 
 import numpy as np
 import pandas as pd
@@ -35,7 +35,7 @@ def dummies(frame, also=()):
 
 
 def with_test_file(content, **options):
-    """All rows are for training, and keep their order."""
+    """Read a table with a separate test file, so that all its rows are training samples in their original order."""
     return read(content, test_path=saved(content, "test.csv"), **options)
 
 

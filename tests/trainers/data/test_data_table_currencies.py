@@ -1,4 +1,4 @@
-"""Columns of prices are read as numbers, unless their currency or their decimal separator is in doubt."""
+"""Price columns are read as numbers, unless their currency or decimal separator is ambiguous."""
 
 import pandas as pd
 import pytest

@@ -17,7 +17,7 @@ def built(**options):
 
 
 def token_file(path, count, dtype="uint16", vocab_size=None):
-    """File with the ids 0, 1, ..., vocab_size - 1, 0, 1, ..."""
+    """Write a token file with the ids 0, 1, ..., vocab_size - 1, 0, 1, ..., and return its path."""
     (np.arange(count) % (vocab_size or count)).astype(dtype).tofile(path)
     return str(path)
 
@@ -36,7 +36,7 @@ def test_default_corpus_is_python_standard_library():
 
 @pytest.mark.parametrize("most_shuffled", [2**20, 7])
 def test_epoch_sequences_are_partitioned_across_workers(tmp_path, monkeypatch, most_shuffled):
-    """Every sequence is used once in an epoch, also if a large file is shuffled in parts."""
+    """Every sequence is used once per epoch, even if a large file is shuffled in chunks."""
     monkeypatch.setattr(token_sequences, "_MAX_SHUFFLE_SIZE", most_shuffled)
     data = built(name="tokens", path=token_file(tmp_path / "ids", 1000), context=10, batch_size=3, test_fraction=0.159)
     streams = [data.batches(rank=rank, world_size=2, seed=0, sampling="sharded") for rank in range(2)]
@@ -48,7 +48,7 @@ def test_epoch_sequences_are_partitioned_across_workers(tmp_path, monkeypatch, m
 
 
 def test_every_worker_draws_from_the_whole_text_over_the_epochs(tmp_path, monkeypatch):
-    monkeypatch.setattr(token_sequences, "_MAX_SHUFFLE_SIZE", 21)  # four parts for two workers
+    monkeypatch.setattr(token_sequences, "_MAX_SHUFFLE_SIZE", 21)  # four chunks for two workers
     data = built(name="tokens", path=token_file(tmp_path / "ids", 1000), context=10, batch_size=3, test_fraction=0.159)
     stream = data.batches(rank=0, world_size=2, seed=0, sampling="sharded")
     starts = whole(take(stream, 20 * stream.steps_per_epoch))[0][:, 0]
@@ -56,8 +56,8 @@ def test_every_worker_draws_from_the_whole_text_over_the_epochs(tmp_path, monkey
 
 
 def test_unsharded_or_restarted_workers_start_at_different_file_offsets(tmp_path, monkeypatch):
-    """Also after a restart: a job that is shorter than an epoch would otherwise never use the other parts."""
-    monkeypatch.setattr(token_sequences, "_MAX_SHUFFLE_SIZE", 7)  # twelve parts
+    """If all workers and restarts began at the first chunk, a job shorter than an epoch would never use the others."""
+    monkeypatch.setattr(token_sequences, "_MAX_SHUFFLE_SIZE", 7)  # twelve chunks
     data = built(name="tokens", path=token_file(tmp_path / "ids", 1000), context=10, batch_size=3, test_fraction=0.159)
 
     def first_part(rank, world_size, **reader):

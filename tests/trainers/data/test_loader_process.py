@@ -21,8 +21,8 @@ next(stream)
 
 
 def test_dataloader_worker_survives_simultaneous_signals():
-    """torchrun repeats the signal that systemd has sent to every process."""
-    before = signal.signal(signal.SIGTERM, lambda *_: None)  # as a worker, which completes its step
+    """The signal arrives twice, because torchrun forwards the one that systemd has already sent to every process."""
+    before = signal.signal(signal.SIGTERM, lambda *_: None)  # like a worker, which finishes its step first
     try:
         loader = DataLoader(range(20), batch_size=1, num_workers=1, worker_init_fn=partial(init_worker, None, None))
         batches = iter(loader)

@@ -1,4 +1,4 @@
-"""Categories are recognized after pandas has parsed them, and unknown ones are never taken for known ones."""
+"""Categories are recognized after pandas has parsed them, and unknown ones are never mistaken for known ones."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Classes, categories and normalization are fitted once, and every later job and every host uses that record."""
+"""Classes, categories and normalization are fitted once and stored, and later jobs and all hosts reuse them."""
 
 import shutil
 import sys
@@ -113,7 +113,10 @@ def test_image_folder_resume_keeps_class_indices_and_normalization():
 
 
 def named(classes):
-    """Like an ImageFolder: it numbers only its own classes. The input is the position of the class in the alphabet."""
+    """Return a dataset that numbers only its own classes, like ImageFolder.
+
+    Each input is its class's index in "abcd".
+    """
     dataset = TensorDataset(torch.tensor([["abcd".index(name)] for name in classes]), torch.arange(len(classes)))
     dataset.classes = list(classes)
     return dataset

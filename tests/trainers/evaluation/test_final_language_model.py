@@ -1,4 +1,4 @@
-"""`gosgd sample` and `gosgd merge` need only final/, wherever it is."""
+"""`gosgd sample` and `gosgd merge` need only the final/ folder, even if it has been moved."""
 
 import json
 import shutil
@@ -106,7 +106,7 @@ def test_sampling_legacy_model_needs_no_training_data(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|tied).*")  # of peft
+@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|tied).*")  # warnings from peft
 @pytest.mark.parametrize("targets", ["null", "[q_proj, lm_head]", "[embed_tokens]"])
 def test_merged_model_matches_base_model_with_lora_adapter(targets, capsys):
     train(f"model.lora={{rank: 2, targets: {targets}}}", "data.path=chat.jsonl")
@@ -143,7 +143,7 @@ def test_merge_supports_bfloat16_and_does_not_overwrite_output(capsys):
 
 
 def test_sample_rejects_sequence_classification_model(capsys):
-    """Its embedding would serve as the output layer."""
+    """Loading it as a language model would silently use its embedding as the output layer."""
     directory = RunDirectory("run")
     directory.prepare(load("digits", [], RunConfig), workers=1)
     directory.release()

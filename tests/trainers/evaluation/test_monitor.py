@@ -94,7 +94,7 @@ def test_changing_eval_samples_resets_best_model_tracking(caplog):
 
 def test_failed_save_of_best_model_is_logged_and_still_resets_early_stopping_patience(caplog):
     train("train.steps=10")
-    Path("run/.best-of-worker-0").touch()  # in place of the folder for the draft
+    Path("run/.best-of-worker-0").touch()  # a file blocks the temporary folder of the best model
     summary = train("train.steps=35", "train.monitor.patience=1")
     assert (summary["best"]["step"], summary["stopped_early"]) == (10, False)
     assert "step 20 is the best so far, but cannot be saved" in caplog.text

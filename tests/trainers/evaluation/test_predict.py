@@ -76,7 +76,7 @@ def test_predict_accepts_file_format_different_from_training_file(capsys):
     np.testing.assert_allclose(long.probability, expected * 600, atol=1e-5)
     assert long.row.tolist() == list(range(1, 18_001))
     new[1:3].to_csv("german.csv", sep=";", decimal=",", index=False)
-    assert main(["predict", "run", "german.csv"]) == 2  # 7,125 could have a thousands separator
+    assert main(["predict", "run", "german.csv"]) == 2  # ambiguous: the comma in 7,125 could separate thousands
     assert main(["predict", "run", "german.csv", "data.decimal=comma"]) == 0
     printed = pd.read_csv(io.StringIO(capsys.readouterr().out))
     np.testing.assert_allclose(printed.probability, expected[1:3], atol=1e-5)

@@ -84,7 +84,8 @@ def test_bytes_include_what_finished_workers_forward():
     exchange = "exchange={method: gosgd, rho: 1, trace: events}"
     summary = train("run", exchange, "run.workers=2", "train.stop=each", "simulate.step_time=[1, 4]")
     pushes = sum(event["do"] == "push" for path in Path("run/trace").glob("*.jsonl") for event in lines(path))
-    assert 2 * summary["sent_bytes_per_worker"] == (pushes - 1) * MODEL_BYTES  # one is for the final average
+    # One push belongs to the final average and is not counted.
+    assert 2 * summary["sent_bytes_per_worker"] == (pushes - 1) * MODEL_BYTES
 
 
 class CheckpointedSGD(DisturbedSGD):
@@ -109,7 +110,7 @@ def test_a_kill_does_not_change_the_training_curve(monkeypatch, checkpoint_every
 
 
 class StallingSGD(torch.optim.SGD):
-    """Worker 0 makes the evaluation of step 5 due on its own, and then stalls until worker 1 has finished."""
+    """Worker 0 advances the global step to the evaluation at step 5 alone, then stalls until worker 1 has finished."""
 
     calls = 0
 
@@ -133,7 +134,7 @@ def test_a_real_stall_leaves_the_step_and_time_of_the_weights_and_a_note():
 
 
 class SlowStartSGD(DisturbedSGD):
-    """Worker 1 starts, or restarts after $FAULT, only when worker 0 has evaluated without it."""
+    """Delays worker 1's start, or its restart after $FAULT, until worker 0 has run an evaluation without it."""
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, lr=lr)

@@ -1,4 +1,4 @@
-"""The process groups of sharded workers have the backend and the time limit of the job's default group."""
+"""The process groups of sharded workers have the backend and timeout of the job's default group."""
 
 import contextlib
 
@@ -11,7 +11,7 @@ from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, SHM_DIR_ENV
 
 @contextlib.contextmanager
 def processes_of(workers):
-    """The processes of a job on this host."""
+    """Start the processes of a sharded job on this host, and yield them."""
     directory = ShmDirectory.create(workers, workers)
     job = {SHM_DIR_ENV: str(directory.path), "WORLD_SIZE": str(workers * SHARDS)}
     try:
@@ -33,9 +33,9 @@ def test_all_process_groups_inherit_collective_timeout():
 
 
 def test_worker_spanning_all_ranks_reuses_default_process_group():
-    """On a host with CUDA, `init_device_mesh` would create another group: with NCCL in torch 2.10, see device_mesh.py.
+    """On a CUDA host, `init_device_mesh` would create a new group, with NCCL in torch 2.10 (see device_mesh.py).
 
-    NCCL refuses processes that share a GPU, which is why the job has chosen gloo for them.
+    That would fail, because NCCL rejects processes that share a GPU, which is why the job has chosen gloo.
     """
     with processes_of(workers=1) as processes:
         ask_all(processes, "build", False, True)

@@ -41,7 +41,7 @@ def run_of(folder, *overrides):
 
 @dataclass
 class Same:
-    """Endless repetition of one batch."""
+    """A batch iterator that repeats one batch forever."""
 
     inputs: torch.Tensor
     targets: torch.Tensor
@@ -90,7 +90,7 @@ def test_reduced_precision_is_close_to_fp32_and_keeps_float32_weights(tmp_path, 
 
 
 def test_auto_precision_preserves_torch_tf32_settings(monkeypatch):
-    """Otherwise training may be slower than the same model in plain PyTorch."""
+    """Overriding the user's TF32 settings could make training slower than in plain PyTorch."""
     before = torch.get_float32_matmul_precision()
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
     torch.set_float32_matmul_precision("medium")
@@ -132,7 +132,7 @@ def test_loss_scale_is_restored_from_checkpoint_unless_precision_changes(tmp_pat
     _, other = trained(tmp_path, steps=1)
     other.load_state_dict(state)
     assert other.state_dict()["scaler"] == {}
-    del state["scaler"], state["device_generator"]  # as an older version wrote it
+    del state["scaler"], state["device_generator"]  # as in a checkpoint of an older release
     again.load_state_dict(state)
 
 
@@ -162,7 +162,7 @@ def test_rng_state_is_restored_on_non_cuda_accelerators(monkeypatch):
     saved = rng_state.get_rng_states(first)
     rng_state.set_rng_states(saved, second)
     assert torch.equal(states[second], states[first])
-    rng_state.set_rng_states(saved, torch.device("mps"))  # another device type: its generator keeps its state
+    rng_state.set_rng_states(saved, torch.device("mps"))  # another device type, so its generator is left unchanged
     rng_state.set_rng_states({**saved, "device_generator": None}, torch.device("cpu"))
     assert set(states) == {first, second}
 
@@ -287,7 +287,7 @@ def test_zero_workers_per_device_is_rejected(tmp_path):
 
 
 def test_cpu_workers_clear_cuda_visible_devices(tmp_path, monkeypatch):
-    """Adam asks the current GPU for its state in every step, which takes memory there."""
+    """Adam queries the current GPU in every step, which would allocate GPU memory for a CPU worker."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     job = Job(0, 1, 0, ShmDirectory(tmp_path, 1, 1), supervised=True)
     assert choose_device(run_of(tmp_path, "run.device=cpu"), job) == torch.device("cpu")

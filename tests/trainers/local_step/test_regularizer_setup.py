@@ -33,7 +33,7 @@ class OwnConfig(RegularizerConfig):
 
 
 class Own(Regularizer):
-    """Mean of a power of the outputs."""
+    """A custom regularizer that penalizes the mean of a power of the activations."""
 
     Options = OwnConfig
 
@@ -113,7 +113,10 @@ def test_custom_regularizer_hooks_layer_in_legacy_config_and_activation_in_new_c
 
 
 def padded_sequences(length=6):
-    """Pairs of inputs and next tokens. The first token is a prompt."""
+    """Return train and test sets of padded (inputs, next tokens) pairs.
+
+    The first token is a prompt without a target.
+    """
     pairs = []
     for tokens in (2, 6, 3, 5):
         inputs, targets = torch.zeros(length, dtype=torch.long), torch.full((length,), -100)

@@ -1,4 +1,4 @@
-"""Gradient of a step whose batch is split: among the processes of a worker, or to accumulate gradients."""
+"""The gradient is the same if a batch is split over a worker's processes or into micro-batches."""
 
 import copy
 import random
@@ -32,7 +32,7 @@ SHORT = torch.full((4, 6), IGNORE_INDEX).index_put((torch.tensor([0, 2, 2, 2, 3]
 
 
 class Given:
-    """Batches of a stream, which are given."""
+    """A batch iterator that yields the given batches."""
 
     steps_per_epoch = 1
 
@@ -59,7 +59,7 @@ def net(classes):
 
 
 def test_initial_weights_are_independent_of_import_side_effects(tmp_path, monkeypatch):
-    """Worker 0 of torchrun has imported it before, the others have not."""
+    """Under torchrun, worker 0 has already imported the model's module, whereas the other workers have not."""
     (tmp_path / "run.yaml").write_text(RUN)
     (tmp_path / "own_seeded.py").write_text(SEEDED)
     monkeypatch.syspath_prepend(str(tmp_path))
@@ -69,7 +69,7 @@ def test_initial_weights_are_independent_of_import_side_effects(tmp_path, monkey
 
 
 def moved(folder, task, model, batches, *overrides, shard=None):
-    """Change of the weights in one step."""
+    """Return the change of the weights in one training step."""
     (folder / "run.yaml").write_text(RUN)
     run, before = load(folder / "run.yaml", overrides, RunConfig).config, model
     model = copy.deepcopy(model)
@@ -79,7 +79,7 @@ def moved(folder, task, model, batches, *overrides, shard=None):
 
 @pytest.mark.parametrize("kind", ["class weights", "masked tokens"])
 def test_the_gradient_does_not_depend_on_how_a_batch_is_split(tmp_path, kind):
-    """Also if a part has no weight at all, so that its own mean does not exist."""
+    """This must hold even for a micro-batch whose loss weights are all zero, so that its own mean is undefined."""
     torch.manual_seed(0)
     if kind == "class weights":
         task, model = Classification(ClassificationConfig(class_weights=[0.0, 1.0, 5.0])), nn.Linear(5, 3)
@@ -97,7 +97,7 @@ def test_the_gradient_does_not_depend_on_how_a_batch_is_split(tmp_path, kind):
 
 
 def test_batch_size_not_divisible_by_shard_count_raises(tmp_path):
-    """Such as packed sequences: DataCollatorWithFlattening of transformers makes one row of them."""
+    """This happens with packed sequences: transformers' DataCollatorWithFlattening returns batches of size 1."""
     packed = [(torch.randn(1, 5), RARE[:1])] * 2000
     with pytest.raises(ValueError, match=r"got batches of 1 samples, expected multiples of train\.shard = 2"):
         moved(tmp_path, Classification(), nn.Linear(5, 3), packed, shard=Shard(0, 2))
@@ -118,7 +118,7 @@ def test_the_reported_loss_does_not_depend_on_how_a_batch_is_split(tmp_path):
 
 
 def pretrained():
-    """A model as the libraries of pretrained models return it."""
+    """Return a model in eval mode, as libraries of pretrained models do."""
     return nn.Sequential(nn.Flatten(), nn.Dropout(), nn.Linear(64, 10)).eval()
 
 
@@ -129,7 +129,7 @@ def test_build_model_switches_eval_mode_model_to_train_mode(tmp_path):
 
 
 def with_constants():
-    """A model with random constants, which are not exchanged."""
+    """Return a model with random Python attributes, which are not exchanged."""
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
     model.constants = [random.random(), np.random.rand()]
     return model

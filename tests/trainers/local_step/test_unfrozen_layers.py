@@ -53,7 +53,7 @@ def test_a_loaded_state_contains_the_unfrozen_layers(part, saved_at, loaded_at):
 
 
 class Late(nn.Linear):
-    """From the first step of each process, `late` has the gradient -1."""
+    """A layer whose parameter `late` is unfrozen in each process's first step, and then has the gradient -1."""
 
     def __init__(self):
         super().__init__(15, 16)
@@ -71,7 +71,7 @@ def test_a_job_that_resumes_with_another_worker_keeps_the_training_of_the_layer(
     options = "model={name: 'test_unfrozen_layers:Late'}", "optimizer={name: sgd, lr: 0.1, schedule: {name: constant}}"
     train("run", *options, "run.workers=1")
     assert load_file("run/final/model.safetensors")["late"].item() == pytest.approx(2)
-    # The new worker is the first to unfreeze the layer, so the other one takes its values.
+    # The new worker is faster and unfreezes the layer first, so the other worker adopts the new worker's values.
     train("run", *options, "run.workers=2", "simulate.step_time=[1, 0.9]", "train.steps=40", "--resume", "auto")
     assert load_file("run/final/model.safetensors")["late"].item() == pytest.approx(4, abs=0.4)
 

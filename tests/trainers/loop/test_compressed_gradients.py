@@ -46,7 +46,8 @@ def test_loops_resume_bitwise(kind):
 def test_each_module_and_backward_pass_has_its_own_all_reduces():
     cluster = "simulate={step_time: 1, bandwidth: 8kbit/s, latency: 1}"
     train("run", POWERSGD, "loop.name=loops:gan", cluster)
-    # Both 8 x 6 matrices and the generator's 6 x 8 become 14 numbers. The critic has three passes in each step.
+    # PowerSGD compresses each of the generator's two 48-element matrices, and the critic's one, to 14 numbers. The
+    # critic has three backward passes per step.
     generator, critic = 2 * 110 + 12 * (110 - 2 * 34), 2 * 65 + 40 * (65 - 34)
     all_reduces = 2 + 12 * 3 + 2 + 40 * 3
     assert summary("run")["sent_bytes_per_worker"] == 8 * (generator + critic)
@@ -70,8 +71,9 @@ def test_explain_predicts_the_whole_job_with_another_model_size(hook, capsys):
     predicted, scale = explained["cluster"]["this"], 500e6 / explained["vector_bytes"]
     assert 14 * predicted["step_s"] == pytest.approx(summary("run")["simulated_seconds"])
     sent_bytes = scale * summary("run")["sent_bytes_per_worker"]
-    assert 14 * predicted["inter_node_bytes"] == pytest.approx(sent_bytes, rel=0.01)  # with padding
-    if hook == "float16":  # 250 MB take 2 s, and 21 buckets 40 ms each; they start a third into the step
+    assert 14 * predicted["inter_node_bytes"] == pytest.approx(sent_bytes, rel=0.01)  # the tolerance covers padding
+    # Sending starts a third of the way into the step. 250 MB take 2 s, and each of 21 buckets adds 40 ms of latency.
+    if hook == "float16":
         assert predicted["step_s"] == pytest.approx(1 / 3 + 2 + 0.84, rel=0.02)
 
 

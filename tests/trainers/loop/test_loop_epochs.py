@@ -1,4 +1,4 @@
-"""A loop with epochs does what its DDP script does: the same batches, learning rates, events and metrics."""
+"""A loop with epochs matches the equivalent DDP script in batches, learning rates, events and metrics."""
 
 import itertools
 from pathlib import Path
@@ -18,7 +18,7 @@ LAYOUTS = {"2x1": ["run.workers=2"], "2x2": ["run.workers=2", "train.replicate=2
 
 
 def original():
-    """The script with the whole batch in one process. Return its model, and (epoch, rate, batch size) of each step."""
+    """Train on the whole batch in one process. Return the model, and (epoch, learning rate, batch size) per step."""
     (model, optimizer), data, steps = linear(), regression(44), []
     sampler = DistributedSampler(data, 1, 0)
     decay = torch.optim.lr_scheduler.MultiStepLR(optimizer, [1, 2], 0.5)
@@ -104,6 +104,7 @@ def test_epochs_need_a_data_set(capfd):
 
 
 def test_a_resume_with_another_epoch_length_replays_the_epoch_schedulers():
-    train_script("in_epochs", "run.workers=1", stop_at=10)  # without the smaller last batch, an epoch has five steps
+    # The incomplete last batch is dropped, so an epoch has five steps.
+    train_script("in_epochs", "run.workers=1", stop_at=10)
     (lines,) = train_script("in_epochs", "run.workers=1", "train.sampling=distributed", "--resume", "auto", stop_at=10)
     assert [(line["epoch"], line["lr"]) for line in lines[10:13]] == [(2, 0.025), (1, 0.05), (2, 0.025)]

@@ -1,4 +1,4 @@
-"""A loop's `evaluate` may take any time, while a worker that fails in it is still detected."""
+"""A loop's `evaluate` may take arbitrarily long, but a worker failure during it is still detected."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""A mistake in a loop or in its settings gives an error with the fix, and neither a wrong result nor a hang."""
+"""A mistake in a loop or its settings raises an error that suggests a fix, instead of a wrong result or a hang."""
 
 from pathlib import Path
 

@@ -112,7 +112,8 @@ def test_a_stateful_loader_resumes_without_reading_its_earlier_samples(is_stream
     with closing(open_batches()) as whole, closing(open_batches()) as resumed:
         take(whole, 3)
         saved = from_tree(*to_tree(encode(whole.position.state_dict())))
-        resumed.stream.load_state_dict(whole.stream.state_dict() | {"position": 1})  # a replay would go wrong
+        # A wrong position shows that the loader's own state is used, instead of skipping batches again.
+        resumed.stream.load_state_dict(whole.stream.state_dict() | {"position": 1})
         resumed.position.load_state_dict(decode(saved))
         assert take(resumed, 10) == take(whole, 10)
 
@@ -136,7 +137,7 @@ def scheduled(lr, steps):
     return optimizers
 
 
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR of older torch versions
+@pytest.mark.filterwarnings("ignore:The epoch parameter")  # from SequentialLR in older torch versions
 @pytest.mark.parametrize(("lr", "steps"), [(0.1, 10), (0.1, 30), (0.5, 10)])
 def test_a_resumed_schedule_follows_the_new_settings(lr, steps):
     saved, resumed = scheduled(0.1, 10), scheduled(lr, steps)

@@ -1,4 +1,4 @@
-"""A user's loop has the weights, bytes and times of the built-in trainer and of plain torch."""
+"""A custom loop matches the built-in trainer and plain PyTorch in weights, bytes sent and times."""
 
 import contextlib
 import json
@@ -70,7 +70,7 @@ def test_workers_of_two_processes_equal_those_of_the_built_in_trainer(row):
 
 
 class PlainWorker:
-    """One of two threads that average every gradient, or else their weights after every third step."""
+    """A reference worker: one of two threads that average either every gradient, or their weights every third step."""
 
     device = torch.device("cpu")
     no_sync = contextlib.nullcontext
@@ -79,7 +79,7 @@ class PlainWorker:
         self.rank, self.method, self.barrier, self.slots = rank, method, barrier, slots
 
     def run(self, loop, options):
-        """Set up one after the other, because tracing a regularizer's model changes torch's global state."""
+        """Run the loop. The threads set up in turn, because tracing a model for a regularizer changes global state."""
         if self.rank == 1:
             self.barrier.wait()
         loop(self, **options)

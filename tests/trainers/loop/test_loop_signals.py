@@ -1,4 +1,7 @@
-"""A stop signal leads to a checkpoint, whoever else receives it. A job that could not save says what is lost."""
+"""A stop signal leads to a checkpoint, whichever processes receive it.
+
+If saving fails, the job reports what is lost.
+"""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""A likely mistake with schedules or batches gets a warning with its fix, and a healthy loop gets none."""
+"""A likely mistake with schedules or batches logs a warning that suggests a fix, and a correct loop logs none."""
 
 from pathlib import Path
 

@@ -48,7 +48,8 @@ def batch(shape, size=8):
 def test_logits_have_a_column_per_class_and_a_step_lowers_the_loss(name, activation, normalization):
     options = {"activation": activation, "normalization": normalization, "match_parameters": False}
     config = MODELS.config(name)(**options, **SMALL[name])
-    for shape in SHAPES if activation == "relu" else SHAPES[:1]:  # the shape concerns only the layout of a model
+    # Input shapes do not interact with the activation, so one activation covers them.
+    for shape in SHAPES if activation == "relu" else SHAPES[:1]:
         torch.manual_seed(0)
         model = build(config, shape, 10)
         inputs, targets = batch(shape)
@@ -272,7 +273,7 @@ def check_logits(model, features):
 
 
 class Answers(nn.Module):
-    """Model that returns a given value."""
+    """A model whose output is `answer` applied to its logits."""
 
     def __init__(self, answer):
         super().__init__()

@@ -117,7 +117,7 @@ def test_the_loss_of_bfloat16_logits_is_not_rounded():
     assert task.test_loss(logits, batch).item() == pytest.approx(exact * batch[1].numel(), rel=1e-5)
 
 
-# An adapter of rank 2 is multiplied by 64. At higher rates it overshoots, by as much as the order of the steps decides.
+# A rank-2 adapter is scaled by 64. At higher learning rates it overshoots by an amount that depends on step timing.
 ASYNCHRONOUS_LORA = ["model.lora=2", "model.dtype=bfloat16", "optimizer.lr=1e-3"]
 JOBS = {
     "shards": ["train.shard=2"],
@@ -126,7 +126,8 @@ JOBS = {
     "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
     "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
     "easgd": ["exchange={method: easgd, tau: 2}"],
-    "downpour": ["exchange={method: downpour}", "model.lora=2", "optimizer.lr=5e-4"],  # it adds both workers' updates
+    # Downpour sums both workers' updates, so it needs half the learning rate.
+    "downpour": ["exchange={method: downpour}", "model.lora=2", "optimizer.lr=5e-4"],
 }
 
 
@@ -137,7 +138,7 @@ JOBS = {
 def test_two_worker_finetuning_lowers_loss_of_exported_model(job, request):
     small = ["model.path=tiny", "train.steps=6", "optimizer.lr=1e-2", "run.dir=run", "run.tensorboard=false"]
     command = ["train", "finetune", *small, *JOBS[job]]
-    if job == "lora-bfloat16":  # in one job the launcher and the workers import the libraries themselves
+    if job == "lora-bfloat16":  # in one case, the launcher and workers import the libraries instead of preloading them
         assert commands.main(command) == 0
     else:
         request.getfixturevalue("with_libraries")(Path.cwd(), commands.gosgd, command)
@@ -145,7 +146,8 @@ def test_two_worker_finetuning_lowers_loss_of_exported_model(job, request):
     inputs, targets = map(torch.cat, zip(*data.test_batches(), strict=True))
 
     def loss_of(folder):
-        # In float32 the loss would differ by the rounding of bfloat16, which depends on the weights and so on timing.
+        # Use the job's dtype. In float32, the loss would differ by bfloat16 rounding errors, which vary from run to
+        # run.
         dtype = torch.bfloat16 if "model.dtype=bfloat16" in JOBS[job] else torch.float32
         model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=dtype, use_kernels=False)
         return functional.cross_entropy(model(inputs).logits.float().flatten(0, 1), targets.flatten()).item()
@@ -180,7 +182,7 @@ def test_mismatched_tokenizer_triggers_a_warning(capsys):
 
 def use_local_hub(monkeypatch, port):
     url = f"http://127.0.0.1:{port}/{{repo_id}}/resolve/{{revision}}/{{filename}}"
-    for module in ("constants", "file_download"):  # before version 1, the second has a copy
+    for module in ("constants", "file_download"):  # before huggingface_hub 1.0, `file_download` has its own copy
         monkeypatch.setattr(f"huggingface_hub.{module}.HUGGINGFACE_CO_URL_TEMPLATE", url, raising=False)
 
 
@@ -256,7 +258,7 @@ def test_moe_router_loss_matches_transformers(corpus):
 
 
 class RefusingHub(BaseHTTPRequestHandler):
-    """Answers as the Hub does to a user without a token."""
+    """Responds like the Hugging Face Hub to a request without an access token."""
 
     def do_HEAD(self):
         self.send_response(401)
@@ -272,7 +274,7 @@ def test_inaccessible_hub_model_reports_suggested_fix(name, fix, capsys, monkeyp
     with HTTPServer(("127.0.0.1", 0), RefusingHub) as server:
         use_local_hub(monkeypatch, server.server_port)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-        if hasattr(hub_utils, "reset_sessions"):  # before version 1, a session that was made offline stays so
+        if hasattr(hub_utils, "reset_sessions"):  # before huggingface_hub 1.0, a session created offline stays offline
             hub_utils.reset_sessions()
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()

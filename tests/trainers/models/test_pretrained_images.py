@@ -1,4 +1,4 @@
-"""Image models of transformers are fine-tuned, also with WELDON's pooling and with LoRA."""
+"""Fine-tuning image models from transformers, also with WELDON pooling and with LoRA."""
 
 import json
 import shutil
@@ -120,7 +120,7 @@ def save_timm_model(architecture, **arguments):
     timm = pytest.importorskip("timm")
     published = timm.create_model(architecture, **arguments)
     for buffer in published.buffers():
-        buffer.add_(1)  # so that lost statistics of batch normalization are noticed
+        buffer.add_(1)  # non-default values reveal lost batch norm statistics
     config = {"architecture": architecture, "num_classes": 1000, "pretrained_cfg": published.pretrained_cfg}
     Path("published").mkdir()
     Path("published/config.json").write_text(json.dumps(config | {"model_args": arguments}))

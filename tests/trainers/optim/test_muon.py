@@ -62,7 +62,8 @@ def test_updates_agree_with_the_muon_and_adamw_of_torch(dtype, monkeypatch):
     )
     for name, expected in theirs.named_parameters():
         error = (ours.get_parameter(name) - expected).norm() / (expected - start.get_parameter(name)).norm()
-        assert error < (0.04 if name in hidden else 1e-4), name  # bfloat16 rounds each of 15 products to 8 bits
+        # Muon's 15 matrix products are each rounded to bfloat16's 8 bits of precision.
+        assert error < (0.04 if name in hidden else 1e-4), name
 
 
 def test_batched_orthogonalization_matches_unbatched(monkeypatch):
@@ -183,7 +184,7 @@ def test_optimizer_hooks_and_exchange_run_once_per_step(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     attached, plain = small_gpt(), small_gpt()
     train(plain, MuonAdamW(plain))
-    torch.optim.AdamW(plain.parameters())  # from now on the `step` of its class calls hooks
+    torch.optim.AdamW(plain.parameters())  # creating an instance wraps `AdamW.step`, so that it calls hooks from now on
     optimizer, calls = MuonAdamW(attached), []
     optimizer.register_step_pre_hook(lambda *_: calls.append("before"))
     with register_optimizer_step_post_hook(lambda *_: calls.append("after")), gosgd.attach(attached, optimizer):

@@ -98,7 +98,7 @@ def test_qhm_matches_formula_across_option_changes_and_state_reload():
         optimizer.param_groups[0]["lr"] = rate
         for at, parameter in enumerate(parameters):
             parameter.grad = None
-            if step % (at + 2) == 0:  # the parameters have their gradients at different steps
+            if step % (at + 2) == 0:  # each parameter has a gradient at different steps
                 parameter.grad = torch.randn(3, dtype=torch.float64)
                 gradient = parameter.grad + 0.1 * weights[at]
                 averages[at] = momentum * averages[at] + (1 - momentum) * gradient
@@ -231,7 +231,7 @@ def test_custom_optimizer_follows_lr_schedule(tmp_path):
 
 
 def by_shape(parameters, lr):
-    """Weights and biases in groups of their own."""
+    """Return an SGD optimizer with separate parameter groups for weights and biases."""
     weights, others = ([one for one in parameters if (one.ndim > 1) == wanted] for wanted in (True, False))
     return torch.optim.SGD([{"params": weights, "weight_decay": 0.1}, {"params": others}], lr)
 
@@ -272,7 +272,7 @@ def test_custom_optimizer_construction_failure_reports_reason(path, options, mes
 
 
 class Counting(torch.optim.SGD):
-    """Optimizer that stores a step count in its options."""
+    """An optimizer that stores a step count in its parameter groups."""
 
     def __init__(self, parameters, lr, momentum):
         super().__init__(parameters, lr=lr, momentum=momentum)
@@ -301,7 +301,7 @@ def test_restore_keeps_new_hyperparameters_and_saved_counters():
 
 
 class Wrapped(torch.optim.SGD):
-    """Optimizer with a custom form of state."""
+    """An optimizer with a custom state dict layout."""
 
     def state_dict(self):
         return {"inner": super().state_dict()}
@@ -331,7 +331,7 @@ def test_restore_skips_state_with_different_parameter_groups():
 
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 def test_a_restored_state_is_on_the_device_and_shares_no_memory_with_the_saved_one(device):
-    """The saved state consists of views of a checkpoint, which another host may remove."""
+    """The saved tensors are views of a checkpoint file, which another host may delete."""
     model = network()
     optimizers = [torch.optim.Adam(one.parameters()) for one in (model, network().to(device))]
     trained(model, optimizers[0])
@@ -343,7 +343,7 @@ def test_a_restored_state_is_on_the_device_and_shares_no_memory_with_the_saved_o
 
 @pytest.fixture
 def uninitialized_memory_is_nan():
-    """In its deterministic mode torch fills the result of `empty_like` with NaN."""
+    """Enable deterministic mode, in which torch fills the result of `empty_like` with NaN."""
     before = torch.are_deterministic_algorithms_enabled()
     torch.use_deterministic_algorithms(True)
     yield
@@ -351,7 +351,7 @@ def uninitialized_memory_is_nan():
 
 
 def weights_after_an_overflow(make_optimizer):
-    """Weights after four steps in float16, of which the first overflows."""
+    """Return the weights after four float16 steps, the first of which overflows."""
     weights = nn.Parameter(torch.ones(4))
     optimizer, precision = make_optimizer([{"params": [weights]}]), Precision("fp16", torch.device("cpu"))
     for factor in (torch.inf, 1.0, 2.0, 3.0):

@@ -1,4 +1,4 @@
-"""Loggers beside the JSON lines: TensorBoard, Weights & Biases, MLflow and custom functions."""
+"""Loggers in addition to the JSON lines files: TensorBoard, Weights & Biases, MLflow and custom functions."""
 
 import contextlib
 import json
@@ -40,7 +40,7 @@ def fail(series, step, figures):
 
 
 def write(tmp_path, steps, *names, overrides=()):
-    """Lines of a worker and of the consensus in one job of the run `tmp_path/run`."""
+    """Log metrics of worker 0 and of the consensus model to `tmp_path/run`, and return the run directory."""
     loaded = load("digits", [f"run.loggers={json.dumps(names)}", *overrides], RunConfig)
     loggers.check_logger_names(loaded.config.run.loggers)
     directory = RunDirectory(tmp_path / "run")
@@ -78,7 +78,7 @@ ENDED = threading.Event()
 
 
 def stop_and_hang(series, step, figures):
-    if step == 1:  # a signal for a later line would come after this test, and might end all tests
+    if step == 1:  # only once: a later signal could arrive after this test and end the test session
         os.kill(os.getpid(), signal.SIGTERM)
         ENDED.wait(300)
 
@@ -99,7 +99,10 @@ def test_hung_logger_does_not_block_graceful_shutdown(tmp_path, monkeypatch):
 
 @contextlib.contextmanager
 def offline(package, tmp_path, monkeypatch, **variables):
-    """A process of its own for a package, which starts threads and services, without servers and telemetry."""
+    """Yield a separate process for a logging package, with servers and telemetry disabled.
+
+    These packages start threads and services that must not stay in the test process.
+    """
     need_package(package)
     for name in [name for name in os.environ if name.startswith(("WANDB_", "MLFLOW_"))]:
         monkeypatch.delenv(name)
@@ -110,7 +113,7 @@ def offline(package, tmp_path, monkeypatch, **variables):
 
 
 class Services:
-    """Writes lines with the real packages, and returns what they have stored."""
+    """Logs metrics with the real packages, and returns what they have stored."""
 
     def __init__(self, folder):
         self.folder = folder
@@ -191,7 +194,7 @@ def test_unknown_loggers_are_rejected(name, message):
 
 def test_wandb_output_directory_is_not_mistaken_for_installed_package(tmp_path, monkeypatch):
     (tmp_path / "wandb").mkdir()
-    monkeypatch.setattr(sys, "path", [str(tmp_path)])  # without the package, if it is installed
+    monkeypatch.setattr(sys, "path", [str(tmp_path)])  # hides the real package, if it is installed
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     with pytest.raises(ValueError, match="logger 'wandb' needs a package: pip install wandb"):
         loggers.check_logger_names(["wandb"])
@@ -199,7 +202,7 @@ def test_wandb_output_directory_is_not_mistaken_for_installed_package(tmp_path, 
 
 @pytest.mark.slow
 def test_tensorboard_does_not_import_tensorflow(tmp_path, monkeypatch):
-    """Its import takes seconds in every worker, and is not needed to write files."""
+    """Importing TensorFlow takes seconds in every worker, and is not needed to write event files."""
     (tmp_path / "tensorflow.py").write_text("raise SystemExit('imported')\n")
     program = (
         "import sys, time; from pathlib import Path; from gosgd.trainers.run_files.loggers import "

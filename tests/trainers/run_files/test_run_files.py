@@ -44,7 +44,7 @@ def test_metrics_are_json_lines(tmp_path):
 
 
 def test_metrics_file_is_reopened_after_descriptor_becomes_invalid(tmp_path, caplog):
-    """As after the failover of a file server; here the descriptor loses its permission to write."""
+    """Simulate the failover of a file server by replacing the descriptor with a read-only one."""
     metrics = Metrics(tmp_path / "metrics.jsonl")
     metrics.write(1, {})
     with Path(os.devnull).open() as unwritable:
@@ -58,7 +58,10 @@ def test_metrics_file_is_reopened_after_descriptor_becomes_invalid(tmp_path, cap
 
 
 def test_full_disk_drops_metrics_records_without_stopping_training(tmp_path):
-    """A file-size limit simulates a full disk: partial lines are removed, and the next line counts them."""
+    """A file-size limit simulates a full disk.
+
+    Partial records are removed, and the next record counts the lost ones.
+    """
     program = """
 import resource, signal, sys
 from pathlib import Path
@@ -184,7 +187,7 @@ def test_a_new_directory_that_another_job_has_locked_first_is_not_removed(tmp_pa
     loaded, slow = load("digits", [], RunConfig), RunDirectory(tmp_path / "run")
     with reaped([in_new_process(RunDirectory, tmp_path / "run")]) as (quick,):
         quick.answer()
-        # Between the creation of the directory and its lock.
+        # Let the other job start after this one has created the directory, but before it has locked it.
         monkeypatch.setattr(slow, "check_owner", lambda: quick.ask("prepare", loaded, 1))
         with pytest.raises(ValueError, match="in which another job is running"):
             slow.prepare(loaded, workers=1)
@@ -192,11 +195,11 @@ def test_a_new_directory_that_another_job_has_locked_first_is_not_removed(tmp_pa
 
 
 def test_run_directory_owned_by_another_user_is_rejected(tmp_path, monkeypatch):
-    """Its owner could replace the configuration, which names the code that workers run."""
+    """The directory's owner could replace the config, which specifies the code that the workers run."""
     loaded, directory = load("digits", [], RunConfig), RunDirectory(tmp_path / "theirs")
     directory.path.mkdir()
     owner = os.getuid() or 1000
-    os.chown(directory.path, owner, -1)  # that of root is accepted
+    os.chown(directory.path, owner, -1)  # not root, whose directories are accepted
     refused = pytest.raises(ValueError, match=f"theirs, which belongs to user {owner}, who could replace its files")
     with monkeypatch.context() as patch, refused:
         patch.setattr(os, "getuid", lambda: owner + 1)
@@ -206,7 +209,7 @@ def test_run_directory_owned_by_another_user_is_rejected(tmp_path, monkeypatch):
 
 
 def test_stale_pid_files_are_removed(tmp_path):
-    """Other processes may have them now."""
+    """The PIDs in stale files may since have been reused by other processes."""
     directory = RunDirectory(tmp_path / "run")
     files = [directory.pid_file(3), directory.pid_file(None)]
     for file in files:
@@ -229,7 +232,7 @@ def test_run_directory_lock_excludes_concurrent_jobs(tmp_path, monkeypatch):
             again.ask("prepare", loaded, 1)
         directory.release()
         again.ask("prepare", loaded, 1)
-        # Asking must not lock the directory, not even for a moment, in which a job may start.
+        # Querying the lock must not acquire it even briefly, because a job might try to start at that moment.
         monkeypatch.setattr(fcntl, "lockf", lambda *_: pytest.fail("it is locked"))
         assert directory.locked()
         again.ask("release")
@@ -238,7 +241,7 @@ def test_run_directory_lock_excludes_concurrent_jobs(tmp_path, monkeypatch):
 
 def test_file_system_without_lock_support_only_warns(tmp_path, monkeypatch, caplog):
     def lock(descriptor, how):
-        raise OSError(errno.ENOSYS, "Function not implemented")  # Lustre, unless it is mounted with flock
+        raise OSError(errno.ENOSYS, "Function not implemented")  # as on Lustre without the flock mount option
 
     monkeypatch.setattr("gosgd.trainers.run_files.run_directory.fcntl.lockf", lock)
     directory = RunDirectory(tmp_path / "run")

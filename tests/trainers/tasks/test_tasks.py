@@ -1,4 +1,4 @@
-"""Tasks: losses and metrics, language models, transformers' models on dictionaries of tensors, and invalid input."""
+"""Tasks: losses and metrics, language models, transformers models with dict batches, and invalid input."""
 
 import json
 import math
@@ -52,7 +52,7 @@ def alone(monkeypatch, tmp_path):
 
 
 class Sentences:
-    """Dictionaries of tensors as in Hugging Face's data sets; a label is the parity of the index."""
+    """A dataset of tensor dicts, as in Hugging Face datasets. Each label is the parity of the sample's index."""
 
     def __init__(self, labels="labels"):
         self.labels = labels
@@ -72,7 +72,7 @@ def next_tokens():
 
 
 def pairs():
-    """Samples with two inputs, whose target is a quantity."""
+    """Return regression samples that have two input tensors each."""
     first, second = torch.randn(2, 40, 3, generator=torch.Generator().manual_seed(0))
     return [((x, y), (x * y).sum()) for x, y in zip(first, second, strict=True)]
 
@@ -123,18 +123,18 @@ class EveryError(Regression):
 
 class Largest(Regression):
     def metrics(self, outputs, batch):
-        return {"largest": outputs.topk(3).values.sum()}  # the check before the training has two samples
+        return {"largest": outputs.topk(3).values.sum()}  # fails in the check before training, which uses two samples
 
 
 tokenizer = SimpleNamespace(
     encode=lambda text: SimpleNamespace(ids=[*text.encode()]),
     decode=lambda ids: bytes(ids).decode().upper(),
 )
-"""Its `encode` returns an object, as that of the library tokenizers."""
+"""A tokenizer whose `encode` returns an object instead of a list, as in the `tokenizers` library."""
 
 
 def trained(*overrides: str, steps: int = 30):
-    """Figures of the last training steps and of the held-out samples."""
+    """Train, and return the metrics of the last five steps and of the test set."""
     run = load("text.yaml", overrides, RunConfig).config
     samples, device = data.build(run.data), torch.device("cpu")
     model, task = build_initial_model(run, samples, device), tasks.build(run.task, samples)
@@ -147,7 +147,8 @@ def trained(*overrides: str, steps: int = 30):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch hides it by replacing `showwarning`
+# torch normally hides this by replacing `showwarning`.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
 def test_the_loss_of_a_compiled_language_model_is_compiled_too(monkeypatch):
     graphs = []
 
@@ -198,7 +199,7 @@ def test_language_model_trains_and_generates_text(capsys, tmp_path):
 
 
 def test_sampling_is_limited_to_byte_ids_and_rejects_diverged_model(capsys, tmp_path):
-    """The model has logits for more ids than there are bytes, as those of transformers may have."""
+    """The model has more logits than there are byte values, as transformers models may."""
     model = "model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 300}"
     directory, weights = RunDirectory(tmp_path / "run"), torch.zeros(256, 300)
     directory.prepare(load("text.yaml", [model], RunConfig), workers=1)
@@ -215,7 +216,7 @@ def test_sampling_is_limited_to_byte_ids_and_rejects_diverged_model(capsys, tmp_
 
 
 class Large(nn.Embedding):
-    """A model for which a GPU has no room."""
+    """A model that does not fit in GPU memory."""
 
     def to(self, device):
         if torch.device(device).type == "cuda":
@@ -274,12 +275,15 @@ def test_a_custom_task_trains_a_model_with_several_inputs():
 
 class Unmeasured(Regression):
     def test_loss(self, outputs, batch):
-        return {2: torch.tensor(0.0)}[len(outputs)]  # the check before the training has two samples
+        return {2: torch.tensor(0.0)}[len(outputs)]  # passes the check before training (two samples), then fails
 
 
 @pytest.mark.parametrize(("method", "over"), [("gosgd", True), ("downpour", False)])
 def test_gossip_job_is_marked_finished_even_if_final_evaluation_fails(tmp_path, method, over):
-    """A restarted worker would replace the model by weights that are no consensus; a server still has w~ for it."""
+    """A restarted gossip worker would overwrite the final model with its local weights.
+
+    A server-based job need not be marked, because the server still has the central weights.
+    """
     custom = f"data={{name: '{HERE}:Pairs', batch_size: 8}}", f"model={{name: '{HERE}:Product'}}"
     options = [*custom, f"task={{name: '{HERE}:Unmeasured'}}", "train.steps=3", f"exchange.method={method}"]
     loaded, directory = load("text.yaml", options, RunConfig), RunDirectory(tmp_path / "run")
@@ -330,7 +334,7 @@ def test_incompatible_task_model_and_data_are_rejected(override, says, capsys):
 def test_a_batch_without_labels_does_not_count_in_the_loss_of_a_language_model():
     task = LanguageModel(LanguageModelConfig(), SimpleNamespace(classes=20, bytes_per_token=None))
     masked = {"input_ids": torch.zeros(2, 4, dtype=torch.long), "labels": torch.full((2, 4), IGNORE_INDEX)}
-    outputs = SimpleNamespace(loss=torch.tensor(math.nan))  # as transformers returns for it
+    outputs = SimpleNamespace(loss=torch.tensor(math.nan))  # transformers returns NaN for such a batch
     assert (float(task.test_loss(outputs, masked)), int(task.count(masked))) == (0.0, 0)
 
 
@@ -344,7 +348,7 @@ def test_trainable_half_precision_weights_trigger_warning(caplog):
 
 
 class OnlySixteenBits(nn.Module):
-    """Has a kernel without a version for float32, as FlashAttention."""
+    """A model with a kernel that supports only 16-bit dtypes, like FlashAttention."""
 
     def __init__(self, shape, classes):
         super().__init__()
