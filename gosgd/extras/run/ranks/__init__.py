@@ -1,1 +1,1 @@
-"""The ranks of a script: where each one is, whether it lives, and the small records that they share."""
+"""Coordination between a script's ranks: their positions, their liveness, and the board through which they talk."""

@@ -1,10 +1,10 @@
-"""Records that the processes of a script share, as files in the job directory of their host.
+"""The board: named records that a script's processes share, as files in their host's shared-memory job directory.
 
-torch's `FileStore` would serve one host, but a process that is killed or stopped while it writes blocks all readers.
-Here a record appears whole or not at all, and no operation waits.
+torch's `FileStore` would work on one host, but a process that is killed or suspended during a write blocks all readers.
+Here, records are written atomically and no operation blocks.
 """
 
-# Paths are strings here, because pathlib takes longer than the system calls.
+# Paths are strings here, because pathlib's overhead exceeds the cost of the system calls.
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ Data = bytes | bytearray | memoryview
 BOARD_FOLDER = "board-of-script"
 LARGE_BYTES = 2**16
 _RESERVED_BYTES = 2**22
-"""The shared memory that large records leave free for the small ones, without which a job cannot go on."""
+"""Shared memory that large records must leave free for small ones, without which the job cannot continue."""
 _ONLY_FOR = "only-for-"
 _COPIES_IN_MEMORY = 16
-"""A state for a restarted rank needs room for this many copies, because all ranks of a host may get one at once."""
+"""A state sent to a restarted rank stays in memory only if this many copies fit: a host's ranks may each get one."""
 
 
 def only_for(host: str, name: str) -> str:
-    """Return the name of a record that goes to no other host than one, and that its reader removes."""
+    """Return the name for a record that is copied only to `host`. Its reader has to remove it."""
     return f"{_ONLY_FOR}{host}-{name}"
 
 
 def is_for(host: str, name: str) -> bool:
-    """Return whether a record may go to a host."""
+    """Return whether the record `name` may be copied to `host`."""
     return not name.startswith(_ONLY_FOR) or name.startswith(only_for(host, ""))
 
 
 class RecordChange(IntEnum):
-    """What has happened to a record."""
+    """The kind of change made to a record."""
 
     PUT = 0
     REPLACED = 1
@@ -56,15 +56,15 @@ class RecordChange(IntEnum):
 
 
 class Board:
-    """Named records of bytes. A name has no slash, and does not begin with a dot.
+    """A store of named byte records. A name must not contain a slash or begin with a dot.
 
     Args:
-        spill: a folder on a disk for large records, which would fill the shared memory.
+        spill: a folder on disk for large records, which would otherwise fill the shared memory.
 
     Attributes:
-        on_change: is called after each change by this object, so that other hosts can be told.
-        fetch: copies the newest records with a prefix from all hosts in reach. Only journals need this.
-        make_room: removes optional records, after a write has found the shared memory full.
+        on_change: called after each change made through this object, so that it can be sent to other hosts.
+        fetch: copies the newest records with a given prefix from all reachable hosts. Only journals need this.
+        make_room: called to remove optional records when a write fails because the shared memory is full.
     """
 
     def __init__(self, folder: Path, spill: Path | None = None) -> None:
@@ -77,26 +77,26 @@ class Board:
         self._prefix = f"{folder}/"
 
     def put(self, name: str, data: Data = b"") -> bool:
-        """Write a record unless it exists, and return whether this call has written it. It never changes."""
+        """Write an immutable record unless it already exists, and return whether this call wrote it."""
         return self.put_parts(name, len(data), [data])
 
     def put_parts(self, name: str, size: int, parts: Iterable[Data], is_news: bool = True) -> bool:
-        """Write a record of `size` bytes like `put`, without holding all of it in memory.
+        """Like `put`, but stream the `size` bytes from `parts` instead of holding them all in memory.
 
         Args:
-            is_news: whether to send it to the other hosts now. Otherwise they get it only if they lack it when a new
-                connection begins.
+            is_news: whether to send the record to the other hosts now. Otherwise, a host that lacks it gets it only on
+                the next new connection.
         """
         in_memory = size <= LARGE_BYTES or (name.startswith(_ONLY_FOR) and self._has_ample_memory(size))
-        draft = self._draft(parts, size) if in_memory else self._draft_large(parts, size)
-        on_disk = not draft.startswith(self._prefix)
+        temporary = self._write_temporary(parts, size) if in_memory else self._write_large_temporary(parts, size)
+        on_disk = not temporary.startswith(self._prefix)
         try:
-            (os.symlink if on_disk else os.link)(draft, self._prefix + name)
+            (os.symlink if on_disk else os.link)(temporary, self._prefix + name)
         except FileExistsError:
-            os.unlink(draft)
+            os.unlink(temporary)
             return False
         if not on_disk:
-            os.unlink(draft)
+            os.unlink(temporary)
         if is_news:
             self.on_change(name, RecordChange.PUT)
         return True
@@ -104,28 +104,28 @@ class Board:
     def _has_ample_memory(self, size: int) -> bool:
         return _COPIES_IN_MEMORY * size + _RESERVED_BYTES < min(shutil.disk_usage(self.folder).free, free_memory())
 
-    def _draft_large(self, parts: Iterable[Data], size: int) -> str:
-        """Write to the disk, or else to the shared memory. A quota shows only when a write fails."""
+    def _write_large_temporary(self, parts: Iterable[Data], size: int) -> str:
+        """Write a temporary file on disk, or in shared memory if that fails. A quota shows only as a failed write."""
         file = self._open_on_disk(size)
         if file is None:
-            return self._draft_with_reserve(parts, size)
+            return self._write_keeping_reserve(parts, size)
         remaining = iter(parts)
-        with contextlib.ExitStack() as unless_complete:
-            unless_complete.callback(os.unlink, file.name)
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(os.unlink, file.name)
             with file:
                 for part in remaining:
                     start = file.tell()
                     try:
                         _write_all(file.fileno(), part)
                     except OSError:
-                        everything = itertools.chain(_read_beginning(file.fileno(), start), [part], remaining)
-                        return self._draft_with_reserve(everything, size)
+                        everything = itertools.chain(_read_prefix(file.fileno(), start), [part], remaining)
+                        return self._write_keeping_reserve(everything, size)
             _set_time(file.name)
-            unless_complete.pop_all()
+            cleanup.pop_all()
         return str(file.name)
 
     def _open_on_disk(self, size: int) -> io.FileIO | None:
-        """Return a new file, if a record would leave most of the disk to the script's checkpoints."""
+        """Open a new file in `spill`, or return None if `size` bytes would leave too little disk for checkpoints."""
         if self.spill is not None:
             with contextlib.suppress(OSError):
                 self.spill.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -134,30 +134,30 @@ class Board:
         return None
 
     def check_room(self, size: int) -> None:
-        """Raise a `UserError` if an optional record would take the shared memory that essential ones need."""
+        """Raise a `UserError` if an optional record of `size` bytes would use the reserve of shared memory."""
         if shutil.disk_usage(self._prefix).free < size + _RESERVED_BYTES:
             raise UserError(out_of_space_message(self.folder, size + _RESERVED_BYTES))
 
-    def _draft_with_reserve(self, parts: Iterable[Data], size: int) -> str:
+    def _write_keeping_reserve(self, parts: Iterable[Data], size: int) -> str:
         if shutil.disk_usage(self.folder).free < size + _RESERVED_BYTES:
-            of_disk = "" if self.spill is None else f"the disk of {self.spill.parent} is full, and so is the "
-            raise UserError(of_disk + out_of_space_message(self.folder, size + _RESERVED_BYTES))
-        return self._draft(parts, size)
+            disk_message = "" if self.spill is None else f"the disk of {self.spill.parent} is full, and so is the "
+            raise UserError(disk_message + out_of_space_message(self.folder, size + _RESERVED_BYTES))
+        return self._write_temporary(parts, size)
 
     def replace(self, name: str, *parts: Data) -> None:
-        """Write a record that changes. Only one process at a time may write it."""
-        # The predecessor of this process may have had a host whose clock is ahead.
+        """Create or overwrite a mutable record. Only one process at a time may write it."""
+        # Versions must increase, even if this rank's previous process ran on a host whose clock is ahead.
         version = max(time.time_ns(), (self.time_of(name) or 0) + 1) if is_versioned(name) else None
-        os.replace(self._draft(parts, sum(map(len, parts)), version), self._prefix + name)
+        os.replace(self._write_temporary(parts, sum(map(len, parts)), version), self._prefix + name)
         self.on_change(name, RecordChange.REPLACED)
 
     def store_copy(self, name: str, size: int, parts: Iterable[Data], version: int) -> None:
-        """Write another host's copy of a record that `is_versioned`, unless this board has a newer one."""
-        draft = self._draft(parts, size, version)
+        """Store another host's copy of a versioned record (see `is_versioned`), unless the local copy is newer."""
+        temporary = self._write_temporary(parts, size, version)
         if (self.time_of(name) or 0) < version:
-            os.replace(draft, self._prefix + name)
+            os.replace(temporary, self._prefix + name)
         else:
-            os.unlink(draft)
+            os.unlink(temporary)
 
     def remove(self, name: str) -> None:
         """Remove a record if it exists."""
@@ -184,7 +184,7 @@ class Board:
             os.close(descriptor)
 
     def map(self, name: str) -> mmap.mmap | None:
-        """Return a record that is not empty like `get`, without copying it."""
+        """Return a copy-on-write memory map of a non-empty record, or None if the record does not exist."""
         try:
             with io.FileIO(self._prefix + name) as file:
                 return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
@@ -196,7 +196,7 @@ class Board:
         return os.access(self._prefix + name, os.F_OK)
 
     def size(self, name: str) -> int:
-        """Return the bytes of a record, or 0 if it does not exist."""
+        """Return the size of a record in bytes, or 0 if it does not exist."""
         try:
             return os.stat(self._prefix + name).st_size
         except FileNotFoundError:
@@ -213,7 +213,8 @@ class Board:
         except FileNotFoundError:
             return None
 
-    def _draft(self, parts: Iterable[Data], size: int, time_ns: int | None = None) -> str:
+    def _write_temporary(self, parts: Iterable[Data], size: int, time_ns: int | None = None) -> str:
+        """Write `parts` to this thread's temporary file in shared memory, and return its path."""
         path = f"{self._prefix}.{threading.get_native_id()}"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
@@ -243,10 +244,10 @@ def _write_all(descriptor: int, data: Data) -> None:
         rest = rest[os.write(descriptor, rest) :]
 
 
-def _read_beginning(descriptor: int, size: int) -> Iterator[bytes]:
+def _read_prefix(descriptor: int, size: int) -> Iterator[bytes]:
     for start in range(0, size, LARGE_BYTES):
         yield os.pread(descriptor, min(LARGE_BYTES, size - start), start)
 
 
 def _set_time(path: str, time_ns: int | None = None) -> None:
-    os.utime(path, ns=(time_ns or time.time_ns(),) * 2)  # the kernel's own times are too coarse to order records
+    os.utime(path, ns=(time_ns or time.time_ns(),) * 2)  # the kernel's timestamps are too coarse to order records

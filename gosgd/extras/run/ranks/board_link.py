@@ -1,14 +1,15 @@
-"""Copies the records of a script between the boards of the hosts of a job.
+"""Replicates board records between the hosts of a job.
 
-Each process sends its own changes to one process of every other host. Heartbeats have a connection of their own, so
-that they do not wait behind a large record. Nothing is queued for a host without a connection, and changes are not
-acknowledged: a new connection begins with all that the receiver may lack, in the order of the modification times.
+Each process sends its own changes to one process on every other host. Heartbeats use a separate connection, so that
+they are not delayed by a large record. Changes are not acknowledged, and none are queued for a disconnected host.
+Instead, a new connection starts by sending everything that the receiver may lack, ordered by modification time.
 
-Only the state of a record is copied. One that is removed before it has been sent never arrives, and if two hosts put
-the same name, each keeps its own content. A removed name should not be used again, because removals are repeated.
+Only a record's latest state is replicated. A record that is removed before it is sent never arrives, and if two hosts
+`put` the same name, each keeps its own content. Do not reuse a removed name, because removals are sent again on new
+connections.
 
-Journals are most of the traffic, so a process sends its journal to one *backup host* only. A process that needs the
-journals of other hosts fetches them. One that ends sends its journal to all hosts, which may still write a checkpoint.
+Journals are most of the traffic, so a process sends its journal to a single *backup host*, and other processes fetch it
+on demand. On exit, a process sends its journal to all hosts, because they may still write a checkpoint.
 """
 
 from __future__ import annotations
@@ -37,11 +38,12 @@ _log = logging.getLogger("gosgd")
 _HEARTBEAT = "beat-"
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 1.0
 _BACKLOG = 10_000
-"""Number of removals that a process remembers, and of changes that may pile up behind a slow connection."""
-_HANDSHAKES = 64
-_ENDED = (EOFError, ConnectionError)
-_LOST = (*_ENDED, TimeoutError, BlockingIOError)
-_REFUSED = (AuthenticationError, AssertionError, ValueError, UserError)  # multiprocessing asserts on a bad challenge
+"""Maximum number of removals that a process remembers, and of changes queued for a slow connection."""
+_MAX_HANDSHAKES = 64
+_DISCONNECT_ERRORS = (EOFError, ConnectionError)
+_CONNECTION_ERRORS = (*_DISCONNECT_ERRORS, TimeoutError, BlockingIOError)
+# multiprocessing asserts on a bad challenge.
+_REJECTION_ERRORS = (AuthenticationError, AssertionError, ValueError, UserError)
 
 
 class _Address(NamedTuple):
@@ -51,19 +53,19 @@ class _Address(NamedTuple):
     port: int
 
 
-class _Entry(NamedTuple):
-    """The last change of a record."""
+class _Change(NamedTuple):
+    """The time and kind of the latest change to a record."""
 
     time_ns: int
     change: RecordChange
 
 
 class BoardLink:
-    """Keeps the board of this host equal to those of the other hosts, from background threads.
+    """Keeps this host's board in sync with the boards of the other hosts, using background threads.
 
     Args:
-        capacity: number of ranks that the job can have.
-        host: identifies the board; it is equal for the processes that share it.
+        capacity: the maximum number of ranks in the job.
+        host: the ID of this host's board. All processes that share the board pass the same ID.
     """
 
     def __init__(self, board: Board, hosts: Hosts, rank: int, capacity: int, host: str) -> None:
@@ -71,16 +73,16 @@ class BoardLink:
         self._lock = threading.Condition()
         self._addresses: dict[int, _Address] = {}
         self._senders: dict[tuple[str, bool], _Sender] = {}
-        self._replaced: dict[str, _Entry] = {}
-        self._removed: OrderedDict[str, _Entry] = OrderedDict()
+        self._replaced: dict[str, _Change] = {}
+        self._removed: OrderedDict[str, _Change] = OrderedDict()
         self._arriving: set[str] = set()
-        self._departures = 0
+        self._lost_connections = 0
         self._backup: _Sender | None = None
         self._offered_journals: tuple[str, ...] = (journal_prefix(rank),)
         self._has_searched = threading.Event()
         self._channels: set[SignedChannel] = set()
         self._threads: list[threading.Thread] = []
-        self._handshakes = threading.BoundedSemaphore(_HANDSHAKES)
+        self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
         self._closing, self._closed = threading.Event(), threading.Event()
 
         ip = listening_address(hosts)
@@ -88,15 +90,15 @@ class BoardLink:
         self._listener = socket.create_server((ip, 0), family=family, backlog=128)
         self._worker_id = _Address(rank, host, ip, self._listener.getsockname()[1])
         hosts.put(f"board/{rank}", self._worker_id)
-        board.on_change, board.fetch = self._changed, self._fetch
+        board.on_change, board.fetch = self._queue_change, self._fetch
         self._start(self._accept)
-        self._finder = self._start(self._find)
+        self._discovery_thread = self._start(self._discover_peers)
 
     def close(self, timeout_s: float, dead_ranks: Iterable[int] = ()) -> None:
-        """Send the remaining changes within the time limit, and end all threads and sockets.
+        """Send the remaining changes within `timeout_s`, then stop all threads and close all sockets.
 
         Args:
-            dead_ranks: their journals go to all hosts too, because this host may have the only copy.
+            dead_ranks: failed ranks whose journals are also sent to all hosts, as this host may have the only copy.
         """
         deadline = time.monotonic() + timeout_s
         self._board.on_change, self._board.fetch = lambda name, change: None, lambda prefix: None
@@ -107,7 +109,7 @@ class BoardLink:
                 sender.request_comparison()
             for sender in self._senders.values():
                 sender.wake.set()
-        self._finder.join(timeout_s)
+        self._discovery_thread.join(timeout_s)
         for sender in list(self._senders.values()):
             sender.thread.join(max(0.0, deadline - time.monotonic()))
         with self._lock:
@@ -116,13 +118,13 @@ class BoardLink:
                 channel.shut_down()
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
-        deadline = time.monotonic() + TICK_S  # a thread that waits for the store or for a connection ends later
+        deadline = time.monotonic() + TICK_S  # a thread blocked on the store or on a connection exits later
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
         self._listener.close()
 
     def drain(self, timeout_s: float) -> None:
-        """Wait until the changes so far have left this process, for the hosts whose connections have kept up."""
+        """Wait until all queued changes have been sent. Skip hosts whose connections are known to lag behind."""
         senders = [one for one in list(self._senders.values()) if one.keeps_up]
         deadline = time.monotonic() + timeout_s
         for sender in senders:
@@ -134,31 +136,31 @@ class BoardLink:
             sender.fetch(prefix)
 
     def _record_senders(self) -> list[_Sender]:
-        """Return the sender of records to each other host, in the order of a ring that begins after this host."""
+        """Return each other host's record sender (not its heartbeat sender), in ring order after this host."""
         with self._lock:
             hosts = sorted({host for host, _ in self._senders}, key=lambda host: (host < self._worker_id.host, host))
             return [self._senders[host, False] for host in hosts]
 
     def _choose_backup(self) -> None:
-        """Make the next connected host the backup host. The caller holds the lock."""
+        """Make the next connected host in the ring the backup host. The caller must hold the lock."""
         before, self._backup = self._backup, next((one for one in self._record_senders() if one.is_connected), None)
         if self._backup is not None and self._backup is not before:
             self._backup.request_comparison()
 
-    def _changed(self, name: str, change: RecordChange) -> None:
+    def _queue_change(self, name: str, change: RecordChange) -> None:
         time_ns = time.time_ns() if change is RecordChange.REMOVED else self._board.time_of(name)
-        if time_ns is None:  # another process has removed it
+        if time_ns is None:  # another process has removed the record
             return
         with self._lock:
-            if change is RecordChange.PUT and name in self._removed:  # other hosts may still have the earlier record
+            if change is RecordChange.PUT and name in self._removed:  # other hosts may still have the old record
                 change = RecordChange.REPLACED
-            entry = _Entry(time_ns, change)
+            entry = _Change(time_ns, change)
             self._remember(name, entry)
             for sender in self._senders.values():
                 sender.add(name, entry)
 
-    def _remember(self, name: str, entry: _Entry) -> None:
-        """Remember a replacement or a removal, to send it again on a new connection. The caller holds the lock."""
+    def _remember(self, name: str, entry: _Change) -> None:
+        """Remember a replacement or removal, to resend it on a new connection. The caller must hold the lock."""
         self._replaced.pop(name, None)
         self._removed.pop(name, None)
         if entry.change is RecordChange.REPLACED:
@@ -168,8 +170,8 @@ class BoardLink:
             if len(self._removed) > _BACKLOG:
                 self._removed.popitem(last=False)
 
-    def _find(self) -> None:
-        """Poll the store for the addresses of other ranks. The last poll begins after `close`, to miss no host."""
+    def _discover_peers(self) -> None:
+        """Poll the store for other ranks' addresses. Poll once more after `close`, so that no host is missed."""
         hosts = replace(self._hosts, store=clone_store(self._hosts.store))
         published: dict[int, Any] = {}
         pause, last = _FIRST_PAUSE_S, False
@@ -177,19 +179,20 @@ class BoardLink:
             last = self._closing.is_set()
             try:
                 for rank in range(self._capacity):
-                    with contextlib.suppress(TimeoutError):  # the record has a wrong signature
+                    with contextlib.suppress(TimeoutError):  # the stored address has a wrong signature
                         address = hosts.get(f"board/{rank}", TICK_S) if hosts.has(f"board/{rank}") else None
                         if address is not None and address != published.get(rank):
                             published[rank] = address
-                            self._meet(_Address(*address))
-            except RuntimeError:  # the store is lost, which the exchange reports; the known addresses remain valid
+                            self._add_peer(_Address(*address))
+            except RuntimeError:  # the store is unreachable, which the exchange reports; known addresses stay valid
                 return
             finally:
                 self._has_searched.set()
             self._closing.wait(pause)
             pause = min(1.2 * pause, _LONGEST_PAUSE_S)
 
-    def _meet(self, address: _Address) -> None:
+    def _add_peer(self, address: _Address) -> None:
+        """Register a rank's address, and start the two senders for its host unless they exist."""
         with self._lock:
             self._addresses[address.rank] = address
             for heartbeats in (False, True) if address.host != self._worker_id.host else ():
@@ -217,18 +220,18 @@ class BoardLink:
                 finally:
                     self._handshakes.release()
                 _Receiver(self, channel).run()
-        except _LOST:
+        except _CONNECTION_ERRORS:
             pass
-        except (OSError, *_REFUSED) as error:
+        except (OSError, *_REJECTION_ERRORS) as error:
             _log.warning("worker %d: closed a control connection to another rank: %s", self._worker_id.rank, error)
 
     def _key(self, host: str) -> bytes:
-        """Return the key of connections to a host. An outdated address may lead to the board of another one."""
+        """Return the authentication key for `host`. It differs by host, as a stale address may reach another board."""
         return sign(self._hosts.key, f"{self._hosts.prefix}/board", host)
 
     @contextlib.contextmanager
     def _channel(self, connected: socket.socket) -> Iterator[SignedChannel]:
-        """Provide a channel that `close` interrupts."""
+        """Yield a channel over a socket, and register it so that `close` can interrupt it."""
         channel = SignedChannel(connected)
         with self._lock:
             self._channels.add(channel)
@@ -239,7 +242,7 @@ class BoardLink:
         finally:
             with self._lock:
                 self._channels.remove(channel)
-                channel.shut_down()  # forked loader processes may have copies of the socket
+                channel.shut_down()  # forked DataLoader workers may have inherited the socket
                 channel.close()
 
     def _start(self, target: Callable[..., None], *arguments: Any) -> threading.Thread:
@@ -251,24 +254,24 @@ class BoardLink:
 
 
 class _Sender:
-    """Sends either the heartbeats or all other records to one process of a host.
+    """Sends changes to one process of another host: either only heartbeats, or all other records.
 
     Attributes:
-        is_silent: whether the last connection to the host has timed out, so that a fetch would only lose time.
+        is_silent: whether the last connection to the host timed out, in which case a fetch would waste time.
     """
 
     def __init__(self, link: BoardLink, host: str, heartbeats: bool) -> None:
         self._link, self._board, self._host, self._heartbeats = link, link._board, host, heartbeats
-        self._queue: OrderedDict[str, _Entry] | None = None  # None if the changes must be found by a comparison
+        self._queue: OrderedDict[str, _Change] | None = None  # None: rebuild it by comparing the two boards
         self._longest_queue = _BACKLOG
         self._needs_comparison = False
         self.wake, self.is_idle = threading.Event(), threading.Event()
         self.keeps_up = self.is_connected = self.is_silent = False
         self.thread = link._start(self._run)
 
-    def add(self, name: str, entry: _Entry) -> None:
-        """Queue a change, in place of an earlier one of the record. The caller holds the link's lock."""
-        if self._queue is not None and self._carries(name):
+    def add(self, name: str, entry: _Change) -> None:
+        """Queue a change, replacing any queued change of the same record. The caller must hold the link's lock."""
+        if self._queue is not None and self._should_send(name):
             self._queue[name] = entry
             self._queue.move_to_end(name)
             if len(self._queue) > self._longest_queue:
@@ -277,13 +280,13 @@ class _Sender:
             self.wake.set()
 
     def request_comparison(self) -> None:
-        """Make the thread ask again which records the host lacks. The caller holds the link's lock."""
+        """Make the sender thread ask again which records the host lacks. The caller must hold the link's lock."""
         self._needs_comparison = True
         self.is_idle.clear()
         self.wake.set()
 
     def fetch(self, prefix: str) -> None:
-        """Copy the host's newer records with a prefix to this board, in the calling thread."""
+        """Copy the host's missing or newer records that start with `prefix` to this board, in the calling thread."""
         for address in self._candidates():
             if self.is_silent:
                 return
@@ -292,14 +295,16 @@ class _Sender:
                     channel.write({"do": "fetch", "prefix": prefix})
                     _Receiver(self._link, channel).run()
                 return
-            except (EOFError, OSError, *_REFUSED) as error:
+            except (EOFError, OSError, *_REJECTION_ERRORS) as error:
                 _log.debug(
                     "worker %d: cannot fetch from worker %d: %r", self._link._worker_id.rank, address.rank, error
                 )
-                if not isinstance(error, _ENDED):  # its other processes would time out too; its backup host remains
+                # The host's other processes would time out too; its backup host can still provide the journals.
+                if not isinstance(error, _DISCONNECT_ERRORS):
                     return
 
-    def _carries(self, name: str) -> bool:
+    def _should_send(self, name: str) -> bool:
+        """Return whether this sender is responsible for the record `name`."""
         if is_journal_data(name):
             link = self._link
             gets_journals = link._backup is self or (link._closing.is_set() and not self._heartbeats)
@@ -321,9 +326,9 @@ class _Sender:
                     with self._connect(address) as channel:
                         self._send_until_closing(RecordWriter(self._board, channel))
                     return
-                except (EOFError, OSError, *_REFUSED) as error:
+                except (EOFError, OSError, *_REJECTION_ERRORS) as error:
                     host_has_ended &= isinstance(error, ConnectionRefusedError)
-                    self.is_silent = not isinstance(error, _ENDED)
+                    self.is_silent = not isinstance(error, _DISCONNECT_ERRORS)
                     _log.debug(
                         "worker %d: cannot send control messages to worker %d: %r",
                         link._worker_id.rank,
@@ -339,9 +344,10 @@ class _Sender:
             self.wake.clear()
 
     def _candidates(self) -> Iterator[_Address]:
-        """Yield each process of the host once, including those that appear meanwhile.
+        """Yield the address of each process on the host once, including processes that appear in the meantime.
 
-        All senders prefer the lowest rank, which can then tell them that a record is already arriving.
+        All senders try the lowest rank first. A single receiver then sees all their transfers, and can avoid receiving
+        the same large record twice.
         """
         tried: set[_Address] = set()
         while not self._link._closed.is_set():
@@ -382,18 +388,18 @@ class _Sender:
                 self.wake.wait(TICK_S)
 
     def _compare(self, writer: RecordWriter) -> None:
-        """Add all that the receiver lacks to the queue."""
+        """Compare this board with the receiver's, and queue every change that the receiver lacks."""
         link = self._link
         with link._lock:
             if self._queue is None:
                 remembered = (link._replaced | link._removed).items()
-                self._queue = OrderedDict(item for item in remembered if self._carries(item[0]))
+                self._queue = OrderedDict(item for item in remembered if self._should_send(item[0]))
                 self._longest_queue = len(self._queue) + _BACKLOG
-        missing = writer.offer([name for name in self._board.names() if self._carries(name)])
+        missing = writer.offer([name for name in self._board.names() if self._should_send(name)])
         with link._lock:
             if self._queue is not None:
                 for name, time_ns in missing.items():
-                    entry = _Entry(time_ns, RecordChange.PUT)
+                    entry = _Change(time_ns, RecordChange.PUT)
                     self._queue[name] = max(entry, self._queue.get(name, entry))
                 self._queue = OrderedDict(sorted(self._queue.items(), key=lambda item: item[1]))
                 self._longest_queue = len(self._queue) + _BACKLOG
@@ -404,38 +410,44 @@ class _Receiver:
 
     def __init__(self, link: BoardLink, channel: SignedChannel) -> None:
         self._link, self._channel = link, channel
-        self._board = Board(link._board.folder, link._board.spill)  # without `on_change`: nothing is forwarded
+        self._board = Board(link._board.folder, link._board.spill)  # no `on_change`, so changes are not forwarded
         self._replied_at = time.monotonic()
 
     def run(self) -> None:
-        """Serve the sender until it ends."""
+        """Handle the sender's messages until it ends the connection."""
         link = self._link
         try:
             while True:
                 message, data = self._read()
                 match message["do"]:
                     case "hello":
-                        link._meet(_Address(*message["address"]))  # this is sooner than the store, and outlives it
+                        # Faster than polling the store, and works after the store is gone.
+                        link._add_peer(_Address(*message["address"]))
                         self._reply(answer=True)
                     case "offer":
-                        unknown = [name for name, at in message["times"].items() if self._lacks(_checked(name), at)]
+                        unknown = [
+                            name for name, at in message["times"].items() if self._lacks(_validated_name(name), at)
+                        ]
                         self._reply(answer=[name for name in unknown if name not in link._removed])
                     case "fetch":
                         self._send_back(message["prefix"])
                         return
                     case "write":
-                        self._write(_checked(message["name"]), RecordChange(message["change"]), message, data)
+                        self._write(_validated_name(message["name"]), RecordChange(message["change"]), message, data)
                     case "remove":
                         with link._lock:
-                            link._remember(_checked(message["name"]), _Entry(time.time_ns(), RecordChange.REMOVED))
+                            link._remember(
+                                _validated_name(message["name"]), _Change(time.time_ns(), RecordChange.REMOVED)
+                            )
                         self._board.remove(message["name"])
                     case "end":
                         self._reply(answer=True)
                         return
-        except _LOST:
-            # The sender may have died with records that only other boards have. Their senders see this and compare.
+        except _CONNECTION_ERRORS:
+            # The sender may have failed after sending some records only to other hosts. The remaining senders see this
+            # counter change, and compare their boards with this one again.
             with link._lock:
-                link._departures += 1
+                link._lost_connections += 1
             raise
 
     def _lacks(self, name: str, time_ns: int) -> bool:
@@ -443,7 +455,7 @@ class _Receiver:
         return own_ns is None or (is_versioned(name) and own_ns < time_ns)
 
     def _send_back(self, prefix: str) -> None:
-        """Answer a fetch, for which the two ends of the connection swap their roles."""
+        """Answer a fetch request. For this, the receiver acts as the sender on the same connection."""
         writer = RecordWriter(self._board, self._channel)
         missing = writer.offer([name for name in self._board.names() if name.startswith(prefix)])
         for name in sorted(missing, key=missing.__getitem__):
@@ -454,7 +466,7 @@ class _Receiver:
         if not message["ask"]:
             self._store(name, change, message, [data])
             return
-        with self._only_receiver_of(name):
+        with self._exclusive_transfer(name):
             wanted = change is RecordChange.REPLACED or self._lacks(name, message["time"])
             self._reply(answer=wanted)
             if wanted:
@@ -470,8 +482,8 @@ class _Receiver:
             self._board.replace(name, *pieces)
 
     @contextlib.contextmanager
-    def _only_receiver_of(self, name: str) -> Iterator[None]:
-        """Wait while the record arrives from another sender, which may yet fail."""
+    def _exclusive_transfer(self, name: str) -> Iterator[None]:
+        """Wait while another sender is transferring the record, since that transfer may fail. Then claim the record."""
         link = self._link
         while True:
             with link._lock:
@@ -488,7 +500,7 @@ class _Receiver:
 
     def _pieces(self, size: int) -> Iterator[bytes]:
         while size > 0:
-            _, piece = self._read()  # a tick between the pieces has no bytes
+            _, piece = self._read()  # a keep-alive message between two pieces has no payload
             size -= len(piece)
             yield piece
 
@@ -499,14 +511,15 @@ class _Receiver:
         return received
 
     def _reply(self, **answer: Any) -> None:
-        # After a stop of this process, the changes in the socket would undo newer ones that have taken another way.
+        # If this process was suspended, the sender has reconnected to another process. Applying the stale changes that
+        # are still in the socket would undo newer ones.
         if time.monotonic() - self._replied_at > SILENCE_S:
             raise TimeoutError("the sender has switched to another process")
         self._replied_at = time.monotonic()
-        self._channel.write({"departures": self._link._departures, **answer})
+        self._channel.write({"departures": self._link._lost_connections, **answer})
 
 
-def _checked(name: str) -> str:
+def _validated_name(name: str) -> str:
     if not name or name.startswith(".") or "/" in name:
         raise ValueError(f"got the record name {name!r}, expected one without a slash or a leading dot")
     return name

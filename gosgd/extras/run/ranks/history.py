@@ -1,4 +1,4 @@
-"""Large records of earlier positions on the board, of which the newest ones stay."""
+"""Large board records, one per position, of which only the newest are kept."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ _HISTORY_BYTES = 2**31
 
 
 class History:
-    """The records whose names are `prefix` and a position."""
+    """The records whose names consist of `prefix` followed by a position."""
 
     def __init__(self, board: Board, prefix: str) -> None:
         self._board = board
         self._prefix = prefix
 
     def record(self, position: Position) -> str:
-        """Return the name of the record of a position."""
+        """Return the name of the record for `position`."""
         return f"{self._prefix}{position}"
 
     def positions(self) -> list[Position]:
@@ -25,7 +25,7 @@ class History:
         return sorted(Position(*map(int, name.split("."))) for name in names)
 
     def remove_oldest(self) -> None:
-        """Remove the records that take too much space. The newest one stays whatever its size."""
+        """Remove the oldest records until the rest fit into `_HISTORY_BYTES`. The newest is always kept."""
         size = 0
         for number, position in enumerate(reversed(self.positions())):
             size += self._board.size(self.record(position))

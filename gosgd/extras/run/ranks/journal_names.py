@@ -1,4 +1,4 @@
-"""The names of the journals' records on the board. Unlike other records, they are not copied to every host."""
+"""Names of the journal records on the board. Unlike other records, they are not replicated to every host."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ ALL_JOURNALS, SEGMENT, FAILED = "journal-", "segment-", "failed"
 
 
 def journal_prefix(rank: int) -> str:
-    """Return the text with which the names of a rank's journal records begin."""
+    """Return the name prefix of a rank's journal records."""
     return f"{ALL_JOURNALS}{rank}-"
 
 
 def is_journal_data(name: str) -> bool:
-    """Return whether a record holds journal entries. The mark of a failed journal does not, and reaches all hosts."""
+    """Return whether a record holds journal entries. The `FAILED` marker holds none, and is sent to all hosts."""
     return name.startswith(ALL_JOURNALS) and not name.endswith(FAILED)
 
 
 def is_versioned(name: str) -> bool:
-    """Return whether a record is a part of a journal that gets overwritten, so that hosts may have outdated copies.
+    """Return whether a record is a mutable part of a journal, of which other hosts may have stale copies.
 
-    Its modification time is its version: it grows with each write, and a copy has the time of its original.
+    The modification time serves as the version: it increases with each write, and copies preserve it.
     """
     return is_journal_data(name) and SEGMENT not in name

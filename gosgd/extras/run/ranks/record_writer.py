@@ -1,4 +1,4 @@
-"""The sending end of a connection that copies records to the board of another host; see board_link.py."""
+"""The sending end of a connection that replicates records to another host's board; see board_link.py."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from gosgd.extras.run.ranks.board import Board, RecordChange
 from gosgd.extras.run.ranks.signed_channel import SILENCE_S, SignedChannel
 
 TICK_S = 0.5
-"""Interval of the keep-alive messages in both directions of a connection, and of attempts to connect."""
+"""Interval between keep-alive messages, which are sent in both directions, and between connection attempts."""
 _PIECE_BYTES = 1 << 16
 _NAMES_PER_OFFER = 1000
 
 
 class RecordWriter:
-    """Sends records of a board over one channel.
+    """Sends a board's records over one channel.
 
     Attributes:
-        departures: the number of connections from other senders that the receiver has lost, as of its last reply.
+        departures: how many connections from other senders the receiver had lost at the time of its last reply.
     """
 
     def __init__(self, board: Board, channel: SignedChannel) -> None:
@@ -31,24 +31,25 @@ class RecordWriter:
         self.departures = 0
 
     def offer(self, names: Sequence[str]) -> dict[str, int]:
-        """Ask which of some records the receiver lacks or has outdated, and return their modification times."""
+        """Ask which of `names` the receiver lacks or has stale copies of. Return their local modification times."""
         wanted: dict[str, int] = {}
         for start in range(0, len(names), _NAMES_PER_OFFER):
-            # Read the times first: a record that changes meanwhile may depend on records that are not offered.
+            # Read the times before asking. A record that changes in the meantime may depend on records that were not
+            # offered, so `send` must be able to detect the change.
             found = {name: self._board.time_of(name) for name in names[start : start + _NAMES_PER_OFFER]}
             times = {name: time_ns for name, time_ns in found.items() if time_ns is not None}
             wanted |= {name: times[name] for name in self.ask({"do": "offer", "times": times})}
         return wanted
 
     def send(self, name: str, change: RecordChange, time_ns: int | None = None) -> None:
-        """Send a record or its removal. If `time_ns` is given, skip a record that has been written again since then."""
+        """Send a record or its removal. If `time_ns` is given, skip a record that has been rewritten since then."""
         if change is RecordChange.REMOVED:
             if not self._board.has(name):
                 self._channel.write({"do": "remove", "name": name})
             return
         with contextlib.suppress(FileNotFoundError), io.FileIO(f"{self._board.folder}/{name}") as file:
             status = os.fstat(file.fileno())
-            if time_ns not in (None, status.st_mtime_ns):  # newer content must not overtake the changes before it
+            if time_ns not in (None, status.st_mtime_ns):  # newer content must not overtake earlier changes
                 return
             large = status.st_size > _PIECE_BYTES
             message = {"do": "write", "name": name, "change": change, "bytes": status.st_size, "ask": large}
@@ -68,7 +69,10 @@ class RecordWriter:
         return reply["answer"]
 
     def keep_alive(self) -> None:
-        """Raise a `TimeoutError` if the receiver is silent. Writing alone succeeds for a long time if it is stopped."""
+        """Send a keep-alive message if one is due, and raise a `TimeoutError` if the receiver has stopped replying.
+
+        Writes alone would not detect a suspended receiver, because they keep succeeding for a long time.
+        """
         if time.monotonic() - self._ticked_at < TICK_S:
             return
         self._ticked_at = time.monotonic()

@@ -1,7 +1,8 @@
-"""The processes of a script that their supervisors see running.
+"""Liveness of a script's processes as reported by their supervisors.
 
-A process sends and receives heartbeats in threads, which stand still while the script holds the GIL, as `json.load`
-does. Supervisors need no help from the process to know that it runs, and tell each other through the job's store.
+Heartbeats are sent and received in threads, which stall while the script holds the GIL, for example in `json.load`. A
+supervisor can see that a process is running without its cooperation, and tells the other supervisors through the job's
+store.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.utils.atomic_files import write_shm_text
 
 _VALID_S = 8.0
-"""Supervisors report more often than this. It is shorter than the silence after which a rank counts as dead."""
+"""How long a report is valid: longer than the reporting interval, but shorter than a rank's failure timeout."""
 
 
 class RunningRanks:
-    """Lists the running ranks of this host, and stores those that other supervisors have reported."""
+    """Lists the running ranks of this host, and stores the running ranks that other supervisors have reported."""
 
     def __init__(self, directory: ShmDirectory) -> None:
         self._folder = directory.path / BOARD_FOLDER
@@ -30,7 +31,7 @@ class RunningRanks:
         self._host = directory.host()
 
     def list_local_processes(self) -> list[str]:
-        """Return the processes of this host that are neither dead nor stopped."""
+        """Return the names of this host's processes that have neither exited nor been suspended."""
         found = []
         with contextlib.suppress(FileNotFoundError):  # the job has ended
             for rank in {int(lock.name[1:].partition("-")[0]) for lock in self._folder.glob(".*.lock")}:
@@ -42,12 +43,12 @@ class RunningRanks:
         return found
 
     def record_remote_liveness(self, reported_at: Mapping[str, float]) -> None:
-        """Store when each process of the other hosts was last reported, by the monotonic clock of this host."""
-        with contextlib.suppress(OSError):  # the shared memory is full; the heartbeats remain
+        """Store when each remote process was last reported as running, in this host's monotonic time."""
+        with contextlib.suppress(OSError):  # the shared memory is full; heartbeats still work
             write_shm_text(self._file, json.dumps(reported_at))
 
     def is_reported(self, process: RankProcess) -> bool:
-        """Return whether the supervisor of another host has recently seen a process run."""
+        """Return whether another host's supervisor has recently reported `process` as running."""
         try:
             reported_at = json.loads(self._file.read_text()).get(_name_of(process))
         except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""A connection between two hosts on which every message is signed, and no operation waits for long."""
+"""A connection between two hosts with signed messages and short timeouts."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from gosgd.gossip.communication.parameter_server.server_protocol import SocketCh
 from gosgd.gossip.communication.store.signed_records import sign
 
 SILENCE_S = 5
-"""Time after which a silent peer counts as lost."""
+"""Timeout after which an unresponsive peer is considered lost."""
 _LONGEST_MESSAGE = 1 << 21
 _SIGNATURE_BYTES = 32
 
 
 class SignedChannel(SocketChannel):
-    """A channel whose messages cannot be changed, repeated or reordered without the key.
+    """A channel whose messages cannot be modified, replayed or reordered without the key.
 
-    Call `greet` at one end and `admit` at the other, and then `write` and `read`. An operation raises a
-    `BlockingIOError` if it makes no progress for `SILENCE_S`.
+    Call `greet` on the connecting side and `admit` on the accepting side, then use `write` and `read`. An operation
+    raises a `BlockingIOError` if it makes no progress for `SILENCE_S` seconds.
     """
 
     def __init__(self, connected: socket.socket) -> None:
@@ -37,27 +37,27 @@ class SignedChannel(SocketChannel):
         self._written, self._read = itertools.count(), itertools.count()
 
     def greet(self, key: bytes) -> None:
-        """Authenticate the end that has connected; see `SocketChannel.authenticate`."""
+        """Perform the handshake on the connecting side; see `SocketChannel.authenticate`."""
         nonce = secrets.token_hex(16)
         self.authenticate(key, {"nonce": nonce})
         self._write_key, self._read_key = _keys(key, nonce, self.receive().get("nonce"))
 
     def admit(self, key: bytes) -> None:
-        """Authenticate the end that has accepted; see `SocketChannel.authenticate_worker`."""
+        """Perform the handshake on the accepting side; see `SocketChannel.authenticate_worker`."""
         nonce = secrets.token_hex(16)
         self._read_key, self._write_key = _keys(key, self.authenticate_worker(key).get("nonce"), nonce)
         self.send({"nonce": nonce})
 
     def write(self, message: dict[str, Any], data: bytes = b"") -> None:
-        """Send a message and the bytes that belong to it."""
+        """Send a JSON message with an optional binary payload."""
         body = json.dumps(message).encode() + b"\n" + data
         self._connection.send_bytes(_signature(self._write_key, next(self._written), body) + body)
 
     def read(self) -> tuple[dict[str, Any], bytes]:
-        """Receive a message and its bytes.
+        """Receive a message and its binary payload.
 
         Raises:
-            AuthenticationError: its signature is wrong.
+            AuthenticationError: the signature is wrong.
         """
         frame = self._connection.recv_bytes(_LONGEST_MESSAGE)
         signature, body = frame[:_SIGNATURE_BYTES], frame[_SIGNATURE_BYTES:]
@@ -67,20 +67,20 @@ class SignedChannel(SocketChannel):
         return json.loads(message), data
 
     def await_message(self) -> bool:
-        """Wait without a time limit until a message begins or the connection ends, and return True."""
+        """Block without a timeout until data arrives or the connection closes, and return True."""
         waiting = select.poll()
         waiting.register(self._connection.fileno(), select.POLLIN)
         return bool(waiting.poll())
 
     def write_unsigned(self, parts: Iterable[bytes | bytearray | memoryview]) -> None:
-        """Send bytes that a message has announced, and that are too many to sign."""
+        """Send a payload that is too large to sign. A preceding message must have announced its size."""
         for part in parts:
             rest = memoryview(part).cast("B") if len(part) else memoryview(b"")
             while rest:
                 rest = rest[os.write(self._connection.fileno(), rest) :]
 
     def read_unsigned(self, size: int) -> bytearray:
-        """Receive the bytes of `write_unsigned`."""
+        """Receive `size` bytes that the peer sent with `write_unsigned`."""
         rest = memoryview(data := bytearray(size))
         while rest:
             if not (count := os.readv(self._connection.fileno(), [rest])):
@@ -94,5 +94,5 @@ def _keys(key: bytes, *nonces: Any) -> tuple[bytes, bytes]:
     return sign(key, "forth", nonces), sign(key, "back", nonces)
 
 
-def _signature(key: bytes, position: int, body: bytes) -> bytes:
-    return hmac.digest(key, position.to_bytes(8, "big") + body, "sha256")
+def _signature(key: bytes, sequence_number: int, body: bytes) -> bytes:
+    return hmac.digest(key, sequence_number.to_bytes(8, "big") + body, "sha256")

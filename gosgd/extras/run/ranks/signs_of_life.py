@@ -1,4 +1,4 @@
-"""What the failure detector sees of the processes of a script: their locks, and their heartbeats on the board."""
+"""The inputs of the failure detector for a script's processes: their file locks and their heartbeats on the board."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership.liveness_locks import is_held
 
 
 class RankProcess(NamedTuple):
-    """One of the processes that have had a rank."""
+    """Identifies one process of a rank. `generation` is the rank's restart count."""
 
     rank: int
     generation: int
@@ -23,12 +23,12 @@ class RankProcess(NamedTuple):
 
     @classmethod
     def of(cls, rank: int, status: Status) -> RankProcess:
-        """Return the process that has announced a status."""
+        """Return the process that published `status`."""
         return cls(rank, status.generation, status.host, status.pid)
 
 
 class SignsOnBoard:
-    """Gives the failure detector the locks and heartbeats of the ranks. `rank` and `host` are this process's."""
+    """Gives the failure detector access to the ranks' locks and heartbeats. `rank` and `host` identify this process."""
 
     def __init__(self, board: Board, rank: int, host: str) -> None:
         self._board = board
@@ -37,22 +37,22 @@ class SignsOnBoard:
         self._beats = itertools.count()
 
     def lock_of(self, rank: int, generation: int) -> Path:
-        """Return the file that a process locks for as long as it lives."""
+        """Return the file that a process keeps locked until it exits."""
         return self._board.folder / f".{rank}-{generation}.lock"
 
     def advance_heartbeat(self) -> None:
-        """Replace the heartbeat of this rank."""
+        """Write a new heartbeat for this rank."""
         self._board.replace(f"beat-{self._rank}", f"{os.getpid()} {next(self._beats)}".encode())
 
     def read_heartbeat(self, process: RankProcess) -> object:
-        """Return the heartbeat of a process on another host. On this one, return the time unless it is stopped."""
+        """Return a value that keeps changing while `process` runs: its heartbeat, or the time if it is local."""
         if not self.is_local(process):
             return self._board.get(f"beat-{process.rank}")
-        # A heartbeat would also end while the script holds the interpreter's lock.
+        # Locally, /proc is more reliable than a heartbeat, which stalls while the script holds the GIL.
         return "stopped" if is_stopped(process.pid) else time.monotonic_ns()
 
     def has_ended(self, process: RankProcess) -> bool:
-        """Return whether a process of this host has released its lock."""
+        """Return whether `process` is on this host and has released its lock."""
         return self.is_local(process) and not is_held(self.lock_of(process.rank, process.generation))
 
     def is_local(self, process: RankProcess) -> bool:
@@ -61,8 +61,8 @@ class SignsOnBoard:
 
 
 def is_stopped(pid: int) -> bool:
-    """Return whether a signal has stopped a process of this host."""
+    """Return whether a local process has been suspended by a signal such as SIGSTOP."""
     try:
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
-    except (OSError, IndexError):  # it has just ended
+    except (OSError, IndexError):  # the process has just exited
         return False

@@ -1,4 +1,4 @@
-"""What each process of a script tells the others about itself."""
+"""The status that each process of a script publishes to the other ranks."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from typing import NamedTuple
 from gosgd.launch.diagnosis.waits import SequenceNumbers, Wait
 
 END = 2**62
-"""Stands for the end of an epoch or of a training in a `Position`."""
+"""In a `Position`, the value that marks the end of an epoch or of a training phase."""
 
 
 class Position(NamedTuple):
-    """A place in the run of a script, which has the same name in all its processes. Later places are greater.
+    """A point in the script's execution that has the same name on all ranks. Later positions compare greater.
 
     Attributes:
-        training: counts from 1; it is 0 before the first training.
+        training: the number of the training phase, since a script may train several times. It counts from 1, and is 0
+            before the first phase.
     """
 
     training: int = 0
@@ -33,29 +34,29 @@ NEVER = Position(END)
 
 @dataclass
 class Status:
-    """The state of one process.
+    """The published state of one process.
 
     Attributes:
-        generation: number of earlier processes with this rank.
-        host: identifies the job directory of its host.
-        port: at which other hosts test whether it lives.
-        earlier: the farthest position of the earlier processes.
-        in_step: whether the others wait for it. A restarted process is not in step until it has caught up.
-        in_exchange: whether it is a member of the exchange, for which that waits at its end.
-        has_weights: whether its weights belong to the consensus.
-        holds_results: whether it has results of collective operations that are not on the board.
-        operations: for each team, by its name, how many collective operations of the script this rank has begun.
+        generation: the restart count, which is the number of earlier processes with this rank.
+        host: the ID of its host's job directory.
+        port: the address that other hosts connect to in order to test whether the process is alive.
+        earlier: the farthest position that an earlier process of this rank has reached.
+        in_step: whether the other ranks wait for it. After a restart, this is False until it has caught up.
+        in_exchange: whether it is a member of the weight exchange, which waits for all members when it ends.
+        has_weights: whether its weights count towards the consensus.
+        holds_results: whether it has cached results of collectives that are not on the board yet.
+        operations: how many of the script's collectives it has started on each `Team`, by the team's name.
         ended: whether its script has ended.
-        all_begun: if it has run to its end, all operations that it has begun; see `WaitTracker`.
-        waits_in: the operation in which it was waiting at this announcement.
-        wants: the position whose consensus it is waiting for. With `balanced_sync`: at which it asks to be admitted.
-        met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
-        needs: the position for which it needs the state of the members of `balanced_sync`.
-        needs_at_once: whether they send it also if they are not waiting for this process.
-        saves_from: after a stop signal, the first step at which its trainer can save together with the others.
-        used: batches that this rank has used in the epoch `used_in`.
-        batch_s: its time for a batch, or 0 if that is not known.
-        plateau_rates: the last two epochs after which it has stepped `ReduceLROnPlateau`, with the learning rates.
+        all_begun: once its script has finished normally, the counts of all operations it started; see `WaitTracker`.
+        waits_in: the operation that it was waiting in when it published this status.
+        wants: the position whose consensus it is waiting for. With `balanced_sync`, where it asks to rejoin.
+        met: the last position at which it received the consensus or, with `balanced_sync`, began a step as a member.
+        needs: with `balanced_sync`, the position for which it requests the training state from the members.
+        needs_at_once: whether the members should send that state even if they are not waiting for this process.
+        saves_from: after a stop signal, the first step at which its trainer can save together with the other ranks.
+        used: the number of batches that this rank has consumed in the epoch `used_in`.
+        batch_s: its time per batch, or 0 if unknown.
+        plateau_rates: (epoch, learning rates) for the last two epochs after which it stepped `ReduceLROnPlateau`.
     """
 
     generation: int

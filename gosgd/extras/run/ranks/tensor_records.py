@@ -1,4 +1,4 @@
-"""Tensors as the bytes of a record. `torch.save` would take a hundred times as long for a single number."""
+"""Serializes tensors for board records. For a scalar, `torch.save` would be a hundred times slower."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _LENGTH_BYTES = 8
 
 
 def encode(about: Any, tensors: Sequence[Tensor]) -> tuple[int, Iterator[Data]]:
-    """Return the size and the parts of a record with tensors and an object that describes them.
+    """Serialize `tensors` and their picklable metadata `about`. Return the total size and an iterator of chunks.
 
-    The tensors are copied from their device one at a time, while the parts are read.
+    The tensors are copied from their device one at a time, as the iterator is consumed.
     """
     header = pickle.dumps((about, [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]))
     header = len(header).to_bytes(_LENGTH_BYTES, "little") + header
@@ -36,7 +36,7 @@ def encode(about: Any, tensors: Sequence[Tensor]) -> tuple[int, Iterator[Data]]:
 
 
 def decode(record: bytearray | mmap.mmap) -> tuple[Any, list[Tensor]]:
-    """Return the object and the tensors in a record of `encode`. The tensors use the record's memory."""
+    """Return the metadata and tensors that `encode` serialized. The tensors share memory with `record`."""
     end = _LENGTH_BYTES + int.from_bytes(record[:_LENGTH_BYTES], "little")
     about, layout = pickle.loads(record[_LENGTH_BYTES:end])
     tensors = []

@@ -1,4 +1,4 @@
-"""The processes of one worker. They average their gradients with DDP, so all of them must make the same steps."""
+"""The processes of one worker. They average their gradients with DDP, so they must all take the same steps."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ Value = TypeVar("Value")
 
 
 class WorkerGroup:
-    """The index of this process within a worker of several processes, and their common decisions.
+    """The index of this process within a multi-process worker, and a way for the worker's processes to agree.
 
     Attributes:
-        process_group: of torch, with a backend for the CPU. It is None for a single process, and before the first DDP.
+        process_group: their process group, with a CPU backend. None for a single process, and before the first DDP.
     """
 
     def __init__(self, index: int = 0, size: int = 1) -> None:
@@ -27,7 +27,7 @@ class WorkerGroup:
         self._is_alone = False
 
     def agree(self, decide: Callable[[], Value]) -> Value:
-        """Return in all processes what `decide` returns in the first. The value must suit `broadcast_plain`."""
+        """Call `decide` in the first process and return its result in all. `broadcast_plain` must support the type."""
         if self.process_group is None or self._is_alone:
             return decide()
         with self.alone():
@@ -36,7 +36,7 @@ class WorkerGroup:
 
     @contextlib.contextmanager
     def alone(self) -> Iterator[None]:
-        """Turn off the broadcast of `agree` in a block that the worker's other processes do not run."""
+        """Disable the broadcast in `agree`, for a block that the worker's other processes do not run."""
         before, self._is_alone = self._is_alone, True
         try:
             yield
