@@ -1,1 +1,1 @@
-"""torch.distributed for a script: real operations of gloo or NCCL, among ranks that die and are restarted."""
+"""Fault-tolerant `torch.distributed` for scripts: gloo or NCCL collectives that survive worker failures."""

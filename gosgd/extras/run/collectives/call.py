@@ -1,4 +1,4 @@
-"""One call of a collective operation, and what its result means if ranks are missing."""
+"""One call of a collective, and how to compute its result when ranks are missing."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from gosgd.gossip.methods.balanced_sync.communicator import launch_failures_as_d
 Reduction: Any = dist.ReduceOp.RedOpType
 CPU = torch.device("cpu")
 Restore = Callable[[], None]
-"""Gives the inputs of an operation their values back."""
+"""A function that restores the original values of a collective's inputs."""
 
 
 class Needs(Enum):
-    """The ranks without which an operation has no right result."""
+    """Which ranks must take part for a collective to have a usable result."""
 
     ANY = auto()
-    """A reduction or a barrier. Sums are scaled up."""
+    """Any subset will do, as for a reduction or a barrier. Sums are scaled up to compensate for missing ranks."""
     SOURCE = auto()
     ALL = auto()
 
 
 @dataclass(slots=True)
 class CollectiveCall:
-    """A call of a method of a process group.
+    """A call of a process group method.
 
     Attributes:
-        name: the function of torch.distributed.
-        arguments: those before `options`.
-        inputs, results: the tensors in `arguments` that the operation reads and writes.
+        name: the name of the corresponding `torch.distributed` function.
+        arguments: the method's positional arguments that precede `options`.
+        inputs, results: the tensors in `arguments` that the operation reads, and those that it writes.
         is_common: whether all ranks get the same results.
-        delivers: whether the script gets the results. Those of `reduce` are only for its root.
-        on_delivery: is called with them.
+        delivers: whether the results are copied to the script's tensors. For `reduce`, only the root gets them.
+        on_delivery: called with the results when they are delivered.
     """
 
     name: str
@@ -55,7 +55,7 @@ class CollectiveCall:
 
     @property
     def device(self) -> torch.device:
-        """The device of its tensors."""
+        """The device of the call's tensors, or the CPU if it has none."""
         tensors = self.inputs or self.results
         return tensors[0].device if tensors else CPU
 
@@ -67,23 +67,24 @@ class CollectiveCall:
     def start(
         self, group: dist.ProcessGroup, device: torch.device, spare: list[Tensor]
     ) -> tuple[dist.Work, list[Tensor]]:
-        """Start the operation on copies, and return its work and the copies of the results.
+        """Start the operation on copies of its tensors, and return the `Work` and the copies that receive the results.
 
-        A failed operation leaves its tensors half written, and one that is given up may write to them much later.
+        Copies are needed because a failed operation leaves its tensors partly written, and an abandoned one may still
+        write to them much later.
 
         Args:
-            spare: tensors that are no longer needed. One that becomes a copy is removed.
+            spare: unused tensors that may be reused as copies. A reused tensor is removed from the list.
         """
         with torch.inference_mode(False) if torch.is_inference_mode_enabled() else contextlib.nullcontext():
             copies = {id(tensor): _copy(tensor, device, spare) for tensor in self.inputs}
             for tensor in self.results:
                 if id(tensor) not in copies:
                     copies[id(tensor)] = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
-            work = self._start(group, device, _replaced(self.arguments, lambda one: copies[id(one)]))
+            work = self._start(group, device, _map_tensors(self.arguments, lambda one: copies[id(one)]))
         return work, [copies[id(tensor)] for tensor in self.results]
 
     def start_in_place(self, group: dist.ProcessGroup) -> dist.Work:
-        """Start the operation on the tensors themselves, with NCCL. Its kernels end when they are aborted."""
+        """Start the operation without copies. This is safe only with NCCL, whose kernels stop when they are aborted."""
         return self._start(group, self.device, self.arguments)
 
     def _start(self, group: dist.ProcessGroup, device: torch.device, arguments: Sequence[Any]) -> dist.Work:
@@ -94,12 +95,12 @@ class CollectiveCall:
         return work
 
     def back_up(self, device: torch.device) -> Restore:
-        """Copy the inputs to a device, and return a function that copies them back."""
+        """Copy the inputs to `device`, and return a function that restores them."""
         backups = [tensor.detach().to(device, copy=True) for tensor in self.inputs]
         return lambda: _assign(self.inputs, backups)
 
     def on(self, group: dist.ProcessGroup) -> dist.Work:
-        """Start the operation on the script's own tensors."""
+        """Start the operation on `group` with the script's own tensors, without fault tolerance."""
         work: dist.Work = getattr(group, self.method)(*self.arguments, self.options)
         return work
 
@@ -108,23 +109,23 @@ class CollectiveCall:
         if self.delivers:
             _assign(self.results, values)
         if (on_delivery := self.on_delivery) is not None:
-            self.on_delivery = None  # it refers to this call, whose tensors would live until a garbage collection
+            self.on_delivery = None  # break the reference cycle, which would keep the tensors alive
             on_delivery(values)
 
     def among(self, present: Sequence[int]) -> CollectiveCall:
-        """Return the call for a group of some ranks, which are given by their numbers in the script's group."""
-        if self.name == "reduce":  # a root that is missing gets the result after its restart
+        """Return the equivalent call for the subset `present`, given as ranks within the script's group."""
+        if self.name == "reduce":  # use an all-reduce, so that a missing root can get the result after its restart
             options = dist.AllreduceOptions()
             options.reduceOp = self.options.reduceOp
             return replace(self, method="allreduce", options=options, is_common=True)
         if self.needs is Needs.SOURCE:
-            of_source = dist.BroadcastOptions()
-            of_source.rootRank = present.index(self.options.rootRank)
-            return replace(self, options=of_source)
+            broadcast_options = dist.BroadcastOptions()
+            broadcast_options.rootRank = present.index(self.options.rootRank)
+            return replace(self, options=broadcast_options)
         return self
 
     def scale(self, values: Sequence[Tensor], factor: float) -> None:
-        """Turn sums over some ranks into estimates for all, since scripts divide them by the number of ranks."""
+        """Scale partial sums by `factor` in place, since scripts divide the result by the full world size."""
         for value in values if factor != 1 and self.reduction == Reduction.SUM else ():
             if value.is_floating_point():
                 value.mul_(factor)
@@ -132,7 +133,7 @@ class CollectiveCall:
                 value.copy_((value.double() * factor).round())
 
     def alone(self, size: int) -> Sequence[Tensor]:
-        """Return the results if all ranks of a group had the inputs of this one. They are exact for a single rank."""
+        """Return the results as if all `size` ranks had this rank's inputs. They are exact for a group of one."""
         if self.needs is not Needs.ALL:
             sums = [tensor.detach().clone() if size > 1 else tensor.detach() for tensor in self.results]
             self.scale(sums, size)
@@ -147,7 +148,7 @@ class CollectiveCall:
 
 def _assign(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
     for target, value in zip(targets, values, strict=True):
-        if target.is_inference() or target.is_sparse:  # `data` would not share the memory of a sparse one
+        if target.is_inference() or target.is_sparse:  # `.data` does not share memory with a sparse tensor
             with torch.inference_mode() if target.is_inference() else torch.no_grad():
                 target.copy_(value)
         else:
@@ -155,15 +156,19 @@ def _assign(targets: Sequence[Tensor], values: Sequence[Tensor]) -> None:
 
 
 def _copy(tensor: Tensor, device: torch.device, spare: list[Tensor]) -> Tensor:
-    for index, one in enumerate(spare):  # the first touch of new host memory takes several times as long as a copy
+    for index, one in enumerate(spare):  # page faults in new host memory cost several times more than the copy
         if (one.shape, one.dtype, one.device, one.layout) == (tensor.shape, tensor.dtype, device, tensor.layout):
             return spare.pop(index).copy_(tensor.detach())
     copy = tensor.detach().to(device, copy=True)
     return copy if copy.is_sparse else copy.contiguous()
 
 
-def _replaced(values: Sequence[Any], copy_of: Callable[[Tensor], Tensor]) -> list[Any]:
+def _map_tensors(values: Sequence[Any], copy_of: Callable[[Tensor], Tensor]) -> list[Any]:
     return [
-        copy_of(value) if isinstance(value, Tensor) else _replaced(value, copy_of) if isinstance(value, list) else value
+        copy_of(value)
+        if isinstance(value, Tensor)
+        else _map_tensors(value, copy_of)
+        if isinstance(value, list)
+        else value
         for value in values
     ]

@@ -1,4 +1,4 @@
-"""The results of earlier operations, which a restarted script needs to arrive where the others are."""
+"""Caches the results of earlier collectives, which a restarted script needs in order to catch up with its peers."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from gosgd.extras.run.ranks.status import START, Position
 from gosgd.extras.run.ranks.tensor_records import decode, encode
 from gosgd.utils.errors import UserError
 
-_IN_STEPS = 4 * 2**20, 2**12
-_ELSEWHERE = 2**30, 2**18
-"""The bytes that a rank keeps, and the least that a result counts as. All from before the training stay, and all of the
-present position."""
+_LIMITS_IN_STEPS = 4 * 2**20, 2**12
+_LIMITS_OUTSIDE_STEPS = 2**30, 2**18
+"""Cache limits per rank for collectives inside and outside steps: (capacity, minimum charge per result) in bytes.
+
+Results from before training and results of the current position are never evicted.
+"""
 _ON_DEVICE_BYTES = 2**14
-"""A larger result is held in host memory. For a smaller one, the copy would only add a wait for the device."""
+"""Larger results are cached in host memory. For smaller ones, the copy would only add a device synchronization."""
 
 
 class KeptResult(NamedTuple):
     """The result of one operation.
 
     Attributes:
-        name: of its record.
-        about: the name of the operation, and what else a replay must know.
-        values: None if they are not the same on all ranks, or are not kept.
+        name: the name of its record on the board.
+        about: the metadata that a replay needs, such as the name of the operation.
+        values: the result tensors, or None if they differ between ranks or are not cached.
     """
 
     name: str
@@ -37,49 +39,49 @@ class KeptResult(NamedTuple):
     values: Sequence[Tensor] | None
 
 
-class _Queue:
-    """The newest results that fit into some bytes."""
+class _ResultQueue:
+    """A FIFO cache of results with a capacity in bytes. Each result counts as at least `smallest` bytes."""
 
     def __init__(self, capacity: int, smallest: int) -> None:
-        self._room = capacity
+        self._free_bytes = capacity
         self._smallest = smallest
         self.results: deque[tuple[KeptResult, int]] = deque()
 
     def add(self, result: KeptResult, size: int) -> list[KeptResult]:
-        """Add a result, and return those that no longer fit."""
+        """Add a result, and return the results that were evicted to make room."""
         size = max(size, self._smallest)
         self.results.append((result, size))
-        self._room -= size
+        self._free_bytes -= size
         dropped = []
-        while self._room < 0 and self.results[0][0].position != result.position:
+        while self._free_bytes < 0 and self.results[0][0].position != result.position:
             oldest, size = self.results.popleft()
-            self._room += size
+            self._free_bytes += size
             dropped.append(oldest)
         return dropped
 
     def drop_before(self, position: Position) -> list[KeptResult]:
-        """Remove and return the results of earlier positions, up to the first of a `send` or `recv`."""
+        """Remove and return the results from before `position`, stopping at the first `send` or `recv`."""
         dropped = []
         while self.results and self.results[0][0].position < position and self.results[0][0].name.startswith("result-"):
             oldest, size = self.results.popleft()
-            self._room += size
+            self._free_bytes += size
             dropped.append(oldest)
         return dropped
 
 
 class KeptResults:
-    """Writes results to the board. Those of the steps stay in this process until a rank is lost.
+    """Caches results on the board. Results from training steps stay in this process until another rank needs them.
 
     Attributes:
-        spare: large tensors of the results that were dropped last, whose memory the next operation can use.
+        spare: large tensors of the most recently evicted results, which the next operation can reuse as buffers.
     """
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._board = ranks.board
         self.spare: list[Tensor] = []
-        self._held = _Queue(*_IN_STEPS)
-        self._written = {True: _Queue(*_IN_STEPS), False: _Queue(*_ELSEWHERE)}
+        self._held = _ResultQueue(*_LIMITS_IN_STEPS)
+        self._written = {True: _ResultQueue(*_LIMITS_IN_STEPS), False: _ResultQueue(*_LIMITS_OUTSIDE_STEPS)}
 
     def hold(self, result: KeptResult) -> None:
         """Keep a result in this process's memory, until `publish` writes it to the board."""
@@ -98,26 +100,27 @@ class KeptResults:
             ]
 
     def forget(self, position: Position) -> None:
-        """Remove the results of collective operations before a position."""
+        """Remove the results of collectives from before `position`."""
         self._reuse(self._held.drop_before(position))
         for queue in self._written.values():
             for result in queue.drop_before(position):
                 self._board.remove(result.name)
 
     def publish(self) -> None:
-        """Write the results that this process holds."""
+        """Write the results that this process holds in memory to the board."""
         if self._ranks.own.holds_results:
-            held, self._held = self._held, _Queue(*_IN_STEPS)
+            held, self._held = self._held, _ResultQueue(*_LIMITS_IN_STEPS)
             for result, _ in held.results:
                 self.write(result, is_in_step=True, is_news=True)
             self._ranks.own.holds_results = False
             self._ranks.announce()
 
     def write(self, result: KeptResult, is_in_step: bool, is_news: bool = False) -> None:
-        """Write a result, and remove old ones.
+        """Write a result to the board, and evict old ones.
 
         Args:
-            is_news: whether the ranks of another host lack it. Otherwise a large one does not go there again.
+            is_news: whether the ranks of another host may lack the result. If not, a large result is sent only if hosts
+                may still join.
         """
         is_kept = result.values is not None and not any(value.is_sparse for value in result.values)
         size, parts = encode((result.about, is_kept), result.values if result.values and is_kept else ())
@@ -126,11 +129,11 @@ class KeptResults:
         except (OSError, UserError):
             if not is_kept:
                 raise
-            # Only a restarted rank needs the values, and it reports that they have not been kept.
+            # Drop the values. Only a restarted rank needs them, and it will report that they are missing.
             self.write(result._replace(values=None), is_in_step, is_news)
             return
         if is_news or size <= LARGE_BYTES or self._ranks.is_elastic:
-            # Every rank sends it, so that no host sees a rank go on before it has the result.
+            # Every rank sends the record, so that no host sees a rank advance before it has received the result.
             self._board.on_change(result.name, RecordChange.PUT)
         if is_own and result.position != START:
             for dropped in self._written[is_in_step].add(result._replace(values=None), size):

@@ -1,6 +1,7 @@
-"""`send` and `recv` between two ranks of a script.
+"""Point-to-point `send` and `recv` between two ranks of a script.
 
-They always use gloo, whose messages need no matching order. NCCL supports neither tags nor a `recv` from any source.
+They always use gloo, which does not require sends and receives to be posted in matching order. NCCL also supports
+neither tags nor a `recv` from any source.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError
 
 
 class PointToPoint(ScriptWork):
-    """A `send` or `recv` of the script, which the constructor starts.
+    """A `send` or `recv` of the script. The constructor starts the transfer.
 
-    It uses the team of the last collective operation if that has both ranks. After a restart of one of them, the two
-    form a team of their own. A message that may have been delivered in part is not sent again.
+    It uses the process group of the last collective if that contains both processes. After one of them is restarted,
+    the two create a group of their own. A message that may have been partly delivered is not sent again.
 
     Raises:
-        LostRankError: also in `wait`.
+        LostRankError: the transfer cannot be completed. `wait` can raise this too.
     """
 
     def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
@@ -41,7 +42,7 @@ class PointToPoint(ScriptWork):
         self._is_in_step = situation.is_in_step
         self._peer = None if call.method == "recv_anysource" else group.members[call.arguments[1]]
         self._began_at = time.monotonic()
-        self._running: tuple[Team, _InThread, list[Tensor]] | None = None
+        self._running: tuple[Team, _BackgroundWait, list[Tensor]] | None = None
         own, kind = self._ranks.own, f"{call.name}-{self._peer}"
         name = f"message-{group.name}-{own.position}-{self._ranks.visible_rank}-{kind}-{group.counts[kind]}"
         group.counts[kind] += 1
@@ -52,7 +53,7 @@ class PointToPoint(ScriptWork):
             self._start()
 
     def _replay(self) -> bool:
-        """In a replay, deliver the earlier result of this call. Return whether no real transfer is needed."""
+        """In a replay, deliver the cached result of this call. Return True if no real transfer is needed."""
         ranks, call = self._ranks, self.call
         if not (ranks.own.generation or ranks.is_extra_worker):
             return False
@@ -77,21 +78,21 @@ class PointToPoint(ScriptWork):
                 call = replace(call, arguments=(call.arguments[0], team.ranks.index(self._peer)))
             try:
                 work, values = call.start(team.process_group, CPU, [])
-                self._running = team, _InThread(work), values
+                self._running = team, _BackgroundWait(work), values
             except (GroupBrokenError, RuntimeError) as error:
                 self._check_failure(team, error)
 
     def _find_team(self) -> Team:
         group, ranks, peer = self._group, self._ranks, self._peer
-        whole = group.roll_calls.teams.get(CPU.type)
+        last_team = group.roll_calls.teams.get(CPU.type)
         if peer is None:
-            if whole is None or whole.is_closed or whole.ranks != group.members:
+            if last_team is None or last_team.is_closed or last_team.ranks != group.members:
                 raise LostRankError("torch.distributed.recv with src=None cannot continue after a rank has failed")
-            return whole
+            return last_team
         ranks.wait(self._peer_responds)
         status = ranks.status(peer)
         assert status is not None
-        for team in (group.roll_calls.teams.get(f"with {peer}"), whole):
+        for team in (group.roll_calls.teams.get(f"with {peer}"), last_team):
             if team is not None and not team.is_closed and team.has(peer, status):
                 return team
         both = sorted([(peer, status), (ranks.rank, ranks.own)], key=lambda one: one[0])
@@ -101,7 +102,7 @@ class PointToPoint(ScriptWork):
         ranks.board.put(f"{name}-{ranks.rank}")
 
         def has_arrived() -> bool:
-            return (self._peer_responds() and ranks.board.has(f"{name}-{peer}")) or self._is_replaced(team)
+            return (self._peer_responds() and ranks.board.has(f"{name}-{peer}")) or self._peer_has_failed(team)
 
         ranks.wait(has_arrived)
         try:
@@ -117,8 +118,8 @@ class PointToPoint(ScriptWork):
         check_patience(self._ranks, self.call.name, self._peer, status, left_s)
         return self._ranks.responds(self._peer, status)
 
-    def _is_replaced(self, team: Team) -> bool:
-        """Return whether the peer's process in a team is dead."""
+    def _peer_has_failed(self, team: Team) -> bool:
+        """Return whether the peer process that joined `team` has failed or has been replaced by a restart."""
         assert self._peer is not None
         status = self._ranks.status(self._peer)
         assert status is not None
@@ -126,18 +127,18 @@ class PointToPoint(ScriptWork):
         return is_dead or status.generation != team.entries[self._peer].generation
 
     def _check_failure(self, team: Team, error: Exception) -> None:
-        """Raise a `LostRankError` unless the peer has died, whose successor will call the operation again."""
-        deadline = time.monotonic() + 1  # the sockets of a process close before its lock is released
+        """Raise a `LostRankError` unless the peer has failed, in which case it repeats the call after its restart."""
+        deadline = time.monotonic() + 1  # an exiting process closes its sockets before it releases its lock
         if self._peer is not None:
-            self._ranks.wait(lambda: self._is_replaced(team) or time.monotonic() > deadline)
-        if self._peer is None or not self._is_replaced(team):
+            self._ranks.wait(lambda: self._peer_has_failed(team) or time.monotonic() > deadline)
+        if self._peer is None or not self._peer_has_failed(team):
             raise LostRankError(f"torch.distributed.{self.call.name} has failed: {error}") from None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         while self._running is not None:
             team, work, values = self._running
             with self._waiting:
-                while not work.ended.wait(0.02) and (self._peer is None or not self._is_replaced(team)):
+                while not work.ended.wait(0.02) and (self._peer is None or not self._peer_has_failed(team)):
                     self._ranks.while_waiting()
             self._running = None
             if not work.ended.is_set() or work.error is not None:
@@ -159,8 +160,8 @@ class PointToPoint(ScriptWork):
         return self._group.members.index(self._peer or 0)
 
 
-class _InThread:
-    """Waits for a message of gloo, which would close its connection after a wait with a time limit."""
+class _BackgroundWait:
+    """Waits for a gloo transfer in a thread, because gloo closes the connection if a wait times out."""
 
     def __init__(self, real: dist.Work) -> None:
         self.real = real

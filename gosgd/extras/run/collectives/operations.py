@@ -1,13 +1,13 @@
-"""The operations of one process group of a script.
+"""Runs the collectives of one of the script's process groups, despite worker failures.
 
-An operation gets its result in the first of these ways that is open:
+A collective gets its result in the first of these ways that applies:
 
-1. *directly*: all ranks are known to make the same calls, and their real group works;
-2. from the *kept results*, if it has been completed before this process was restarted, or without it (with
-   `balanced_sync` the journal has answered all but the last of these before they get here);
-3. after a *roll call*, on a real group of the ranks that are there.
+1. Directly from the existing gloo or NCCL group, if it is intact and all ranks are known to make the same calls.
+2. From the result cache, if the collective completed before this process was restarted, or without this process. With
+   `balanced_sync`, the journal answers all but the most recent of these calls before they get here.
+3. From a group of the live ranks, after a membership agreement (see roll_call.py).
 
-Otherwise there is no result. `CollectiveWork._do_without` says what happens then.
+If none applies, `CollectiveWork._handle_missing_result` decides what happens.
 """
 
 from __future__ import annotations
@@ -38,14 +38,16 @@ from gosgd.utils.errors import UserError
 
 
 class Situation(NamedTuple):
-    """Where in its training a script calls an operation.
+    """The circumstances in which the script calls a collective, which determine how missing ranks are handled.
 
     Attributes:
-        is_in_step: whether that is between the steps of a loop. With local steps, no sum waits there.
-        is_lockstep: whether this rank will take part in every operation of the training from now on.
-        is_for_log: whether a trainer is known to use the result only for means in its log.
-        is_plain: whether this rank would run the rest of the script as under torchrun.
-        waits_for_restart: whether it waits as long as the steps of `balanced_sync` do, wherever it is.
+        is_in_step: whether the call is part of a training step. With local steps, a reduction there does not wait for a
+            restarting rank.
+        is_lockstep: whether this rank will take part in every remaining collective of this training phase.
+        is_for_log: whether a trainer is known to use the result only to log a mean.
+        is_plain: whether this rank is ready to run the rest of the script as under torchrun.
+        waits_for_restart: whether the call waits for a restarting rank as long as a `balanced_sync` step would, even
+            outside steps.
     """
 
     is_in_step: bool = False
@@ -56,7 +58,7 @@ class Situation(NamedTuple):
 
 
 class _Intent(NamedTuple):
-    """What a rank tells the others in the roll call for an operation; see `Situation`."""
+    """What a rank tells the others about its collective during the membership agreement; see `Situation`."""
 
     operation: str
     is_lockstep: bool
@@ -64,19 +66,20 @@ class _Intent(NamedTuple):
 
 
 class GroupState:
-    """What this process knows about one process group of the script.
+    """This process's state for one of the script's process groups.
 
     Args:
-        name: is the same in all processes.
-        members: the global ranks.
-        uses_gpus: whether the script has asked for a backend that takes tensors on GPUs.
+        name: the group's name, which is the same in all processes.
+        members: the global ranks in the group.
+        uses_gpus: whether the script requested a backend that accepts GPU tensors.
 
     Attributes:
-        direct: for each type of device, the team that needs no roll call, and the training in which that holds.
-        pending: the operations that have begun and have not been waited for, in their order.
+        direct: for each device type, the `Team` that can be used without a membership agreement, and the training phase
+            (`Position.training`) for which that holds.
+        pending: the collectives that have started but have not been waited for, oldest first.
         options: the script's `pg_options`.
-        device_id: as given to `init_process_group`.
-        plain: takes all operations, once the members have agreed that the script runs as under torchrun.
+        device_id: the argument of `init_process_group`.
+        plain: an unmodified process group that runs all operations once the members agree to run as under torchrun.
     """
 
     def __init__(
@@ -100,20 +103,20 @@ class GroupState:
 
     @property
     def counts(self) -> Counter[str]:
-        """The operations of each kind that this process has begun at its current position."""
+        """The number of operations of each kind that this process has started at its current position."""
         if self._position != self.ranks.own.position:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
 
     def count_operation(self, call: CollectiveCall) -> tuple[str, WaitContext]:
-        """Return the name of the next collective operation, which is the same on all ranks, and its wait."""
+        """Count a new collective. Return its name, which is the same on all ranks, and its `WaitContext`."""
         counts = self.counts
         counts["collective"] += 1
         waiting = self.ranks.waits.begin(call.name, self.members, self.name, self._position)
         return f"{self.name}-{self._position}-{counts['collective'] - 1}", waiting
 
     def pass_operation(self, call: CollectiveCall, values: Sequence[Tensor] | None) -> None:
-        """Count an operation that the journal has answered. With its `values`, keep them for ranks that wait in it."""
+        """Count a collective answered by the journal. Publish `values`, if given, for ranks still waiting in it."""
         name, _ = self.count_operation(call)
         if values is not None:
             self.results.write(
@@ -121,25 +124,25 @@ class GroupState:
             )
 
     def warn_once(self, key: tuple[Any, ...], message: str) -> None:
-        """Warn of a deviation, unless there has been one with the same key."""
+        """Warn about a deviation from torchrun's result, at most once per `key`."""
         if key not in self.warned:
             self.warned.add(key)
             deviations.warn(message)
 
 
 class ScriptWork(dist.Work):
-    """The part of torch's `Work` that scripts use. This one is complete when it is made."""
+    """The subset of torch's `Work` interface that scripts use. This base class represents a completed operation."""
 
     def __init__(self, call: CollectiveCall) -> None:
         super().__init__()
         self.call = call
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the script's tensors have the results."""
+        """Wait until the results have been written to the script's tensors."""
         return True
 
     def is_completed(self) -> bool:
-        """Return whether the script's tensors have the results."""
+        """Return whether the results have been written to the script's tensors."""
         return True
 
     def result(self) -> list[Tensor]:
@@ -148,18 +151,18 @@ class ScriptWork(dist.Work):
         return list(self.call.results)
 
     def get_future(self) -> Future[list[Tensor]]:
-        """Wait for the results, and return a future that has them."""
+        """Wait for the results, and return them in a completed future."""
         future: Future[list[Tensor]] = Future()
         future.set_result(self.result())
         return future
 
 
 class CollectiveWork(ScriptWork):
-    """A collective operation, which begins when it is made.
+    """A fault-tolerant collective. The constructor starts it.
 
     Raises:
-        LostRankError: also in `wait`.
-        UserError: the ranks call different operations.
+        LostRankError: the collective cannot complete correctly. `wait` can raise this too.
+        UserError: the ranks call different collectives.
     """
 
     def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
@@ -175,13 +178,14 @@ class CollectiveWork(ScriptWork):
         self._restore: Restore | None = None
         team, training = group.direct.get(self._device.type, (None, 0))
         if team is None or team.is_closed or training != position.training or not self._start(team, call):
-            while group.pending:  # all ranks make their roll calls in the same order
+            while group.pending:  # membership agreements must happen in the same order on all ranks
                 group.pending[0].wait()
             with self._ranks.waiting(), self._waiting:
-                self._start_after_roll_call()
+                self._start_after_agreement()
         if self._running is not None:
             group.pending.append(self)
-            if self._needs_confirmation(*self._running[:2]):  # that must have the same place in the order of all ranks
+            # The confirming barrier must come at the same point in every rank's sequence of collectives.
+            if self._needs_confirmation(*self._running[:2]):
                 self.wait()
         else:
             self._forget_attempts()
@@ -202,7 +206,7 @@ class CollectiveWork(ScriptWork):
         return True
 
     def _forget_attempts(self) -> None:
-        """Drop the iterator of roll calls, whose reference cycle would keep the script's tensors alive."""
+        """Drop the iterator of attempts, whose reference cycle would keep the script's tensors alive."""
         self._attempts = None
 
     def is_completed(self) -> bool:
@@ -214,13 +218,13 @@ class CollectiveWork(ScriptWork):
         except GroupBrokenError:
             return self.wait()
         self._ranks.while_waiting()
-        # In torch 2.16, the work of a closed NCCL group points to its freed backend.
+        # Check `is_closed` first: in torch 2.16, the `Work` of a closed NCCL group points to its freed backend.
         return (team.is_closed or work.is_completed()) and self.wait()
 
-    # ---- on a real group
+    # ---- running on gloo or NCCL
 
     def _start(self, team: Team, call: CollectiveCall) -> bool:
-        """Start the operation on a team's group, and return False if that is broken. Wrong arguments raise here."""
+        """Start the collective on `team`, and return False if its group is broken. Invalid arguments raise here."""
         try:
             work, values = self._launch(team, call)
         except (GroupBrokenError, dist.DistError) as error:
@@ -232,7 +236,7 @@ class CollectiveWork(ScriptWork):
         return True
 
     def _launch(self, team: Team, call: CollectiveCall) -> tuple[dist.Work, list[Tensor]]:
-        """Begin the operation on copies, or in place if the GPU has no room for them."""
+        """Launch the collective on copies of the tensors, or in place if the GPU has no memory for copies."""
         with contextlib.suppress(torch.OutOfMemoryError):
             return call.start(team.process_group, team.device_for(self._device), self._group.results.spare)
         restore = call.back_up(CPU)
@@ -247,7 +251,7 @@ class CollectiveWork(ScriptWork):
             self._restore = None
 
     def _complete(self) -> None:
-        """Wait for the real operation. If it fails, begin the next attempt."""
+        """Wait for the running collective and deliver its results. If it fails, start the next attempt."""
         assert self._running is not None
         team, call, work, values = self._running
         try:
@@ -261,21 +265,21 @@ class CollectiveWork(ScriptWork):
             self._running = None
             team.give_up(str(error))
             self._undo_in_place()
-            self._start_after_roll_call()
+            self._start_after_agreement()
         else:
             self._running = None
             self._deliver(call, values, team.ranks)
 
     def _needs_confirmation(self, team: Team, call: CollectiveCall) -> bool:
-        """Return whether a barrier has to confirm that the operation has succeeded on all ranks.
+        """Return whether a barrier has to confirm that the collective succeeded on all ranks.
 
-        A sender's part ends before the receiver has kept its result, which no other rank could give it. An operation of
-        NCCL ends with any values if another member aborts it.
+        If results differ between ranks, a sender can finish before the receiver has cached its result, which no other
+        rank could provide later. With NCCL, a collective completes with arbitrary values if another member aborts it.
         """
         return not call.is_common or team.device_for(self._device) != CPU
 
     def _confirm(self, team: Team, call: CollectiveCall, values: Sequence[Tensor]) -> None:
-        """Wait until the operation has succeeded on all ranks, and each has kept a result that is only its own."""
+        """Wait until the collective has succeeded on all ranks, and each has cached its rank-specific result."""
         if team.device_for(self._device) != CPU:
             team.group.barrier()
         if call.is_common:
@@ -286,18 +290,18 @@ class CollectiveWork(ScriptWork):
         team.group.barrier()
 
     def _deliver(self, call: CollectiveCall, values: Sequence[Tensor], present: Sequence[int]) -> None:
-        """Give the script the results of the ranks that are present, and keep them."""
+        """Deliver the results computed by the `present` ranks to the script, and cache them."""
         group, is_in_step = self._group, self._situation.is_in_step
-        is_whole = len(present) == len(group.members)
+        has_all_ranks = len(present) == len(group.members)
         call.scale(values, len(group.members) / len(present))
-        if not is_whole:
+        if not has_all_ranks:
             self._ranks.before_missing_part()
             self._warn_of_missing(present)
         call.deliver(values)
         common = KeptResult(f"result-{self._name}", self._position, call.name, values if call.is_common else None)
         if not is_in_step or self._attempts is not None:
-            group.results.write(common, is_in_step, is_news=not is_whole)
-        elif self._ranks.has_extra_workers:  # they need it to make their step
+            group.results.write(common, is_in_step, is_news=not has_all_ranks)
+        elif self._ranks.has_extra_workers:  # extra workers need the result now to continue their step
             group.results.publish()
             group.results.write(common, is_in_step, is_news=True)
         else:
@@ -316,10 +320,10 @@ class CollectiveWork(ScriptWork):
                 " which is down, stopped or has had fewer batches; sums are scaled up to compensate",
             )
 
-    # ---- roll calls
+    # ---- membership agreement
 
-    def _start_after_roll_call(self) -> None:
-        """Begin the next attempt. If there is none, the operation is over when this returns."""
+    def _start_after_agreement(self) -> None:
+        """Agree on the live ranks and start the next attempt. If no attempt is needed, finish the collective here."""
         group, ranks, call = self._group, self._ranks, self.call
         group.results.publish()
         if self._attempts is None:
@@ -327,21 +331,24 @@ class CollectiveWork(ScriptWork):
             candidates = lambda: group.members  # noqa: E731
             name, subject = f"call-{self._name}", f"torch.distributed.{call.name}"
             invitation = Invitation(
-                name, subject, about, self._device, candidates, self._awaits, self._is_done, group.options
+                name, subject, about, self._device, candidates, self._should_wait_for, self._is_done, group.options
             )
             self._attempts = (
                 iter(()) if ranks.is_extra_worker or ranks.replays else group.roll_calls.attempts(invitation)
             )
         for team in self._attempts:
-            self._enter(team)
-            is_whole = team.ranks == group.members
-            if not is_whole:
+            self._join_team(team)
+            has_all_ranks = team.ranks == group.members
+            if not has_all_ranks:
                 self._check_ended_ranks()
-            if len(team.ranks) == 1 or (call.needs is Needs.ALL and not is_whole):  # the latter is for a log
+            # A collective that needs all ranks gets here without some of them only if its result is just logged.
+            if len(team.ranks) == 1 or (call.needs is Needs.ALL and not has_all_ranks):
                 values = [value.to(CPU, copy=True) for value in call.alone(1)]
                 self._deliver(call.among([0]) if call.name == "reduce" else call, values, [ranks.rank])
                 return
-            if self._start(team, call if is_whole else call.among([group.members.index(one) for one in team.ranks])):
+            if self._start(
+                team, call if has_all_ranks else call.among([group.members.index(one) for one in team.ranks])
+            ):
                 return
         ranks.wait(self._is_done)
         self._check_ended_ranks()
@@ -358,8 +365,8 @@ class CollectiveWork(ScriptWork):
                 " ended; all ranks must call the same collective operations in the same order"
             )
 
-    def _enter(self, team: Team) -> None:
-        """Check what the members have told each other, and see whether the next operation needs a roll call."""
+    def _join_team(self, team: Team) -> None:
+        """Check that all members call the same collective, and decide if later ones can skip the agreement."""
         group, ranks = self._group, self._ranks
         for rank, entry in team.entries.items():
             if entry.about.operation != self.call.name:
@@ -381,8 +388,8 @@ class CollectiveWork(ScriptWork):
     def _others(self) -> list[Status | None]:
         return [self._ranks.status(rank) for rank in self._group.members if rank != self._ranks.rank]
 
-    def _awaits(self, rank: int, status: Status | None) -> bool:
-        """Return whether to go on waiting for a rank that has not answered the roll call."""
+    def _should_wait_for(self, rank: int, status: Status | None) -> bool:
+        """Return whether to keep waiting for a rank that has not joined the membership agreement."""
         call, ranks = self.call, self._ranks
         is_source = call.needs is Needs.SOURCE and rank == self._group.members[call.options.rootRank]
         is_needed = is_source or (call.needs is Needs.ALL and not self._situation.is_for_log)
@@ -393,7 +400,8 @@ class CollectiveWork(ScriptWork):
             and status.position > START
             and ranks.is_returning(rank, status)
         ):
-            self._began_at = max(self._began_at, ranks.last_progress(rank, status))  # a long replay is no timeout
+            # A replay that is making progress must not time out.
+            self._began_at = max(self._began_at, ranks.last_progress(rank, status))
         if is_needed or self._position == START:
             restart_s = math.inf
         elif self._situation.waits_for_restart or self._situation.is_in_step:
@@ -408,36 +416,39 @@ class CollectiveWork(ScriptWork):
         return True
 
     def _is_done(self) -> bool:
-        """Return whether the other ranks have completed the operation, or have passed it."""
+        """Return whether the other ranks have already completed this collective or moved past it."""
         ranks = self._ranks
         others = {rank: ranks.status(rank) for rank in self._group.members if rank != ranks.rank}
         living = [status for rank, status in others.items() if status and ranks.responds(rank, status)]
         if ranks.board.has(f"result-{self._name}"):
             return True
-        if any(status.holds_results for status in living):  # they will publish them when they miss this rank
+        # Those ranks will publish their cached results when they notice that this rank is missing.
+        if any(status.holds_results for status in living):
             return False
         has_passed = any(status and status.position > self._position for status in others.values())
         is_left_alone = ranks.is_extra_worker and all(
             ranks.presence(*other) is Presence.ABSENT for other in others.items()
         )
-        # An extra worker always replays. Before the training it may be ahead of the others, or of their records.
+        # An extra worker always counts as replaying. Before training, though, it may be ahead of the other ranks, or
+        # their records may not have arrived yet.
         may_be_early = ranks.is_extra_worker and self._position == START
         return has_passed or (ranks.replays and not may_be_early) or is_left_alone
 
-    # ---- without a real group
+    # ---- finishing without communication
 
     def _replay(self) -> None:
-        """Give the script the result that the other ranks or its predecessor have got."""
+        """Deliver the cached result that the other ranks or this rank's previous process received."""
         group, ranks, call = self._group, self._ranks, self.call
         name = f"result-{self._name}"
         kept = group.results.read(f"{name}-{ranks.visible_rank}") or group.results.read(name)
-        # A member of synchronous steps has only lost the data of a rank that has died, and is not behind.
+        # A member of synchronous training gets here only because a peer failed mid-collective, so it is not behind.
         is_member = self._situation.waits_for_restart and self._situation.is_lockstep
         if kept is not None and not is_member:
             ranks.set_in_step(False)
         operation, values = kept or (call.name, None)
         fits = values is None or not call.delivers or _layout(values) == _layout(call.results)
-        if operation != call.name or not fits:  # a script that has found its own checkpoint takes another path
+        # A script that resumes from its own checkpoint may call different collectives.
+        if operation != call.name or not fits:
             group.counts["collective"] -= 1
             values = None
         if values is not None:
@@ -445,10 +456,10 @@ class CollectiveWork(ScriptWork):
         elif not call.results or not call.delivers:
             call.deliver(call.results)
         else:
-            self._do_without()
+            self._handle_missing_result()
 
-    def _do_without(self) -> None:
-        """Go on without a result where that cannot change the job's, and otherwise raise a `LostRankError`."""
+    def _handle_missing_result(self) -> None:
+        """Use this rank's own values if that cannot change the job's result. Otherwise raise a `LostRankError`."""
         group, ranks, call, situation = self._group, self._ranks, self.call, self._situation
         has_no_effect = ranks.replays or ranks.is_extra_worker
         is_harmless = has_no_effect and (situation.is_in_step or call.needs is Needs.SOURCE)
@@ -470,9 +481,9 @@ class CollectiveWork(ScriptWork):
 
 
 def check_patience(ranks: Ranks, operation: str, rank: int, status: Status | None, left_s: float) -> None:
-    """Raise a `LostRankError` if a rank that an operation needs will not come, or the time for it is over."""
+    """Raise a `LostRankError` if a rank that the operation needs is gone permanently, or the timeout has expired."""
     if ranks.is_lost(rank, status):
-        ranks.while_waiting()  # it may have left on a signal, which ends this script too
+        ranks.while_waiting()  # the rank may have exited on a stop signal, which ends this script too
         why = "whose script has ended" if status is not None and status.ended else "which has no restart left"
         raise LostRankError(f"torch.distributed.{operation} cannot complete correctly without rank {rank}, {why}")
     if left_s < 0:
@@ -480,7 +491,7 @@ def check_patience(ranks: Ranks, operation: str, rank: int, status: Status | Non
 
 
 def _timeout_of(call: CollectiveCall) -> float:
-    """Return the seconds that the script has given to a single call, or 0."""
+    """Return the timeout in seconds that the script set for this call, or 0 if it set none."""
     return max(0.0, float(call.options.timeout.total_seconds()))
 
 

@@ -1,4 +1,4 @@
-"""Groups that are torch's own in every respect, for a script that runs as under torchrun. They survive no death."""
+"""Unmodified torch process groups, for scripts that run as under torchrun. They do not survive a worker failure."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gosgd.gossip.methods.balanced_sync.communicator import create_nccl_backend
 
 
 def can_use_nccl() -> bool:
-    """Return whether NCCL can run. The default build of torch has it even on a host without GPUs."""
+    """Return whether NCCL is usable. torch's default build reports it as available even on a host without GPUs."""
     return dist.is_nccl_available() and torch.cuda.device_count() > 0
 
 
@@ -33,11 +33,11 @@ def plain_group(
     options: Any,
     device_id: torch.device | None = None,
 ) -> dist.ProcessGroup:
-    """Connect the members of a group as `new_group` does. All of them call this together.
+    """Create a process group as `new_group` would. All members must call this together.
 
     Args:
         options: the script's `pg_options`, or None.
-        device_id: as given to `init_process_group`. The default is torch's: the GPU of `LOCAL_RANK`.
+        device_id: the argument of `init_process_group`. As in torch, it defaults to the GPU of `LOCAL_RANK`.
     """
     rank, size, timeout = members.index(ranks.rank), len(members), timedelta(seconds=timeout_s)
     if rank == 0:
@@ -48,27 +48,27 @@ def plain_group(
         host, port = pickle.loads(ranks.board.get(name) or b"")
         store = TCPStore(host, port, timeout=timeout)
     kinds = dist.ProcessGroup.BackendType
-    whole = dist.ProcessGroup(store, rank, size)
+    group = dist.ProcessGroup(store, rank, size)
     gloo: Any = dist.ProcessGroupGloo
-    of_gloo = gloo._Options()
-    of_gloo._timeout, of_gloo._devices = timeout, [gloo.create_device(hostname=ranks.address)]
-    backend = gloo(PrefixStore("gloo", store), rank, size, of_gloo)
-    whole._set_default_backend(kinds.GLOO)
-    whole._register_backend(CPU, kinds.GLOO, backend)
+    gloo_options = gloo._Options()
+    gloo_options._timeout, gloo_options._devices = timeout, [gloo.create_device(hostname=ranks.address)]
+    backend = gloo(PrefixStore("gloo", store), rank, size, gloo_options)
+    group._set_default_backend(kinds.GLOO)
+    group._register_backend(CPU, kinds.GLOO, backend)
     if uses_gpus and can_use_nccl():
         nccl: Any = dist.ProcessGroupNCCL
-        of_nccl = options if isinstance(options, nccl.Options) else nccl.Options()
-        of_nccl._timeout = timeout
+        nccl_options = options if isinstance(options, nccl.Options) else nccl.Options()
+        nccl_options._timeout = timeout
         local_rank = int(os.environ.get("LOCAL_RANK", ranks.rank))
         gpu = device_id or torch.device("cuda", local_rank % torch.cuda.device_count())
-        backend = create_nccl_backend(PrefixStore("nccl", store), rank, size, of_nccl, gpu)
-        whole._register_backend(torch.device("cuda"), kinds.NCCL, backend)
+        backend = create_nccl_backend(PrefixStore("nccl", store), rank, size, nccl_options, gpu)
+        group._register_backend(torch.device("cuda"), kinds.NCCL, backend)
     else:
-        whole._register_backend(torch.device("cuda"), kinds.GLOO, backend)
-    # launch/diagnosis reads the name and the members from the flight recorder.
-    whole._set_group_name(name)  # type: ignore[arg-type, unused-ignore]
-    whole._set_group_desc(str(list(members)))
+        group._register_backend(torch.device("cuda"), kinds.GLOO, backend)
+    # launch/diagnosis reads the group's name and members from the flight recorder.
+    group._set_group_name(name)  # type: ignore[arg-type, unused-ignore]
+    group._set_group_desc(str(list(members)))
     with contextlib.suppress(AttributeError, TypeError):  # up to torch 2.14, the backends record without this hook
         c10d: Any = dist.distributed_c10d
-        weakref.finalize(whole, c10d.FlightRecorderHook.attach(whole, list(members)).remove)
-    return whole
+        weakref.finalize(group, c10d.FlightRecorderHook.attach(group, list(members)).remove)
+    return group

@@ -1,7 +1,8 @@
-"""Finds the ranks that take part in an operation, and gives them a real process group.
+"""Membership agreement (`RollCalls`): finds the live ranks for an operation and builds their process group (`Team`).
 
-Each rank writes an entry to the board. When nobody else is awaited, the lowest one writes the list of members. They
-keep their group for as long as that list stays the same. If the operation fails, the next attempt begins anew.
+Each rank writes an entry to the board. Once no other rank is worth waiting for, the lowest rank that is present writes
+the member list. The members reuse their process group as long as this list stays the same. If the operation fails, the
+next attempt starts with a new agreement.
 """
 
 from __future__ import annotations
@@ -25,23 +26,24 @@ from gosgd.extras.run.ranks.status import END, Status
 from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 
 _GRACE_S = 1.0
-"""The wait for an operation after a rank's death, because that rank may have sent its part before."""
-_ATTEMPTS = 3
-"""The number of failures among the same living processes after which an operation ends the job."""
+"""How long to keep waiting for an operation after a rank fails, since the rank may already have sent its data."""
+_MAX_ATTEMPTS = 3
+"""The job ends after an operation has failed this many times among the same live processes."""
 _KEPT_RECORDS = 64
-"""A rank removes its old records. The newest ones stay, because a slower rank may not have read them."""
+"""How many of its newest agreement records a rank keeps on the board, since slower ranks may still need them."""
 
 
 class LostRankError(RuntimeError):
-    """An operation has no right result, and will not get one."""
+    """An operation cannot produce a correct result, and retrying would not help."""
 
 
 class RollCallEntry(NamedTuple):
-    """What a rank tells the others in a roll call.
+    """What a rank tells the others in a membership agreement.
 
     Attributes:
-        about: depends on the operation.
-        team: the name of the team that it has, and how many operations it has begun there.
+        generation: the rank's restart count.
+        about: operation-specific data.
+        team: the name of the rank's current `Team`, and the number of operations that it has started there.
     """
 
     generation: int
@@ -51,15 +53,15 @@ class RollCallEntry(NamedTuple):
 
 
 class Team:
-    """The ranks that a roll call has found, and their gloo or NCCL group.
+    """The live ranks found by a membership agreement, and their gloo or NCCL process group.
 
     Args:
-        name: is the same in all of them, and differs from that of every other team.
+        name: a unique name for this team, which is the same on all members.
 
     Attributes:
-        ranks: of the members, in the order of the real group.
-        entries: from the last roll call.
-        operations: that this process has begun.
+        ranks: the members' global ranks, in the order of the process group.
+        entries: the members' entries in the latest agreement.
+        operations: the number of operations that this process has started on this team.
     """
 
     def __init__(self, ranks: Ranks, name: str, entries: Mapping[int, RollCallEntry], timeout_s: float) -> None:
@@ -75,74 +77,74 @@ class Team:
         self._process_group: dist.ProcessGroup | None = None
 
     def connect(self, device: torch.device, pg_options: Any = None) -> None:
-        """Build the group: with NCCL if `device` is a GPU and each member has its own, otherwise with gloo."""
+        """Create the process group. Use NCCL if `device` is a GPU and no two members share one, otherwise gloo."""
         is_local = len({entry.host for entry in self.entries.values()}) == 1
         self.group.connect("127.0.0.1" if is_local else self._ranks.address, device, pg_options)
         if self.group.size == 1:
             return
         kinds = dist.ProcessGroup.BackendType
-        self._process_group = whole = dist.ProcessGroup(HashStore(), self.group.rank, self.group.size)
-        whole._set_default_backend(kinds.GLOO)
-        whole._register_backend(CPU, kinds.GLOO, self.group.gloo)
+        self._process_group = torch_group = dist.ProcessGroup(HashStore(), self.group.rank, self.group.size)
+        torch_group._set_default_backend(kinds.GLOO)
+        torch_group._register_backend(CPU, kinds.GLOO, self.group.gloo)
         if self.group.nccl is not None:
-            whole._register_backend(device, kinds.NCCL, self.group.nccl.backend)
+            torch_group._register_backend(device, kinds.NCCL, self.group.nccl.backend)
 
     @property
     def process_group(self) -> dist.ProcessGroup:
-        """The group with all operations of torch.distributed."""
-        # In torch 2.16, a launch during an abort reads the NCCL communicator while it is being freed.
+        """The members' torch `ProcessGroup`. Raises a `GroupBrokenError` if it is closed or aborted."""
+        # In torch 2.16, launching an operation during an abort would read the NCCL communicator while it is freed.
         if self._process_group is None or (self.group.nccl is not None and self.group.nccl.is_aborted):
             raise GroupBrokenError("the group is closed")
         return self._process_group
 
     def device_for(self, device: torch.device) -> torch.device:
-        """Return where the tensors of a device have to be for an operation."""
+        """Return the device on which this group communicates tensors from `device`: the CPU, unless it uses NCCL."""
         return CPU if self.group.nccl is None else device
 
     def has(self, rank: int, status: Status | None) -> bool:
-        """Return whether the process with a status is a member, and has neither died nor stopped."""
+        """Return whether the process described by `status` is a member that has not failed or become unresponsive."""
         if status is None or rank not in self.entries or status.generation != self.entries[rank].generation:
             return False
-        return status.ended or self._ranks.responds(rank, status)  # its last data may still be on the way
+        return status.ended or self._ranks.responds(rank, status)  # a finished rank's data may still be in transit
 
     def count_operation(self) -> None:
-        """Count an operation of the script in this rank's status, which the next announcement publishes."""
+        """Count one of the script's operations in this rank's status. The next `announce` publishes the count."""
         self.operations += 1
         self._ranks.own.operations[self.name] = self.operations
 
     def _has_ended_epoch_early(self, status: Status | None) -> bool:
-        """Return whether a member waits at the end of the epoch, and has not begun this rank's last operation."""
+        """Return whether a member has reached the end of the epoch without starting this rank's latest operation."""
         own = self._ranks.own
         if status is None or own.position.step == END or status.position != own.position._replace(step=END):
             return False
         return status.operations.get(self.name, 0) < own.operations.get(self.name, 0)
 
     def has_failed(self) -> bool:
-        """Return whether a member has given up."""
+        """Return whether any member has marked the group as broken."""
         return self._ranks.board.has(f"{self.name}-broken")
 
     @property
     def failure(self) -> str:
-        """The reason of the first member that has given up. The errors of the others follow from it."""
+        """The reason given by the first member that marked the group as broken. Later errors are consequences."""
         return (self._ranks.board.get(f"{self.name}-broken") or b"").decode()
 
     def give_up(self, reason: str = "a rank has left the group") -> None:
-        """Mark the team as broken on the board, so that all members abort their operations, and close it."""
+        """Mark the group as broken on the board, so that all members abort their operations, and close it."""
         if not self.is_closed:
             self._ranks.board.put(f"{self.name}-broken", reason.encode())
         self.close()
 
     def close(self) -> None:
-        """End the connections of this process."""
+        """Close this process's connections."""
         self.is_closed = True
         self._process_group = None
         self.group.close()
         self._ranks.own.operations.pop(self.name, None)
 
-    # ---- what the group asks while it waits
+    # ---- callbacks for `QuorumGroup` while it waits
 
     def check(self) -> None:
-        """Raise a `GroupBrokenError` if a member will not take part."""
+        """Raise a `GroupBrokenError` if a member will not take part in the current operation."""
         statuses = {rank: self._ranks.status(rank) for rank in self.ranks}
         if any(map(self._has_ended_epoch_early, statuses.values())):
             raise GroupBrokenError("a rank has had fewer batches")
@@ -154,7 +156,7 @@ class Team:
             self._lost_at = math.inf
 
     def swap_records(self, own: Mapping[str, bytes]) -> Mapping[str, bytes]:
-        """Publish this process's addresses, and return those of the others."""
+        """Publish this process's connection addresses, and return those that the other members have published."""
         board, rank = self._ranks.board, self._ranks.rank
         if own != self._published:
             self._published = own
@@ -164,16 +166,16 @@ class Team:
 
 
 class Invitation(NamedTuple):
-    """The parameters of a roll call for one operation.
+    """The parameters of the membership agreement for one operation.
 
     Attributes:
-        name: is the same in all processes.
-        subject: describes the operation in an error.
-        candidates: returns the ranks that may take part, in the order of the group.
-        is_awaited: returns whether to go on waiting for a rank without an entry.
-        is_done: returns whether other ranks have completed the operation.
-        pg_options: those of the script, for a new team.
-        has_quorum: returns whether the ranks that have come may go on without the others.
+        name: identifies the operation, and is the same in all processes.
+        subject: describes the operation in error messages.
+        candidates: returns the ranks that may take part, in group order.
+        is_awaited: returns whether to keep waiting for a rank that has not written its entry.
+        is_done: returns whether other ranks have already completed the operation.
+        pg_options: the script's `pg_options`, used if a new process group is created.
+        has_quorum: returns whether the ranks that are present may continue without the others.
     """
 
     name: str
@@ -188,13 +190,13 @@ class Invitation(NamedTuple):
 
 
 class RollCalls:
-    """The roll calls for one sequence of operations.
+    """Runs the membership agreements for one sequence of operations.
 
     Args:
-        timeout_s: longest wait for a real operation.
+        timeout_s: the timeout of an operation on the resulting process groups.
 
     Attributes:
-        teams: the last one for each type of device.
+        teams: the most recent `Team` for each device type.
     """
 
     def __init__(self, ranks: Ranks, timeout_s: float) -> None:
@@ -205,10 +207,12 @@ class RollCalls:
         self.teams: dict[str, Team] = {}
 
     def attempts(self, invitation: Invitation) -> Iterator[Team]:
-        """Yield a team for each attempt, until the operation is done elsewhere. Ask for the next after a failure.
+        """Yield a `Team` for each attempt at an operation, and stop once other ranks have completed the operation.
+
+        Advancing the iterator marks the previous attempt as failed.
 
         Raises:
-            LostRankError: the same processes keep failing, in their connection or in the operation.
+            LostRankError: the same processes repeatedly fail to connect or to run the operation.
         """
         ranks = self._ranks
         failures: Counter[tuple[tuple[int, int], ...]] = Counter()
@@ -227,11 +231,11 @@ class RollCalls:
             self._put(f"{name}-failed")
             processes = tuple((rank, entry.generation) for rank, entry in entries.items())
             failures[processes] += 1
-            if failures[processes] == _ATTEMPTS and not invitation.is_done():
+            if failures[processes] == _MAX_ATTEMPTS and not invitation.is_done():
                 raise LostRankError(f"{invitation.subject} has failed: {team.failure}")
 
     def _agree(self, name: str, invitation: Invitation) -> dict[int, RollCallEntry] | None:
-        """Return the members of an attempt, or None if the operation is done."""
+        """Return the entries of an attempt's members, or None if the operation has already been completed."""
         ranks, board = self._ranks, self._board
         if invitation.is_done():
             return None
@@ -239,16 +243,17 @@ class RollCalls:
         kept = None if team is None or team.is_closed else (team.name, team.operations)
         own = RollCallEntry(ranks.own.generation, ranks.own.host, invitation.about, kept)
         self._put(f"{name}-{ranks.rank}.{own.generation}", pickle.dumps(own))
-        ranks.wait(lambda: board.has(name) or invitation.is_done() or self._decide(name, invitation))
+        ranks.wait(lambda: board.has(name) or invitation.is_done() or self._try_write_members(name, invitation))
         if (record := board.get(name)) is None:
             return None
-        # Every rank sends the list. A member that saw a result first would skip the operation, and block the others.
+        # Every rank forwards the member list to the other hosts. A member that received the result before the list
+        # would skip the operation and block the others.
         board.on_change(name, RecordChange.PUT)
         entries: dict[int, RollCallEntry] = pickle.loads(record)
         return entries
 
-    def _decide(self, name: str, invitation: Invitation) -> bool:
-        """Write the list of members, if it is complete and no lower rank will do so."""
+    def _try_write_members(self, name: str, invitation: Invitation) -> bool:
+        """Write the member list and return True, unless a rank is still awaited or a lower rank will write it."""
         ranks, entries = self._ranks, {}
         for rank in invitation.candidates():
             status = ranks.status(rank)
@@ -263,19 +268,17 @@ class RollCalls:
         return True
 
     def _await_outcome(self, name: str, entries: Mapping[int, RollCallEntry], invitation: Invitation) -> None:
-        """Wait while other processes make an attempt."""
+        """Wait for the outcome of an attempt that this process is not a member of."""
         ranks = self._ranks
 
-        def is_at_work(rank: int) -> bool:
+        def is_alive(rank: int) -> bool:
             status = ranks.status(rank)
             return status is not None and status.generation == entries[rank].generation and ranks.responds(rank, status)
 
-        ranks.wait(
-            lambda: invitation.is_done() or self._board.has(f"{name}-failed") or not any(map(is_at_work, entries))
-        )
+        ranks.wait(lambda: invitation.is_done() or self._board.has(f"{name}-failed") or not any(map(is_alive, entries)))
 
     def _team_of(self, name: str, entries: dict[int, RollCallEntry], invitation: Invitation) -> Team:
-        """Return the team of some members. It is closed if they could not connect."""
+        """Return a `Team` for the members, reusing the current one if possible. It is closed if connecting failed."""
         team = self.teams.get(invitation.device.type)
         if team is not None:
             is_same = all(entry.team == (team.name, team.operations) for entry in entries.values())
@@ -297,6 +300,6 @@ class RollCalls:
             self._board.remove(self._written.popleft())
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all process groups."""
         for team in self.teams.values():
             team.close()

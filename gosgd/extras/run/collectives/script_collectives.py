@@ -1,4 +1,4 @@
-"""All process groups of one process of a script."""
+"""The state of all process groups in one process of a script."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.extras.run.ranks.ranks import Presence, Ranks
 from gosgd.extras.run.ranks.status import Position
 from gosgd.extras.run.ranks.tensor_records import decode, encode
 
-_COMBINATIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
+_REDUCE_FUNCTIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
     Reduction.SUM: torch.add,
     Reduction.AVG: torch.add,
     Reduction.PRODUCT: torch.mul,
@@ -26,15 +26,15 @@ _COMBINATIONS: dict[Any, Callable[[Tensor, Tensor], Tensor]] = {
     Reduction.BOR: torch.bitwise_or,
     Reduction.BXOR: torch.bitwise_xor,
 }
-_FIRST_OF_STEP = 2**32
+_FIRST_NUMBER_IN_STEP = 2**32
 
 
 class ScriptCollectives:
-    """Keeps the groups of a script, and the results that a restarted script needs.
+    """Holds the script's process groups, and the cached results that a restarted script needs.
 
     Attributes:
-        replaces_groups: whether each new process group is a `ScriptGroup`, whatever backend the script names.
-        device_id: as given to `init_process_group`.
+        replaces_groups: whether each new process group is a `ScriptGroup`, whichever backend the script requests.
+        device_id: the argument of `init_process_group`.
     """
 
     def __init__(self, ranks: Ranks) -> None:
@@ -45,7 +45,7 @@ class ScriptCollectives:
         self._groups: dict[str, GroupState] = {}
 
     def new_group(self, name: str, members: Sequence[int], timeout_s: float, uses_gpus: bool) -> GroupState:
-        """Return the state of a new group. torch uses a name again after `destroy_process_group`."""
+        """Register a new group and return its state. Add "+" to a name that torch reuses after destroying a group."""
         while name in self._groups:
             self._groups[name].roll_calls.close()
             name += "+"
@@ -55,7 +55,7 @@ class ScriptCollectives:
 
     @property
     def newest_group(self) -> GroupState:
-        """The group that the script has made last."""
+        """The group that the script created last."""
         return next(reversed(self._groups.values()))
 
     @property
@@ -64,24 +64,24 @@ class ScriptCollectives:
         return next(one for name, one in reversed(self._groups.items()) if name.rstrip("+") == "0")
 
     def agree_anew(self) -> None:
-        """Let the next operation of each group have a roll call. All ranks call this at the same place."""
+        """Force a membership agreement before each group's next operation. All ranks must call this together."""
         for group in self._groups.values():
             group.direct.clear()
             group.plain = None
 
     def begin_step(self, forgets_before: Position | None) -> None:
-        """Reset the numbering of operations, so that ranks agree on it even if a replay has skipped some.
+        """Reset the numbering of collectives, so that all ranks agree on it even if a replay has skipped some.
 
         Args:
-            forgets_before: the position before which the journal has all results.
+            forgets_before: drop cached results from before this position, because the journal has them.
         """
         for group in self._groups.values():
-            group.counts["collective"] = _FIRST_OF_STEP
+            group.counts["collective"] = _FIRST_NUMBER_IN_STEP
         if forgets_before is not None:
             self._results.forget(forgets_before)
 
     def serve(self) -> None:
-        """Publish the results of the last steps if another rank looks for them, or will after its restart."""
+        """Publish the cached results of recent steps if another rank needs them, or will after its restart."""
         ranks = self._ranks
         if not ranks.own.holds_results:
             return
@@ -91,10 +91,10 @@ class ScriptCollectives:
             self._results.publish()
 
     def once(self, kind: str, run: Callable[[], Any], repeat: Callable[[Any], Any]) -> Any:
-        """Call a function with several operations, unless this process only replays the script.
+        """Call `run`, which may issue several collectives, and record its result. In a replay, call `repeat` instead.
 
         Args:
-            repeat: is called in its place then, with what it has returned earlier, or with None.
+            repeat: receives the result that `run` returned originally, or None if there is no record of it.
         """
         ranks = self._ranks
         counts = next(reversed(self._groups.values())).counts if self._groups else None
@@ -106,16 +106,19 @@ class ScriptCollectives:
         if record is None and not (ranks.replays or ranks.is_extra_worker):
             before = {key: group.counts["collective"] for key, group in self._groups.items()}
             result = run()
-            made = {key: self._groups[key].counts["collective"] - count for key, count in before.items()}
-            ranks.board.put(name, pickle.dumps((result, made)))
+            issued = {key: self._groups[key].counts["collective"] - count for key, count in before.items()}
+            ranks.board.put(name, pickle.dumps((result, issued)))
             return result
-        result, made = (None, {}) if record is None else pickle.loads(record)
-        for key in made.keys() & self._groups.keys():
-            self._groups[key].counts["collective"] += made[key]
+        result, issued = (None, {}) if record is None else pickle.loads(record)
+        for key in issued.keys() & self._groups.keys():
+            self._groups[key].counts["collective"] += issued[key]
         return repeat(result)
 
     def reduce_latest(self, group: GroupState, call: CollectiveCall, place: int) -> Sequence[Tensor]:
-        """Publish this rank's inputs, and reduce them with the last ones of the others from the same place."""
+        """Reduce without waiting: publish this rank's inputs, and combine them with the other ranks' latest ones.
+
+        `place` identifies the call site. This rank's inputs substitute for inputs that are missing or differ in shape.
+        """
         ranks, board = self._ranks, self._ranks.board
         prefix = f"latest-{place}-{group.name}"
         results = own = [tensor.detach().cpu() for tensor in call.inputs]
@@ -126,15 +129,15 @@ class ScriptCollectives:
             values = own if record is None else decode(record)[1]
             if [value.shape for value in values] != [value.shape for value in own]:
                 values = own
-            results = list(map(_COMBINATIONS[call.reduction], results, values))
+            results = list(map(_REDUCE_FUNCTIONS[call.reduction], results, values))
         return [result / len(group.members) for result in results] if call.reduction == Reduction.AVG else results
 
     def publish_last_results(self) -> None:
-        """Publish the results of the last operations, which may still fail on a slower rank."""
+        """Publish the results of the last collectives, since these may still fail on a slower rank."""
         self._results.publish()
 
     def close(self) -> None:
-        """End all connections."""
+        """Publish the cached results, and close all process groups."""
         self.publish_last_results()
         for group in self._groups.values():
             group.roll_calls.close()

@@ -1,6 +1,6 @@
-"""The process group that a script holds. It stays the same while the real groups behind it are built anew."""
+"""The process group that the script sees. It stays valid while the gloo and NCCL groups behind it are rebuilt."""
 
-# torch declares each operation with several overloads, of which it calls only the one with lists and options.
+# torch declares several overloads of each operation, but calls only the one that takes lists and options.
 # mypy: disable-error-code="override, assignment"
 
 from __future__ import annotations
@@ -24,28 +24,28 @@ _log = logging.getLogger("gosgd")
 
 
 def new_script_group(members: list[int]) -> dist.ProcessGroup:
-    """Return a new `ScriptGroup` of some ranks."""
+    """Return a new `ScriptGroup` with the given global ranks."""
     group: dist.ProcessGroup = dist.new_group(members, backend=BACKEND)
     return group
 
 
-def _method(*names: str) -> str:
-    """Return the name that the installed version of torch has for a method."""
+def _existing_method(*names: str) -> str:
+    """Return the first of `names` that `ProcessGroup` has in the installed version of torch."""
     return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
-_GATHER_SINGLE = _method("all_gather_single", "_allgather_base")
-_GATHER_SEVERAL = _method("all_gather_single_coalesced", "allgather_into_tensor_coalesced")
-_SCATTER_SINGLE = _method("reduce_scatter_single", "_reduce_scatter_base")
-_SCATTER_SEVERAL = _method("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced")
-_ALL_TO_ALL_SINGLE = _method("all_to_all_single", "alltoall_base")
+_GATHER_SINGLE = _existing_method("all_gather_single", "_allgather_base")
+_GATHER_SEVERAL = _existing_method("all_gather_single_coalesced", "allgather_into_tensor_coalesced")
+_SCATTER_SINGLE = _existing_method("reduce_scatter_single", "_reduce_scatter_base")
+_SCATTER_SEVERAL = _existing_method("reduce_scatter_single_coalesced", "reduce_scatter_tensor_coalesced")
+_ALL_TO_ALL_SINGLE = _existing_method("all_to_all_single", "alltoall_base")
 
 
 class ScriptGroup(dist.ProcessGroup):
-    """Describes each call of torch as a `CollectiveCall`. The names of the methods are those that torch uses.
+    """A process group that turns each call into a `CollectiveCall`. Its method names are dictated by torch.
 
     Args:
-        begin: starts an operation.
+        begin: starts a `CollectiveCall` and returns its `Work`.
     """
 
     def __init__(self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work]) -> None:
@@ -55,10 +55,10 @@ class ScriptGroup(dist.ProcessGroup):
         self._description = ""
         self.is_registered = False
 
-    # ---- operations that can go on without a rank
+    # ---- operations that can continue without a rank
 
     def barrier(self, opts: Any = None) -> Any:
-        options = dist.BarrierOptions()  # without a device: it waits for the processes, so gloo serves
+        options = dist.BarrierOptions()  # a barrier only synchronizes processes, so gloo on the CPU is enough
         options.device = CPU
         if opts is not None:
             options.timeout, options.asyncOp = opts.timeout, opts.asyncOp
@@ -95,7 +95,7 @@ class ScriptGroup(dist.ProcessGroup):
         return self._begin(CollectiveCall(name, "broadcast", (tensors,), opts, tensors, tensors, Needs.SOURCE, True))
 
     def broadcast_objects(self, objects: list[Any], source: int) -> None:
-        """Do what `broadcast_object_list` does, except that a restarted source gets the objects of its predecessor."""
+        """Like `broadcast_object_list`, but a restarted source gets the objects that its previous process sent."""
         try:
             own = pickle.dumps(objects)
         except Exception:
@@ -113,22 +113,22 @@ class ScriptGroup(dist.ProcessGroup):
 
     # ---- operations that need all ranks
 
-    def _gather_for_all(self, method: str, arguments: Any, opts: Any, inputs: Any, results: Any) -> Any:
+    def _begin_all_gather(self, method: str, arguments: Any, opts: Any, inputs: Any, results: Any) -> Any:
         options = AllgatherOptions() if opts is None else opts
         return self._begin(CollectiveCall("all_gather", method, arguments, options, inputs, results, is_common=True))
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
-        return self._gather_for_all("allgather", (outputs, inputs), opts, inputs, outputs[0])
+        return self._begin_all_gather("allgather", (outputs, inputs), opts, inputs, outputs[0])
 
     def allgather_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         results = list(itertools.chain(*outputs))
-        return self._gather_for_all("allgather_coalesced", (outputs, inputs), opts, inputs, results)
+        return self._begin_all_gather("allgather_coalesced", (outputs, inputs), opts, inputs, results)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
-        return self._gather_for_all(_GATHER_SINGLE, (output, tensor), opts, [tensor], [output])
+        return self._begin_all_gather(_GATHER_SINGLE, (output, tensor), opts, [tensor], [output])
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
-        return self._gather_for_all(_GATHER_SEVERAL, (outputs, inputs), opts, inputs, outputs)
+        return self._begin_all_gather(_GATHER_SEVERAL, (outputs, inputs), opts, inputs, outputs)
 
     def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
         return self._begin(
@@ -170,7 +170,7 @@ class ScriptGroup(dist.ProcessGroup):
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
     alltoall_base = all_to_all_single
 
-    # ---- messages between two ranks; the tag takes the place of the options
+    # ---- point-to-point operations; the tag is passed as the call's `options`
 
     def send(self, tensors: Any, destination: int, tag: int) -> Any:
         return self._begin(CollectiveCall("send", "send", (tensors, destination), tag, tensors, ()))
@@ -181,7 +181,7 @@ class ScriptGroup(dist.ProcessGroup):
     def recv_anysource(self, tensors: Any, tag: int) -> Any:
         return self._begin(CollectiveCall("recv", "recv_anysource", (tensors,), tag, (), tensors))
 
-    # ---- what the base class keeps in backends that this group does not have
+    # ---- methods that the base class delegates to its backends, which this group does not have
 
     def set_timeout(self, timeout: timedelta) -> None:
         _log.warning("set_timeout has no effect under gosgd run; pass `timeout` to init_process_group or new_group")
@@ -202,13 +202,14 @@ class ScriptGroup(dist.ProcessGroup):
         return self._description
 
     def _get_backend(self, device: torch.device) -> Any:
-        """Let `batch_isend_irecv` find no `supports_coalescing`, so that it starts the messages one by one."""
+        """Return an object without `supports_coalescing`, so that `batch_isend_irecv` starts transfers one by one."""
         return self
 
     @property
     def _device_types(self) -> list[torch.device]:
-        """Let torch send objects and the plans of checkpoints through host memory.
+        """Report only the CPU, so that torch sends objects and checkpoint plans through host memory.
 
-        The list is empty while torch registers the group, or it would attach a flight recorder to a missing backend.
+        The list is empty while torch registers the group. Otherwise torch would attach a flight recorder to a backend
+        that does not exist.
         """
         return [CPU] if self.is_registered else []
