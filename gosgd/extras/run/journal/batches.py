@@ -1,4 +1,4 @@
-"""Records the layouts of batches, so that a replay need not load them."""
+"""Records the structure and shapes of batches, so that a replay does not have to load them."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from gosgd.extras.run.journal.recorder import JournalRecorder
 from gosgd.extras.run.journal.stand_ins import Origin
 from gosgd.extras.run.watched_pass import Batch, WatchedPass
 
-_LONGEST_QUEUE = 4096
-"""A loop that has got more batches without training on them is an evaluation."""
+_MAX_WAITING_BATCHES = 4096
+"""Cap on the count of batches received but not trained on. A loop that gets more than this is an evaluation."""
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
-_DEPTH, _LONGEST_LIST = 4, 32
+_DEPTH, _MAX_LIST_ITEMS = 4, 32
 
 
 class SkippingPass(WatchedPass):
-    """An iteration over a loader that can skip the loading of batches in a replay.
+    """An iteration over a loader that can skip loading batches in a replay.
 
     Args:
-        loader: is None for a library's loader that has no `DataLoader` of this rank.
-        place: of the script's call that has begun the pass.
+        loader: the `DataLoader`, or None for a library's loader that is not backed by a `DataLoader` on this rank.
+        place: the call site at which the script started the iteration.
 
     Attributes:
-        waiting: the batches that the loop has got and has not trained on.
-        processes: of the loader, if their generators are recorded.
-        may_skip: whether all that its batches depend on can be restored.
+        waiting: the number of batches that the loop has received but not trained on.
+        processes: the number of DataLoader workers, or 0 if their RNG states are not recorded.
+        may_skip: whether all state that the batches depend on can be restored, so that skipping is safe.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class SkippingPass(WatchedPass):
 
     def __next__(self) -> Batch:
         skipped = max(0, self._given - self._drawn)
-        skipped -= skipped % max(1, self.processes)  # each batch goes to the process that had it the first time
+        skipped -= skipped % max(1, self.processes)  # send each batch to the same DataLoader worker as originally
         indices = next(itertools.islice(self._source, skipped, None))
         self._loading.append(self._drawn + skipped)
         self._drawn += skipped + 1
@@ -69,7 +69,7 @@ class SkippingPass(WatchedPass):
         return self._batches.next_batch(self, load)
 
     def accepts(self) -> bool:
-        """Return False for a batch that was drawn ahead, and whose place a stand-in has taken."""
+        """Return False for a prefetched batch that has already been replaced by a placeholder."""
         if self._loading.popleft() < self._given:
             return False
         self._given += 1
@@ -77,32 +77,32 @@ class SkippingPass(WatchedPass):
 
     @property
     def can_skip(self) -> bool:
-        """Whether the next batch can be left out. With the first and the last, the sampler begins and ends as usual."""
+        """Whether the next batch can be skipped. The first and last are loaded, so the sampler starts and finishes."""
         return self.may_skip and self.length is not None and 0 < self._given < self.length - 1
 
     def skip(self) -> None:
-        """Leave the next batch out."""
+        """Skip the next batch."""
         self._given += 1
 
 
 class BatchRecorder:
-    """Follows the loaders of a script, and finds that of the training.
+    """Records or skips the batches of a script's loaders, and identifies the training loader.
 
     Args:
-        is_far: returns whether the steps for which the loop now loads will have no effect.
+        is_far: returns whether the end of the replay is so far away that no real step will use the next batch.
 
     Attributes:
-        current: the pass of the current or last batch of the training.
+        current: the loader iteration that provided the latest training batch.
     """
 
     def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_far: Callable[[], bool]) -> None:
         self._recorder = recorder
         self._journal = recorder.journal
         self._layouts = layouts
-        self._is_far = is_far
+        self._is_far_from_end = is_far
         self._thread = threading.get_ident()
         self.current: SkippingPass | None = None
-        self._handing: SkippingPass | None = None
+        self._training_candidate: SkippingPass | None = None
         self._longest_queue = 1
         self._processes = 0
         self._loaded: dict[str, deque[list[weakref.ref[Any]]]] = {}
@@ -111,15 +111,15 @@ class BatchRecorder:
 
     @property
     def lead(self) -> int:
-        """An upper bound on the positions by which the loop and its loader processes read ahead."""
+        """An upper bound on how many positions ahead the loop and its DataLoader workers prefetch."""
         return 4 * (self._longest_queue + self._processes) + 8
 
-    # ---- passes
+    # ---- loader iterations
 
     def begin_loading(self, frame: FrameType, position: int | None = None) -> None:
-        """Record or restore the generators before a loader draws its order and its seeds.
+        """Record or restore the RNG states before a loader draws its shuffle order and its workers' seeds.
 
-        If `position` is given, the entry is that of this position.
+        If `position` is given, the entry is keyed by that position instead of the current one.
         """
         key = self._recorder.key_of_call(frame, "pass")
         self._recorder.follow_generators_permanently(key if position is None else key._replace(position=position))
@@ -131,20 +131,20 @@ class BatchRecorder:
         return loader_pass
 
     def may_be_skipped(self, loader: DataLoader[Any]) -> bool:
-        """Return False if the samples may come from a generator of their own, which only loading them advances."""
+        """Return False in a replay if the data set may have its own RNG, which advances only if samples are loaded."""
         return self._recorder.loop.trains or not any(
             isinstance(one, _GENERATORS) for one in _reachable([loader.dataset, loader.collate_fn], _DEPTH)
         )
 
     def hand_over(self, loader_pass: SkippingPass, may_train: bool) -> None:
-        """Count a batch that the loop has got. If it `may_train`, its loader may be that of the training."""
-        loader_pass.waiting = min(_LONGEST_QUEUE, loader_pass.waiting + 1)
+        """Count a batch that the loop has received. With `may_train`, its loader may be the training loader."""
+        loader_pass.waiting = min(_MAX_WAITING_BATCHES, loader_pass.waiting + 1)
         if may_train:
-            self._handing = loader_pass
+            self._training_candidate = loader_pass
 
     def begin_batch(self) -> None:
-        """Count a batch as trained on, and update which loader is that of the training."""
-        current, handing = self.current, self._handing
+        """Count a batch as trained on, and update which loader is the training loader."""
+        current, handing = self.current, self._training_candidate
         is_over = current is None or not current.waiting or (current.is_abandoned and not current.is_exhausted)
         if is_over and handing is not None and handing.waiting:
             self.current = current = handing
@@ -155,19 +155,19 @@ class BatchRecorder:
     # ---- batches
 
     def order(self, loader_pass: SkippingPass, indices: Batch) -> BatchRequest:
-        """Return the indices of a batch for a loader process, in a replay with the recorded generator states."""
+        """Wrap a batch's indices for a DataLoader worker. In a replay, attach the recorded RNG states."""
         name = f"{loader_pass.place} {zlib.crc32(repr(indices).encode()):x}"
         return BatchRequest(indices, name, self._journal.find_ahead(name))
 
     def next_batch(self, loader_pass: SkippingPass, load: Callable[[], Any]) -> Any:
-        """Return the next batch of a pass, or a stand-in for it."""
+        """Return the next batch of `loader_pass`, or a placeholder if a replay can skip loading it."""
         if threading.get_ident() != self._thread:
             batch = load()
             return batch.batch if isinstance(batch, LoadedBatch) else batch
         recorder, journal, place = self._recorder, self._journal, loader_pass.place
         with recorder.unwatched:
             key = journal.key(place)
-            if recorder.loop.is_behind and (batch := self._stand_in(loader_pass, key)) is not MISSING:
+            if recorder.loop.is_behind and (batch := self._placeholder_batch(loader_pass, key)) is not MISSING:
                 loader_pass.skip()
                 return batch
             if recorder.loop.is_followed:
@@ -179,10 +179,10 @@ class BatchRecorder:
                 batch = batch.batch
             if loader_pass.length is not None and recorder.loop.is_followed:
                 with recorder.safeguard:
-                    self._note(key, place, batch)
+                    self._record_batch(key, place, batch)
             return batch
 
-    def _note(self, key: Key, place: str, batch: Any) -> None:
+    def _record_batch(self, key: Key, place: str, batch: Any) -> None:
         layouts, journal = self._layouts, self._journal
         layout = layouts.take_apart(place, batch)
         if not journal.replays:
@@ -193,9 +193,9 @@ class BatchRecorder:
             if journal.end == OPEN:
                 self._last[place] = without_values(layouts.entry_of(layout))
 
-    def _stand_in(self, loader_pass: SkippingPass, key: Key) -> Any:
+    def _placeholder_batch(self, loader_pass: SkippingPass, key: Key) -> Any:
         place, current = loader_pass.place, self.current
-        if not loader_pass.can_skip or not self._is_far() or self._journal.is_incomplete:
+        if not loader_pass.can_skip or not self._is_far_from_end() or self._journal.is_incomplete:
             return MISSING
         if torch.is_grad_enabled() and not self._is_released(place):
             return MISSING
@@ -209,26 +209,26 @@ class BatchRecorder:
         return MISSING if entry is None else self._layouts.build(place, entry, Origin.OWN)
 
     def _is_released(self, place: str) -> bool:
-        """Return whether the script has dropped a batch. It may keep all of them, as `itertools.cycle` does."""
+        """Return whether the script has freed any batch. If not, it may keep them all, as `itertools.cycle` does."""
         loaded = () if place in self._released else self._loaded.get(place, ())
         if any(all(tensor() is None for tensor in batch) for batch in loaded):
             self._released.add(place)
         return place in self._released
 
     def forget(self) -> None:
-        """Free all that only a replay needs."""
+        """Free the memory that only a replay needs."""
         self._loaded.clear()
         self._last.clear()
 
 
 def _reachable(values: Iterable[Any], depth: int) -> Iterator[Any]:
-    """Yield some objects, their attributes, and the global variables with which they compute a sample."""
+    """Yield `values`, their attributes up to `depth`, and the globals their `__getitem__` or `__call__` refer to."""
     for value in values:
         yield value
         if not depth or isinstance(value, type) or type(value).__name__ == "module":
             continue
         if isinstance(value, list | tuple):
-            yield from _reachable(value[:_LONGEST_LIST], depth - 1)
+            yield from _reachable(value[:_MAX_LIST_ITEMS], depth - 1)
             continue
         yield from _reachable(list(getattr(value, "__dict__", {}).values()), depth - 1)
         for function in (value, getattr(type(value), "__getitem__", None), type(value).__call__):

@@ -1,4 +1,4 @@
-"""Records the outputs of the calls that a replay skips: those of modules with weights, and those on gradients."""
+"""Records the outputs of calls that a replay skips: modules with parameters, and functions like gradient clipping."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gosgd.extras.run.journal.recorder import JournalRecorder, is_tracing
 from gosgd.extras.run.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 HELD_BYTES = 2**17
-"""The most bytes that are recorded of the last pass's outputs, which a script may read after its update."""
+"""Maximum bytes recorded of the latest forward pass's outputs, which a script may read after the optimizer step."""
 _SAMPLED_INPUTS = 32
 
 
@@ -29,20 +29,20 @@ class _ModuleKind(Enum):
     """How the journal treats the calls of a module."""
 
     WATCHED = auto()
-    """The module always runs, because it has no weights and may be a metric with a state."""
+    """The module always runs, because it has no parameters and may be a stateful metric."""
     SKIPPED = auto()
     IS_DDP = auto()
     """The module is a DDP, whose forward pass the strategy records or skips."""
     MADE = auto()
-    """The module calls a DDP, so it runs in a replay too, and only its outputs are recorded."""
+    """The module calls a DDP module, so it also runs in a replay. Only its outputs are recorded."""
 
 
 class ModuleCall:
-    """A call between `CallRecorder.begin` and `CallRecorder.end`.
+    """The state of one call between `CallRecorder.begin` and `CallRecorder.end`.
 
     Attributes:
-        output: takes the place of the call, unless it is `MISSING`.
-        module: that of a real call in a replay, and the small tensors that were in its attributes before.
+        output: the output to use instead of running the call, or `MISSING` if the call has to run.
+        module: for a call that runs during a replay, the module and the small tensors in its attributes beforehand.
     """
 
     __slots__ = ("entry", "is_own", "is_pass", "key", "module", "origin", "output", "owner", "shapes")
@@ -60,10 +60,10 @@ class ModuleCall:
 
 
 class CallRecorder:
-    """Records the outputs of the script's outermost calls of modules, and skips these calls in a replay.
+    """Records the outputs of the script's outermost module calls, and skips these calls in a replay.
 
     Args:
-        is_near: returns whether the script may prepare a step that will be real.
+        is_near: returns whether the replay is so close to its end that the script may be preparing a real step.
     """
 
     def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_near: Callable[[], bool]) -> None:
@@ -72,21 +72,22 @@ class CallRecorder:
         self._stand_ins = recorder.stand_ins
         self._loop = recorder.loop
         self._layouts = layouts
-        self._is_near = is_near
+        self._is_near_end = is_near
         self._kinds: dict[int, _ModuleKind] = {}
         self._begun = 0
         self._last: dict[Any, Entry] = {}
         self._weights: dict[Hashable, list[weakref.ref[Tensor]]] = {}
-        self._left_behind: dict[Hashable, list[tuple[nn.Module, str]]] = {}
+        self._attributes_set_by_forward: dict[Hashable, list[tuple[nn.Module, str]]] = {}
 
     # ---- modules and functions
 
     def of_module(self, module: nn.Module) -> Callable[..., Any] | None:
         """Return a function that records or skips a module's call, or None if the module runs as usual."""
-        if (kind := self._kinds.get(id(module))) is None:  # metrics have their own `__hash__` and `__eq__`
+        # Key by id, as metric modules override `__hash__` and `__eq__`.
+        if (kind := self._kinds.get(id(module))) is None:
             kind = self._kinds[id(module)] = _kind_of(module)
             weakref.finalize(module, self._kinds.pop, id(module), None)
-        # Lightning logs in the steps to which it redirects DDP's call.
+        # Lightning redirects DDP's forward to methods such as `training_step`. These log metrics, so they must run.
         if kind is _ModuleKind.WATCHED or getattr(vars(module).get("forward"), "__name__", "") == "wrapped_forward":
             return None
         return functools.partial(self._call_module, module, kind)
@@ -106,15 +107,15 @@ class CallRecorder:
                 output = self._run(module._call_impl, arguments, options)
                 return output
             finally:
-                if self._begun != begun:  # it has called a DDP that is not among its children
+                if self._begun != begun:  # the module called a DDP module that is not one of its children
                     self._kinds[id(module)] = _ModuleKind.MADE
                 if call is not None:
                     self.end(call, output)
 
     def call_unskipped(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
-        """Call a compiled function or a module around DDP, and record or restore its output.
+        """Call a compiled function or a module that wraps DDP, and record or restore its output.
 
-        It may contain a whole step, so a replay cannot skip it.
+        The call may contain a whole training step, so a replay cannot skip it.
         """
         recorder = self._recorder
         with recorder.unwatched:
@@ -130,7 +131,7 @@ class CallRecorder:
             return output
 
     def _run(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
-        """Call a function with dense copies of stand-ins. It may write to them, or recompile for their strides."""
+        """Call `function` with dense copies of placeholders, since it may write to them or recompile on strides."""
         if self._stand_ins:
             arguments, options = list(map(_dense, arguments)), {name: _dense(one) for name, one in options.items()}
         return function(*arguments, **options)
@@ -138,7 +139,7 @@ class CallRecorder:
     def call_on_gradients(self, name: str, run: Callable[[], Any], prepare: Callable[[], None]) -> Any:
         """Call a function such as `clip_grad_norm_` and record its output, or skip it in a replay.
 
-        `prepare` gives the stand-ins for gradients memory.
+        `prepare` allocates real memory for placeholder gradients, in case the function has to run during a replay.
         """
         with self._recorder.unwatched:
             if is_tracing():
@@ -160,20 +161,19 @@ class CallRecorder:
         return self._recorder.key_of_call(sys._getframe(), name)
 
     def begin(self, module: nn.Module, inputs: Any, is_pass: bool) -> ModuleCall:
-        """Begin a module's call.
+        """Start tracking a module call. If a replay can skip it, the returned `output` is built from the journal.
 
-        If a replay can skip it, set the result's `output` from the journal. `is_pass` tells whether the call belongs to
-        a training step.
+        `is_pass` tells whether the call is a forward pass of a training step.
         """
         recorder, loop, tensors = self._recorder, self._loop, tensors_in(inputs)
         call = ModuleCall(id(module), self._key("module"), [list(one.shape) for one in tensors[:2]], is_pass)
         self._begun += 1
         if is_pass:
             with recorder.safeguard:
-                self._follow_inputs(call.key, tensors)
+                self._record_or_check_inputs(call.key, tensors)
         if not self._stand_ins and not self._journal.replays:
             return call
-        is_stale = bool(self._stand_ins.origin(weights := self._some_weights(module)))
+        is_stale = bool(self._stand_ins.origin(weights := self._representative_weights(module)))
         if is_stale and not is_pass and not loop.trains and self._needs_weights():
             recorder.on_use(False)
             is_stale = bool(self._stand_ins.origin(weights))
@@ -185,13 +185,13 @@ class CallRecorder:
         if loop.trains:
             return call
         self._look_up(call, may_borrow=loop.is_behind and (is_pass or loop.is_in_step) and not self._needs_weights())
-        if is_pass and call.is_own:  # the members may have sent the weights after this step
+        if is_pass and call.is_own:  # the weights received from peers may be from after this step
             call.origin = Origin.OWN
-        is_needed = not is_pass and (self._needs_weights() or (not call.origin and self._is_near()))
+        is_needed = not is_pass and (self._needs_weights() or (not call.origin and self._is_near_end()))
         if loop.skips_work and not is_needed and (is_pass or loop.is_in_step or call.is_own):
             self._skip(call)
         if call.output is not MISSING:
-            outdated = [vars(owner).get(name) for owner, name in self._left_behind.get(call.owner, ())]
+            outdated = [vars(owner).get(name) for owner, name in self._attributes_set_by_forward.get(call.owner, ())]
             self._stand_ins.mark(outdated, Origin.OWN)
             recorder.follow_generators(call.key.beside("after"))
         else:
@@ -199,8 +199,8 @@ class CallRecorder:
             recorder.is_discarded = call.is_own and loop.is_behind and not is_needed
         return call
 
-    def _some_weights(self, module: nn.Module) -> list[Tensor | None]:
-        """Return the first parameter and the first trained one, which show whether the module's weights are stale."""
+    def _representative_weights(self, module: nn.Module) -> list[Tensor | None]:
+        """Return the first parameter and the first trainable one, as a cheap test for stale weights."""
         weights = [weight() for weight in self._weights.get(id(module), ())]
         if not weights or weights[0] is None:
             trained = (one for one in module.parameters() if one.requires_grad)
@@ -218,45 +218,49 @@ class CallRecorder:
             call.entry = self._recorder.borrow(call.key, call.origin, call.is_pass)
 
     def _skip(self, call: ModuleCall) -> Any:
-        """Build the output of a skipped call from its entry.
+        """Build the output of a skipped call from its journal entry.
 
-        Runs of gosgd 0.4.0 have no journal, and get the shapes of an earlier call.
+        Runs from gosgd 0.4.0 have no journal, so they reuse the shapes of an earlier call.
         """
-        entry = call.entry or (self._last.get(_alike(call)) if self._journal.end == OPEN else None)
+        entry = call.entry or (self._last.get(_call_signature(call)) if self._journal.end == OPEN else None)
         if entry is not None:
             call.output = self._layouts.build(call.owner, entry, call.origin or Origin.OWN, call.shapes)
         return call.output
 
     def end(self, call: ModuleCall, output: Any) -> None:
-        """Record the output of a call that has run, or restore its values. It is `MISSING` after an error."""
+        """Record the output of a call that ran, or restore its values. `output` is `MISSING` if the call raised."""
         self._recorder.is_discarded = False
         if output is not MISSING:
             with self._recorder.safeguard:
-                self._follow_output(call, output)
+                self._record_or_restore_output(call, output)
 
-    def _follow_output(self, call: ModuleCall, output: Any) -> None:
+    def _record_or_restore_output(self, call: ModuleCall, output: Any) -> None:
         recorder, journal, layouts = self._recorder, self._journal, self._layouts
         layout = layouts.take_apart(call.owner, output)
         if not self._loop.trains:
             layouts.learn(call.owner, layout)
             layouts.restore(layout, call.entry, call.origin)
-            if call.module is not None:  # such as an auxiliary loss, which a skipped call will not replace
+            # Track tensors that `forward` stores in attributes, such as an auxiliary loss: a skipped call leaves them
+            # stale.
+            if call.module is not None:
                 module, before = call.module
                 new = {place: one for place, one in _small_attributes(module).items() if one is not before.get(place)}
                 places = [(module.get_submodule(path), name) for path, name in new]
-                self._left_behind[call.owner] = places or self._left_behind.get(call.owner, [])
+                self._attributes_set_by_forward[call.owner] = places or self._attributes_set_by_forward.get(
+                    call.owner, []
+                )
                 self._stand_ins.mark(new.values() if call.origin else (), Origin.OWN)
             if journal.end == OPEN:
-                self._last[_alike(call)] = without_values(layouts.entry_of(layout, call.shapes))
+                self._last[_call_signature(call)] = without_values(layouts.entry_of(layout, call.shapes))
         if not journal.replays and not call.origin:
             journal.add(call.key, layouts.entry_of(layout, call.shapes))
             if call.is_pass and any(SMALL < one.numel() <= HELD_BYTES // one.dtype.itemsize for one in layout.tensors):
                 journal.hold(call.key, layouts.entry_of(layout, call.shapes, room=HELD_BYTES))
-        if not isinstance(call.owner, str):  # nothing is drawn for gradients
+        if not isinstance(call.owner, str):  # functions on gradients draw no random numbers
             recorder.follow_generators(call.key.beside("after"))
 
-    def _follow_inputs(self, key: Key, tensors: Sequence[Tensor]) -> None:
-        """Record a sample of a pass's inputs. At the end of a replay, warn if they differ from the recorded ones."""
+    def _record_or_check_inputs(self, key: Key, tensors: Sequence[Tensor]) -> None:
+        """Record a few input elements of a forward pass. At the end of a replay, warn if they have changed."""
         journal, key = self._journal, key.beside("before")
         entry = journal.find_recent(key)
         if (journal.replays and entry is None) or not tensors or not is_plain(first := tensors[0]) or not first.dim():
@@ -271,14 +275,14 @@ class CallRecorder:
             self._recorder.name_line("passes different inputs to its model than it did originally")
 
     def forget(self) -> None:
-        """Free all that only a replay needs."""
+        """Free the memory that only a replay needs."""
         self._last.clear()
         self._weights.clear()
-        self._left_behind.clear()
+        self._attributes_set_by_forward.clear()
 
 
 def _small_attributes(module: nn.Module) -> dict[tuple[str, str], Tensor]:
-    """Return the small tensors in attributes, by the names of their submodules and their own."""
+    """Return the small tensors stored in a module's attributes, keyed by submodule path and attribute name."""
     values = (((path, name), value) for path, one in module.named_modules() for name, value in vars(one).items())
     return {place: value for place, value in values if is_plain(value) and value.numel() <= SMALL}
 
@@ -287,12 +291,12 @@ def _dense(value: Any) -> Any:
     return value.contiguous() if is_plain(value) and is_hollow(value) else value
 
 
-def _alike(call: ModuleCall) -> Any:
+def _call_signature(call: ModuleCall) -> Any:
     return call.owner, torch.is_grad_enabled(), repr(call.shapes)
 
 
 def _is_close(sample: Tensor, entry: Entry) -> bool:
-    """Compare inputs with recorded ones, with a tolerance for kernels that are not deterministic."""
+    """Compare inputs with the recorded ones, with a tolerance for nondeterministic kernels."""
     earlier = tensor_of(entry.about, entry.parts[0])
     return describe(sample) == entry.about and torch.allclose(sample.cpu(), earlier, 1e-2, 1e-3, equal_nan=True)
 

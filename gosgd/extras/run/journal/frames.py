@@ -1,4 +1,4 @@
-"""The format of the journal: JSON that describes values, and their bytes. Reading it executes no code."""
+"""The journal's storage format: JSON descriptions of values, followed by their bytes. Reading it executes no code."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from torch import Tensor
 
 _HEADER = struct.Struct("<qqqqQQ")
 _LENGTH = struct.Struct("<Q")
-_COMPRESSED_BYTES = 2**18
-"""Larger blocks are not compressed. They mostly hold floats, which would take long and hardly shrink."""
+_MAX_COMPRESSED_BYTES = 2**18
+"""Larger blocks are stored uncompressed. They mostly hold floats, which compress slowly and poorly."""
 _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 _from_json = json.JSONDecoder().raw_decode
 
 OPEN = -1
-"""The tick of a frame that was written between two cuts. As the end of a journal, it means an empty one."""
+"""The tick of a frame written between two cuts. As the `end` of a journal, it means that the journal is empty."""
 
 
 class Key(NamedTuple):
-    """Where a script has seen a value: its `Position.step`, and its place in the code with a count."""
+    """Identifies a value that the script has seen, by its `Position.step` and a name made of call site and counter."""
 
     position: int
     name: str
 
     def beside(self, side: str) -> Key:
-        """Return the key of what the script has "before" or "after" this value."""
+        """Return the key for state recorded just "before" or "after" this value, as given by `side`."""
         return Key(self.position, f"{side} {self.name}")
 
 
@@ -39,8 +39,8 @@ class Entry(NamedTuple):
     """One recorded value.
 
     Attributes:
-        about: plain values, which also describe the parts.
-        parts: bytes. Until its frame is written, a part may be a tensor that is on its way from a device.
+        about: JSON-serializable data, which also describes the parts.
+        parts: byte strings. Until the frame is written, a part may be a tensor still being copied from a device.
     """
 
     about: Any
@@ -48,12 +48,12 @@ class Entry(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """The entries between two cuts.
+    """The serialized entries between two cuts (see journal.py).
 
     Attributes:
-        number: counts the frames of a rank.
-        tick: the cut at which it ends; see journal.py.
-        first, last: the positions of its entries.
+        number: the sequence number among the rank's frames.
+        tick: the tick of the cut at which the frame ends.
+        first, last: the lowest and highest position of its entries.
     """
 
     number: int
@@ -65,7 +65,7 @@ class Frame(NamedTuple):
 
     @classmethod
     def of(cls, number: int, tick: int, entries: Collection[tuple[Key, Entry]]) -> Frame:
-        """Return the frame with some entries. A part that several have is stored once."""
+        """Serialize `entries` into a frame. A part that several entries share is stored once."""
         if not entries:
             return cls(number, tick, 0, 0, b"[]", b"")
         positions = [key.position for key, _ in entries]
@@ -79,7 +79,7 @@ class Frame(NamedTuple):
                     span = stored[id(part)] = size, size + len(pieces[-1])
                     size = span[1]
                 spans.append(span)
-            rows.append((position - first, name, about, spans))  # equal texts are compressed to nothing
+            rows.append((position - first, name, about, spans))  # relative positions repeat, so they compress well
         return cls(number, tick, first, max(positions), _to_json(rows).encode(), b"".join(pieces))
 
     def entries(self) -> Iterator[tuple[Key, Entry]]:
@@ -92,7 +92,7 @@ class Frame(NamedTuple):
 
 
 def decode(encoded: bytes) -> Iterator[Frame]:
-    """Yield the frames whose bytes have been joined."""
+    """Yield the frames in a concatenation of `Frame.encode` results."""
     start = 0
     while start < len(encoded):
         number, tick, first, last, text_bytes, data_bytes = _HEADER.unpack_from(encoded, start)
@@ -102,13 +102,13 @@ def decode(encoded: bytes) -> Iterator[Frame]:
 
 
 def to_block(encoded: bytes) -> bytes:
-    """Return the bytes of some frames, compressed and with a checksum."""
-    compressed = zlib.compress(encoded, 1 if len(encoded) <= _COMPRESSED_BYTES else 0)
+    """Compress encoded frames into a block with a length prefix and a checksum."""
+    compressed = zlib.compress(encoded, 1 if len(encoded) <= _MAX_COMPRESSED_BYTES else 0)
     return _LENGTH.pack(len(compressed)) + compressed
 
 
 def from_blocks(blocks: bytes) -> Iterator[Frame]:
-    """Yield the frames of blocks that have been joined."""
+    """Yield the frames in a concatenation of `to_block` results."""
     end = 0
     while end < len(blocks):
         start = end + _LENGTH.size
@@ -120,7 +120,7 @@ def from_blocks(blocks: bytes) -> Iterator[Frame]:
 
 
 def describe(tensor: Tensor) -> list[Any]:
-    """Return the type and the shape of a tensor as JSON has them."""
+    """Return a tensor's dtype and shape in JSON-serializable form."""
     return [_name_of(tensor.dtype), list(tensor.shape)]
 
 
@@ -131,19 +131,19 @@ def _name_of(dtype: torch.dtype) -> str:
 
 @functools.cache
 def dtype_of(name: str) -> torch.dtype:
-    """Return the dtype with a name, as `describe` writes it."""
+    """Return the dtype for a name that `describe` has written."""
     dtype = vars(torch)[name]
     assert isinstance(dtype, torch.dtype)
     return dtype
 
 
 def bytes_of(tensor: Tensor) -> bytes:
-    """Return the values of a contiguous tensor in host memory. The way through NumPy takes five times as long."""
+    """Return the bytes of a contiguous CPU tensor. Going through NumPy would be five times slower."""
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
 
 
 def tensor_of(description: Sequence[Any], data: bytes) -> Tensor:
-    """Return a new tensor in host memory, from the results of `describe` and `bytes_of`."""
+    """Build a CPU tensor from the results of `describe` and `bytes_of`."""
     dtype, shape = dtype_of(description[0]), description[1]
     tensor = torch.empty(shape, dtype=dtype, device="cpu")
     assert tensor.nbytes == len(data)

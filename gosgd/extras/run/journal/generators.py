@@ -1,4 +1,4 @@
-"""The states of the random generators in the journal. Work that is skipped does not advance them."""
+"""Saves and restores RNG states for the journal, because the work that a replay skips does not advance the RNGs."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import torch
 from gosgd.extras.run.collectives.call import CPU
 from gosgd.extras.run.journal.frames import Entry, bytes_of, tensor_of
 
-_WORDS = struct.Struct("<625I")
-"""The state of a Mersenne Twister, and its position."""
-_OF_PYTHON: random.Random = random.getstate.__self__  # type: ignore[attr-defined]
+_TWISTER_STATE = struct.Struct("<625I")
+"""The state of a Mersenne Twister: 624 words and an index."""
+_PYTHON_GENERATOR: random.Random = random.getstate.__self__  # type: ignore[attr-defined]
 
 
-class _Memory:
-    """The raw memory of a generator, which shows a change much sooner than a call of `getstate`."""
+class _GeneratorMemory:
+    """A view of an RNG's raw memory. Comparing it detects a change much faster than calling `getstate`."""
 
     def __init__(self, generator: Any, address: int, size: int) -> None:
         self.generator = generator
@@ -28,68 +28,71 @@ class _Memory:
         self._seen = b""
 
     def has_changed(self) -> bool:
-        """Return whether it differs from that of the last call."""
+        """Return whether the memory has changed since the last call."""
         before, self._seen = self._seen, self._bytes.raw
         return self._seen != before
 
 
 class Generators:
-    """Reads and sets the global generators of Python, NumPy and torch.
+    """Reads and sets the global RNG states of Python, NumPy, torch on the CPU, and torch on one device.
 
-    The parts of an entry are in this order, and an empty part sets nothing.
+    An entry has one part for each, in this order. An empty part leaves that RNG unchanged.
 
     Attributes:
-        device: whose generator is the fourth.
+        device: the device whose RNG state is the fourth part.
     """
 
     def __init__(self) -> None:
         self.device = CPU
         header = object.__basicsize__
-        self._of_python = _Memory(_OF_PYTHON, id(_OF_PYTHON) + header, _random.Random.__basicsize__ - header)
-        self._of_numpy: _Memory | None = None
+        self._python_memory = _GeneratorMemory(
+            _PYTHON_GENERATOR, id(_PYTHON_GENERATOR) + header, _random.Random.__basicsize__ - header
+        )
+        self._numpy_memory: _GeneratorMemory | None = None
         self._numpy_rest: list[Any] = [0, 0, 0.0]
         self._parts = [b""] * 4
         self._lasting = self._parts
 
     def read(self) -> Entry:
-        """Return the states. One that has not changed is the same object as before, which a frame stores once."""
+        """Return the RNG states. An unchanged state is the same object as before, so a frame stores it only once."""
         parts = self._parts = list(self._parts)
-        if self._of_python.has_changed():
-            parts[0] = _WORDS.pack(*random.getstate()[1])
+        if self._python_memory.has_changed():
+            parts[0] = _TWISTER_STATE.pack(*random.getstate()[1])
         self._read_numpy()
-        if (of_torch := bytes_of(torch.default_generator.get_state())) != parts[2]:
-            parts[2] = of_torch
+        if (torch_state := bytes_of(torch.default_generator.get_state())) != parts[2]:
+            parts[2] = torch_state
         if self.device != CPU:
             parts[3] = bytes_of(torch.get_device_module(self.device).get_rng_state(self.device))
-        return Entry([vars(_OF_PYTHON)["gauss_next"], *self._numpy_rest], parts)
+        return Entry([vars(_PYTHON_GENERATOR)["gauss_next"], *self._numpy_rest], parts)
 
     def _read_numpy(self) -> None:
         generator: Any = np.random.get_bit_generator()  # type: ignore[attr-defined, no-untyped-call, unused-ignore]
         if type(generator) is not np.random.MT19937:
             return
-        if self._of_numpy is None or self._of_numpy.generator is not generator:
-            self._of_numpy = _Memory(generator, generator.ctypes.state_address, _WORDS.size)
-        if self._of_numpy.has_changed() or self._numpy_rest[1]:  # a cached normal number is used without a change
+        if self._numpy_memory is None or self._numpy_memory.generator is not generator:
+            self._numpy_memory = _GeneratorMemory(generator, generator.ctypes.state_address, _TWISTER_STATE.size)
+        # Using up a cached Gaussian does not change the memory.
+        if self._numpy_memory.has_changed() or self._numpy_rest[1]:
             state: Any = np.random.get_state()
             self._parts[1], self._numpy_rest = state[1].tobytes(), list(state[2:])
 
     def read_changed(self) -> Entry:
-        """Return the states that differ from those of the last call. A replay has not advanced the others."""
+        """Return only the states that changed since the last call. The others will be correct in a replay anyway."""
         about, parts = self.read()
-        states = [parts[0], (parts[1], about[1]), *parts[2:]]  # NumPy's position is not among its words
+        states = [parts[0], (parts[1], about[1]), *parts[2:]]  # NumPy's index is stored separately from its words
         changed = [b"" if old == new else part for old, new, part in zip(self._lasting, states, parts, strict=True)]
         self._lasting = states
         return Entry(about, changed)
 
     def write(self, entry: Entry) -> None:
-        """Give the generators the states of an entry."""
-        (python_gauss, *numpy_rest), (of_python, of_numpy, of_torch, of_device) = entry
-        if of_python:
-            random.setstate((3, _WORDS.unpack(of_python), python_gauss))
-        if of_numpy:
-            np.random.set_state(("MT19937", np.frombuffer(of_numpy, np.uint32), *numpy_rest))
-        if of_torch:
-            torch.default_generator.set_state(tensor_of(["uint8", [len(of_torch)]], of_torch))
-        if of_device and self.device != CPU:
-            state = tensor_of(["uint8", [len(of_device)]], of_device)
+        """Set the RNGs to the states in `entry`."""
+        (python_gauss, *numpy_rest), (python_state, numpy_state, torch_state, device_state) = entry
+        if python_state:
+            random.setstate((3, _TWISTER_STATE.unpack(python_state), python_gauss))
+        if numpy_state:
+            np.random.set_state(("MT19937", np.frombuffer(numpy_state, np.uint32), *numpy_rest))
+        if torch_state:
+            torch.default_generator.set_state(tensor_of(["uint8", [len(torch_state)]], torch_state))
+        if device_state and self.device != CPU:
+            state = tensor_of(["uint8", [len(device_state)]], device_state)
             torch.get_device_module(self.device).set_rng_state(state, self.device)

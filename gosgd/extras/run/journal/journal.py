@@ -1,7 +1,7 @@
-"""The journal of one rank, which adds entries while it trains and looks them up while it replays.
+"""The journal of one rank, which records entries during training and looks them up during a replay.
 
-Entries are written at *cuts*: the beginning of a step, and each all-reduce of gradients. A restarted script has all
-entries up to the last cut, and computes what comes after it. A *tick* orders the cuts.
+Entries are flushed at *cuts*: the start of each step, and each gradient all-reduce. A restarted script finds all
+entries up to the last cut, and computes everything after it. Each cut has a sequence number, its *tick*.
 """
 
 from __future__ import annotations
@@ -24,32 +24,32 @@ from gosgd.utils.safeguard import Safeguard
 
 _log = logging.getLogger("gosgd")
 BEFORE_TRAINING = -1
-"""The position of entries from before the first step."""
+"""The position of entries that are recorded before the first step."""
 LARGE_BYTES, BYTES_PER_STEP = 2**26, 2**14
-"""Large values are recorded up to the first size, and every step makes room for the second."""
+"""The budget for recording large values: its maximum, and the amount by which each step refills it."""
 _MOST_BYTES, _MOST_BYTES_PER_PASS = 2**28, 2**15
-"""A journal is given up if it exceeds the first size, plus the second for each backward pass."""
-_PASSING_ENTRIES = 256
+"""The journal is dropped if it exceeds `_MOST_BYTES` plus `_MOST_BYTES_PER_PASS` for each backward pass."""
+_MAX_PASSING_ENTRIES = 256
 _PASSING_BYTES = 2**14
-"""Held entries up to this size are stored in the record of the recent steps, which saves a write."""
+"""Held entries up to this total size are stored together with the passing entries, which saves a write."""
 _AHEAD_POSITIONS = 2**11
-"""The largest distance between the position of a passing entry and the last recorded step."""
-_PUBLISHED_FRAMES = 8
-"""The most frames that are written early between two cuts. More would overwrite those of the last steps."""
+"""`find_ahead` searches only if the replay is within this many positions of the last recorded step."""
+_MAX_PUBLISHED_FRAMES = 8
+"""Maximum number of frames that `publish` writes between two cuts. More would overwrite those of recent steps."""
 _POSITIONS_AFTER_CUT = 3
-"""A backward pass advances the position by at most 2, and its update by 1."""
+"""A backward pass advances the position by at most 2, and the optimizer step by 1."""
 _INCOMPLETE = "incomplete"
-_PEER_S = 5.0
-"""The longest wait for a peer that has yet to record a value which this rank lacks."""
+_PEER_TIMEOUT_S = 5.0
+"""How long to wait for a peer to record a value that this rank's journal lacks."""
 
 
 def tick_of_step(position: int) -> int:
-    """Return the tick of the step that begins at a position."""
+    """Return the tick of the cut at the start of the step that begins at `position`."""
     return 2 * position
 
 
 def tick_of_all_reduce(position: int) -> int:
-    """Return the tick of the backward pass that begins at a position."""
+    """Return the tick of the gradient all-reduce in the backward pass that begins at `position`."""
     return 2 * position + 1
 
 
@@ -66,21 +66,21 @@ def _size_of(entries: Iterable[Entry]) -> int:
 
 
 class _Cut:
-    """The entries between two cuts, which can be written once their copies from the GPU are complete."""
+    """The entries between two cuts. They can be written once `events` show that their GPU copies are complete."""
 
     def __init__(self) -> None:
         self.tick = OPEN
         self.lasting: list[tuple[Key, Entry]] = []
-        self.passing: deque[tuple[Key, Entry]] = deque(maxlen=_PASSING_ENTRIES)
+        self.passing: deque[tuple[Key, Entry]] = deque(maxlen=_MAX_PASSING_ENTRIES)
         self.held: dict[Key, Entry] = {}
         self.events: dict[Any, Any] = {}
 
 
 class _EntryReader:
-    """Goes through the lasting entries of a rank, and has only those near the current position in memory.
+    """Reads a rank's lasting entries in order, keeping only those near the current position in memory.
 
     Attributes:
-        tick: of the last frame that it has seen.
+        tick: the tick of the latest frame that has been read.
     """
 
     def __init__(self, store: Store) -> None:
@@ -91,7 +91,7 @@ class _EntryReader:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the last `find` has stopped at a frame of a later position, and not at the end of the journal."""
+        """Whether the last `find` stopped at a frame of a later position, rather than at the end of the journal."""
         return self._next is not None
 
     def find(self, key: Key) -> Entry | None:
@@ -111,14 +111,15 @@ class _EntryReader:
 class Journal:
     """The journal of this process's rank.
 
-    An entry is *lasting*, or *passing* if only the last steps need it, or *held* if it is too large even for those.
+    *Lasting* entries are kept for the whole job. *Passing* entries are kept only for the last steps. *Held* entries are
+    large, and are kept for only a few cuts.
 
     Attributes:
-        end: the tick up to which an earlier process has recorded.
-        replays: whether the script has not come that far. It then adds nothing.
-        horizon: the tick from which on all ranks of a resumed job work together again.
-        on_overflow: is called when a large value does not fit.
-        has_failed: whether it has been given up, and writes nothing.
+        end: the last tick that an earlier process of this rank recorded.
+        replays: whether the script has yet to reach `end`. Nothing is recorded until it does.
+        horizon: in a resumed job, the tick at which all ranks end their replay. Otherwise `END`.
+        on_overflow: called when a value exceeds the budget for large values.
+        has_failed: whether the journal has been dropped, after which nothing is written.
     """
 
     def __init__(self, ranks: Ranks) -> None:
@@ -148,13 +149,13 @@ class Journal:
         return BEFORE_TRAINING if position == START else position.step
 
     def key(self, place: str) -> Key:
-        """Return the key of the next value that the script sees at a place."""
+        """Return the key for the next value that the script sees at the call site `place`."""
         if (position := self.position) != self._counted_at:
             self._counted_at, self._counts = position, {}
         count = self._counts[place] = self._counts.get(place, 0) + 1
         return Key(position, f"{place}.{count}")
 
-    # ---- repeating
+    # ---- replay
 
     def begin_replay(self, horizon: int = END) -> None:
         """Begin a replay: load what earlier processes of this rank have recorded, up to the tick `horizon`."""
@@ -170,20 +171,20 @@ class Journal:
             self._open = _Cut()
 
     def end_replay(self) -> None:
-        """End the replay, and ignore what an earlier process has recorded after the current cut."""
+        """End the replay, and ignore anything that an earlier process recorded after the current cut."""
         self.replays, self.end = False, min(self.end, self.tick)
 
     def note_left_behind(self) -> None:
-        """Mark the current cut as the end of this rank's own entries, because the job has gone on without it."""
+        """Mark the current cut as the end of this rank's own entries, because the job has continued without it."""
         self.end, self._last_step = max(0, self.tick), self.position
 
     def forget(self) -> None:
-        """Free all that only a replay needs."""
+        """Free the memory that only a replay needs."""
         self._reader, self._peers, self._recent, self.horizon = _EntryReader(self._store), {}, {}, END
 
     @property
     def is_resumed(self) -> bool:
-        """Whether this replay is that of a resumed job, in which all ranks replay together."""
+        """Whether this replay belongs to a resumed job, in which all ranks replay together."""
         return self.horizon != END
 
     @property
@@ -193,26 +194,26 @@ class Journal:
 
     @property
     def to_last_step(self) -> int:
-        """The number of positions from the current one to the last step that this rank has begun before."""
+        """The number of positions left until the last step that this rank had started before the replay."""
         return self._last_step - self.position
 
     def find(self, key: Key) -> Entry | None:
-        """Return the recorded entry with a key, or None if there is none or this is no replay."""
+        """Return the recorded entry for `key`, or None if there is none or the script is not replaying."""
         return (self._recent.get(key) or self._reader.find(key)) if self.replays else None
 
     def find_recent(self, key: Key) -> Entry | None:
-        """Return a passing or held entry like `find`."""
+        """Like `find`, but search only the passing and held entries."""
         return self._recent.get(key) if self.replays else None
 
     def find_ahead(self, name: str) -> Entry | None:
-        """Return the first passing entry with a name that is not of an earlier position."""
+        """Return the first passing entry called `name` at or after the current position, or None."""
         if self.to_last_step > _AHEAD_POSITIONS:
             return None
         keys = [key for key in self._recent if key.name == name and key.position >= self.position]
         return self._recent[min(keys)] if keys else None
 
     def find_held(self, rank: int, key: Key) -> Entry | None:
-        """Return a held entry of any rank."""
+        """Return the latest held or passing entry for `key` in the journal of `rank`, or None."""
         self._ranks.board.fetch(journal_prefix(rank))
         store = Store(self._ranks.board, rank)
         frames = sorted(one for one in (*store.passing(), *store.held()) if one.first <= key.position <= one.last)
@@ -220,12 +221,14 @@ class Journal:
         return next(reversed(list(found)), None)
 
     def find_elsewhere(self, key: Key, waits: bool = False) -> tuple[int, Entry] | None:
-        """Return a rank that has an entry, and that entry. This rank may have one after its last cut.
+        """Search all journals for `key`, and return the rank and its entry, or None.
+
+        This rank's journal is searched too, because it may have entries after its last cut.
 
         Args:
-            waits: whether to wait for ranks that have yet to come here.
+            waits: whether to wait briefly for ranks that have not reached this point yet.
         """
-        ranks, deadline = self._ranks, time.monotonic() + _PEER_S
+        ranks, deadline = self._ranks, time.monotonic() + _PEER_TIMEOUT_S
         found: list[tuple[int, Entry]] = []
 
         def search() -> bool:
@@ -261,23 +264,23 @@ class Journal:
 
     @property
     def is_incomplete(self) -> bool:
-        """Whether a large value of this position has not fitted, so that its evaluation has to be computed again."""
+        """Whether a value at this position exceeded the budget, so that the replay must recompute the evaluation."""
         return self.find(Key(self.position, _INCOMPLETE)) is not None
 
     # ---- recording
 
     def add(self, key: Key, entry: Entry) -> None:
-        """Add an entry that stays for the whole job. A replay adds nothing."""
+        """Add an entry that is kept for the whole job. Does nothing in a replay."""
         if not self.replays:
             self._open.lasting.append((key, entry))
 
     def add_passing(self, key: Key, entry: Entry) -> None:
-        """Add an entry that only a replay of the last steps needs."""
+        """Add an entry that is kept only for the last steps. Does nothing in a replay."""
         if not self.replays:
             self._open.passing.append((key, entry))
 
     def hold(self, key: Key, entry: Entry) -> None:
-        """Add a large entry that stays for a few cuts. It replaces unwritten ones of earlier positions."""
+        """Add a large entry that is kept for a few cuts. It replaces unwritten held entries of earlier positions."""
         held = self._open.held
         if not self.replays:
             if held and next(iter(held)).position != key.position:
@@ -297,7 +300,7 @@ class Journal:
             )
 
     def mark_incomplete(self) -> None:
-        """Record that a large value of this position has not fitted, so that a replay has to compute it."""
+        """Record that a value at this position exceeded the budget, so that a replay has to recompute it."""
         if self.key(_INCOMPLETE).name.endswith(".1"):
             self.add(Key(self.position, _INCOMPLETE), Entry(None))
 
@@ -310,7 +313,7 @@ class Journal:
         return True
 
     def part_of(self, tensor: Tensor) -> Any:
-        """Return the current values of a tensor for an entry, without a wait for its device."""
+        """Copy a tensor's current values to host memory for an `Entry`, without synchronizing with its device."""
         if tensor.is_conj() or tensor.is_neg() or not tensor.is_contiguous():
             tensor = tensor.detach().resolve_conj().resolve_neg().contiguous()
         if tensor.is_cpu:
@@ -323,7 +326,7 @@ class Journal:
     # ---- cuts
 
     def cut(self, tick: int) -> None:
-        """Write the entries since the last cut. In a replay, check instead whether the recorded ones end here."""
+        """Flush the entries since the last cut. In a replay, check instead whether the recording ends here."""
         self.tick = tick
         if self.replays:
             self.replays = tick < self.end
@@ -337,8 +340,8 @@ class Journal:
 
     def publish(self) -> None:
         """Write the lasting entries now instead of at the next cut, so that a restarted rank can read them."""
-        # Before the first cut, a resumed job has yet to restore the frames that this one would follow.
-        if self._open.lasting and self._published < _PUBLISHED_FRAMES and self.tick != OPEN:
+        # Do not write before the first cut: a resumed job has not yet restored the frames that precede this one.
+        if self._open.lasting and self._published < _MAX_PUBLISHED_FRAMES and self.tick != OPEN:
             since = _Cut()
             since.lasting, since.events = self._open.lasting, dict(self._open.events)
             self._open.lasting = []
@@ -347,7 +350,7 @@ class Journal:
         self.write()
 
     def write(self, waits: bool = False) -> None:
-        """Write the cuts whose values have arrived from the device, or wait for all."""
+        """Write the cuts whose values have been copied from the device. With `waits`, wait for all copies."""
         if self.has_failed:
             self._open = _Cut()
             self._unwritten.clear()
@@ -366,7 +369,7 @@ class Journal:
                 elif not event.query():
                     return
             self._unwritten.popleft()
-            if self._ranks.is_extra_worker:  # it is never restarted
+            if self._ranks.is_extra_worker:  # an extra worker is never restarted
                 continue
             if (number := self._number) is None:
                 number = self._store.continue_writing()
@@ -378,11 +381,11 @@ class Journal:
             self._number = number + 1
 
     def end_of(self, rank: int) -> int:
-        """Return the tick up to which a rank has written all entries."""
+        """Return the last tick for which the journal of `rank` is complete."""
         return Store(self._ranks.board, rank).end()
 
     def will_reach(self, rank: int, tick: int) -> bool:
-        """Return whether the journal of a rank works, and has not been written up to a tick yet."""
+        """Return whether the journal of `rank` is still being recorded and has not reached `tick` yet."""
         store = Store(self._ranks.board, rank)
         if store.end() < tick:
             self._ranks.board.fetch(ALL_JOURNALS)

@@ -1,7 +1,7 @@
-"""Describes outputs and batches in the journal, and builds their stand-ins.
+"""Describes batches and module outputs in the journal, and builds placeholders for them in a replay.
 
-An entry has only a checksum of an object's structure. A process can build the object once it has seen one like it, so
-no class comes from a file.
+An entry stores only a checksum of an object's structure. A process can rebuild the object once it has seen another one
+with the same structure, so no class is ever loaded from a file.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from gosgd.extras.run.journal.stand_ins import SMALL, Origin, is_plain
 from gosgd.extras.run.trees import Tree
 
 MISSING: Any = object()
-"""Takes the place of an object that cannot be built."""
+"""Sentinel for an object that cannot be rebuilt."""
 
-_LONGEST_SKELETON, _MOST_LEAVES, _MOST_TEMPLATES = 2**14, 2**10, 2**10
+_MAX_SKELETON_BYTES, _MAX_LEAVES, _MAX_TEMPLATES = 2**14, 2**10, 2**10
 _TENSOR, _UNKNOWN = 0, -1
 
 
 class TreeLayout(NamedTuple):
-    """An object as its leaves and a checksum of its structure, which is `_UNKNOWN` if it cannot be rebuilt."""
+    """A flattened object: its leaves and a checksum of its structure, which is `_UNKNOWN` if it cannot be rebuilt."""
 
     structure: int
     leaves: Sequence[Any]
@@ -39,13 +39,13 @@ class TreeLayout(NamedTuple):
 
 
 class Layouts:
-    """The structures that this process has seen, each for its *owner*, such as a module."""
+    """Remembers the object structures that this process has seen for each `owner`, such as a module or a loader."""
 
     def __init__(self, recorder: JournalRecorder) -> None:
         self._journal = recorder.journal
         self._stand_ins = recorder.stand_ins
         self._templates: dict[tuple[Hashable, int], TreeLayout] = {}
-        self._unwieldy: set[Hashable] = set()
+        self._unsupported_owners: set[Hashable] = set()
         self._outlines: dict[Hashable, TreeLayout] = {}
 
     def take_apart(self, owner: Hashable, value: Any) -> TreeLayout:
@@ -55,21 +55,21 @@ class Layouts:
         outline, tensors = _outline_of(value)
         if (known := self._outlines.get(outline)) is not None:
             return TreeLayout(known.structure, tensors, known.tree)
-        if owner not in self._unwieldy:
+        if owner not in self._unsupported_owners:
             try:
                 tree = Tree(value)
             except Exception:  # pickle raises errors of any kind
                 tree = None
-            if tree is not None and _is_handy(tree):
+            if tree is not None and _is_rebuildable(tree):
                 structure = zlib.crc32(tree.skeleton) or 1
-                if outline is not None and len(self._outlines) < _MOST_TEMPLATES:
+                if outline is not None and len(self._outlines) < _MAX_TEMPLATES:
                     self._outlines[outline] = TreeLayout(structure, [], tree.with_leaves([]))
                 return TreeLayout(structure, tree.leaves, tree)
-            self._unwieldy.add(owner)
+            self._unsupported_owners.add(owner)
         return TreeLayout(_UNKNOWN, tensors_in(value))
 
     def entry_of(self, layout: TreeLayout, inputs: Any = None, room: int = 0) -> Entry:
-        """Return the entry with the small tensors of an object, and with larger ones of `room` bytes in all."""
+        """Return an entry that describes an object. It has the values of small tensors, plus `room` bytes of others."""
         leaves: list[Any] = []
         parts = []
         for leaf in layout.leaves:
@@ -85,20 +85,20 @@ class Layouts:
         return Entry([layout.structure, inputs, leaves], parts)
 
     def learn(self, owner: Hashable, layout: TreeLayout) -> None:
-        """Keep the structure of an object, without its tensors."""
+        """Remember an object's structure, without its tensors, as a template for `build`."""
         if layout.structure == _UNKNOWN or (owner, layout.structure) in self._templates:
             return
-        if len(self._templates) >= _MOST_TEMPLATES:  # texts in the batches make each one another structure
+        if len(self._templates) >= _MAX_TEMPLATES:  # strings in batches can give each batch its own structure
             self._templates.clear()
         devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in layout.leaves]
         tree = layout.tree and layout.tree.with_leaves([])
         self._templates[owner, layout.structure] = TreeLayout(layout.structure, devices, tree)
 
     def build(self, owner: Hashable, entry: Entry, origin: Origin, inputs: Any = None) -> Any:
-        """Return the object of an entry with stand-ins for the tensors that it lacks, or `MISSING`."""
-        structure, its_inputs, described = entry.about
+        """Rebuild an entry's object, with placeholders for unrecorded tensors. Return `MISSING` if that fails."""
+        structure, recorded_inputs, described = entry.about
         template = self._templates.get((owner, structure))
-        if template is None or its_inputs != inputs:
+        if template is None or recorded_inputs != inputs:
             return MISSING
         leaves, parts = [], iter(entry.parts)
         for leaf, device in zip(described, template.leaves, strict=True):
@@ -128,20 +128,21 @@ class Layouts:
                     self._stand_ins.overwrite(leaf, tensor_of(described, part))
 
     def forget(self) -> None:
-        """Drop the templates for stand-ins, after a replay."""
+        """Drop the templates, which only a replay needs."""
         self._templates.clear()
 
 
 def without_values(entry: Entry) -> Entry:
-    """Return an entry from which all tensors are built as stand-ins."""
+    """Return a copy of an entry without tensor values, so that `build` makes every tensor a placeholder."""
     structure, inputs, leaves = entry.about
     return Entry([structure, inputs, [[*one[:3], 0] if isinstance(one, list) else one for one in leaves]])
 
 
 def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
-    """Return a cache key and the tensors of a flat list, tuple or dict of distinct tensors, or else None.
+    """Return a cache key and the tensors if `value` is a flat list, tuple or dict of distinct tensors.
 
-    Most batches and outputs are such containers, and need not go through pickle in each step.
+    Otherwise the key is None. Most batches and outputs are such containers, and the cache avoids pickling them in every
+    step.
     """
     kind = type(value)
     if kind not in (dict, list, tuple):
@@ -153,8 +154,8 @@ def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
     return (kind, names, len(items)), items
 
 
-def _is_handy(tree: Tree) -> bool:
-    is_small = len(tree.skeleton) <= _LONGEST_SKELETON and len(tree.leaves) <= _MOST_LEAVES
+def _is_rebuildable(tree: Tree) -> bool:
+    is_small = len(tree.skeleton) <= _MAX_SKELETON_BYTES and len(tree.leaves) <= _MAX_LEAVES
     return is_small and all(
         leaf.layout is torch.strided if isinstance(leaf, Tensor) else type(leaf) in (int, float) for leaf in tree.leaves
     )

@@ -1,4 +1,4 @@
-"""The random generators of loader processes. Each batch brings back the states with which it was loaded."""
+"""Records and restores the RNG states of DataLoader workers. Each batch carries the states it was loaded with."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from gosgd.utils.patches import wrap
 
 
 class BatchRequest(NamedTuple):
-    """The indices of a batch on their way to a loader process.
+    """The indices of a batch, as sent to a DataLoader worker.
 
     Attributes:
-        name: of its entry in the journal.
-        generators: the states with which it was loaded the first time, if it has been.
+        name: the name of the batch's journal entry.
+        generators: in a replay, the RNG states with which the batch was originally loaded.
     """
 
     indices: Any
@@ -30,9 +30,9 @@ class BatchRequest(NamedTuple):
 
 
 class LoadedBatch:
-    """A batch from a loader process, with the generator states before it was loaded.
+    """A batch from a DataLoader worker, with the RNG states from before it was loaded.
 
-    torch calls `pin_memory` on a class that it does not know.
+    It defines `pin_memory` because the `DataLoader` calls that method on custom batch types.
     """
 
     def __init__(self, batch: Any, name: str, generators: Entry) -> None:
@@ -48,7 +48,7 @@ class LoadedBatch:
 
 
 def _arrive(*fields: Any) -> BatchRequest:
-    """Patch torch's fetcher in the loader process that unpickles a request. A spawned one has no patches yet."""
+    """Unpickle a request in a DataLoader worker, and patch torch's fetcher, as a spawned worker has no patches."""
     _patch_fetcher()
     return BatchRequest(*fields)
 
@@ -58,10 +58,10 @@ def _patch_fetcher() -> None:
     generators = Generators()
 
     @wrap("torch", _MapDatasetFetcher, "fetch")
-    def fetch(original: Callable[..., Any], fetcher: Any, order: Any) -> Any:
-        if not isinstance(order, BatchRequest):
-            return original(fetcher, order)
-        if order.generators is not None:
-            generators.write(order.generators)
+    def fetch(original: Callable[..., Any], fetcher: Any, request: Any) -> Any:
+        if not isinstance(request, BatchRequest):
+            return original(fetcher, request)
+        if request.generators is not None:
+            generators.write(request.generators)
         before = generators.read()
-        return LoadedBatch(original(fetcher, order.indices), order.name, before)
+        return LoadedBatch(original(fetcher, request.indices), request.name, before)

@@ -1,4 +1,4 @@
-"""Records the results of a script's collective operations, so that a replay needs no other rank for them."""
+"""Records the results of a script's collectives, so that a replay can repeat them without the other ranks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from gosgd.extras.run.journal.stand_ins import SMALL, Origin, is_hollow, is_plai
 
 
 class CollectiveRecorder:
-    """Records the results of the script's collective operations, and delivers them again in a replay.
+    """Records the results of the script's collectives, and delivers them again in a replay.
 
     Attributes:
-        awaited: the key of the blocking operation in which the script is.
-        on_begin: is called with the key of each operation.
+        awaited: the key of the blocking collective that the script is currently in, if any.
+        on_begin: called with the key of each collective when it starts.
     """
 
     def __init__(self, recorder: JournalRecorder) -> None:
@@ -32,7 +32,7 @@ class CollectiveRecorder:
         self.on_begin: Callable[[Key], None] = lambda key: None
 
     def answer(self, group: GroupState, call: CollectiveCall, frame: FrameType, is_watched: bool) -> bool:
-        """Give the script the earlier results and return True, or prepare to record those that it will get."""
+        """Deliver the recorded results and return True, or arrange to record the real results and return False."""
         recorder, journal = self._recorder, self._journal
         if recorder.is_discarded:
             self._deliver_stand_ins(call)
@@ -67,7 +67,8 @@ class CollectiveRecorder:
             return False
         for result, value in zip(call.results, values, strict=True) if call.delivers else ():
             self._stand_ins.overwrite(result, value)
-        # The operation may have failed on the other ranks, because this one has died right after it.
+        # The other ranks may still need this result: if this rank failed right after the collective, it may have failed
+        # for them.
         group.pass_operation(call, values if self._journal.to_last_step <= 0 and call.is_common else None)
         return True
 

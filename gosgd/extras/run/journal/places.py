@@ -1,4 +1,4 @@
-"""Names for the places in a script at which it sees values. They stay the same if other lines are edited."""
+"""Names for the call sites at which a script sees values. A name stays the same when other lines are edited."""
 
 from __future__ import annotations
 
@@ -9,37 +9,39 @@ from types import CodeType, FrameType
 from gosgd.extras.run.call_places import frames_of_script, is_installed
 
 _DEPTH = 3
-"""A helper function may be called by a regular log, and by one that goes by the clock."""
+"""Stack frames per call site. One is too few: a helper may be called both per step and at timed intervals."""
 _WRAPPERS = ("gosgd.utils.patches", "gosgd.extras.run.patches.", f"{__package__}.")
-_PASSED, _OURS, _STARTS = "passed", "ours", "starts"
+_SKIP, _GOSGD, _STACK_END = "passed", "ours", "starts"
 
 _codes: dict[int, tuple[CodeType, str | dict[int, int]]] = {}
-"""The role of a function, or the numbers of its lines by their instructions. The key is the id of the code, which the
-value keeps alive. To hash the code would take longer than all else."""
+"""Cache of each function's role or, for the script's code, its line hashes by bytecode offset.
+
+The key is the id of the code object, which the value keeps alive. Hashing code objects would dominate the run time.
+"""
 
 
 def place_of_value(frame: FrameType | None, name: str) -> str | None:
-    """Return a name for the script's lines that call a torch function, or None if gosgd itself calls it."""
-    number = _number_of(frame, is_ours_possible=True)
+    """Return the name of the call site of a torch function, or None if gosgd itself is the caller."""
+    number = _hash_call_site(frame, may_be_gosgd=True)
     return None if number is None else f"{name}{number:x}"
 
 
 def place_of_call(frame: FrameType, name: str) -> str:
-    """Return a name for the script's lines that have called a replaced function."""
-    return f"{name}{_number_of(frame, is_ours_possible=False):x}"
+    """Return the name of the call site at which the script called a patched function."""
+    return f"{name}{_hash_call_site(frame, may_be_gosgd=False):x}"
 
 
-def _number_of(frame: FrameType | None, is_ours_possible: bool) -> int | None:
+def _hash_call_site(frame: FrameType | None, may_be_gosgd: bool) -> int | None:
     number = depth = 0
     while frame is not None and depth < _DEPTH:
         code = frame.f_code
         role = (_codes.get(id(code)) or _codes.setdefault(id(code), (code, _role_of(frame))))[1]
         if type(role) is dict:
-            line = role.get(frame.f_lasti) or role.setdefault(frame.f_lasti, _line_of(frame))
+            line = role.get(frame.f_lasti) or role.setdefault(frame.f_lasti, _hash_line(frame))
             number, depth = (number * 31 + line) & 0xFFFFFFFF, depth + 1
-        elif role is _STARTS:
+        elif role is _STACK_END:
             break
-        elif role is _OURS and is_ours_possible and not depth:
+        elif role is _GOSGD and may_be_gosgd and not depth:
             return None
         frame = frame.f_back
     return number
@@ -48,20 +50,20 @@ def _number_of(frame: FrameType | None, is_ours_possible: bool) -> int | None:
 def _role_of(frame: FrameType) -> str | dict[int, int]:
     module = str(frame.f_globals.get("__name__", ""))
     if module == "runpy":
-        return _STARTS
+        return _STACK_END
     if module.startswith(("torch.", *_WRAPPERS)) or module in ("torch", "contextlib"):
-        return _PASSED
-    return _OURS if module.startswith("gosgd.") else {}
+        return _SKIP
+    return _GOSGD if module.startswith("gosgd.") else {}
 
 
-def _line_of(frame: FrameType) -> int:
+def _hash_line(frame: FrameType) -> int:
     code = frame.f_code
     text = linecache.getline(code.co_filename, frame.f_lineno).strip() or frame.f_lineno
     return zlib.crc32(f"{code.co_name} {text}".encode())
 
 
 def line_of_user(frame: FrameType) -> str:
-    """Describe the innermost line of the user's own code that has led to a frame."""
+    """Describe the innermost line of the user's own code in the stack of `frame`, as "file:line (source)"."""
     frames = frames_of_script(frame)
     own = next((one for one in frames if not is_installed(one.f_code)), frames[0] if frames else frame)
     file, number = own.f_code.co_filename, own.f_lineno

@@ -1,4 +1,4 @@
-"""The state that all parts of the journal share, and the fallbacks for a value that a replay cannot find."""
+"""State shared by all parts of the journal, and fallbacks for values that a replay cannot find."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gosgd.extras.run.journal.stand_ins import Origin, StandIns
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.utils.safeguard import Safeguard
 
-_NAMED_LINES = 3
+_MAX_REPORTED_LINES = 3
 
 
 class LoopState(Protocol):
@@ -28,15 +28,15 @@ class LoopState(Protocol):
 
     @property
     def is_followed(self) -> bool:
-        """Whether the training has begun under gosgd's control, and not as under plain torchrun."""
+        """Whether training has started under gosgd's control, rather than running as under torchrun."""
 
     @property
     def trains(self) -> bool:
-        """Whether this process has the job's weights, and makes its steps."""
+        """Whether this process has the job's current weights and is training for real, not replaying."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether the job has already made the current step, so that this process only replays it."""
+        """Whether the job has already taken the current step, so that this process only replays it."""
 
     @property
     def skips_work(self) -> bool:
@@ -44,27 +44,28 @@ class LoopState(Protocol):
 
     @property
     def is_in_step(self) -> bool:
-        """False once the script evaluates or saves, or its loader has ended."""
+        """Whether the script is in a training step. False once it evaluates or saves, or its loader is exhausted."""
 
     @property
     def has_updated(self) -> bool:
-        """Whether there has been an update since the last backward pass."""
+        """Whether there has been an optimizer step since the last backward pass."""
 
 
 def is_tracing() -> bool:
-    """Return whether torch builds a graph, in which tensors may have no values and shapes no numbers."""
+    """Return whether torch is tracing or capturing a graph, where tensors may have no values and symbolic shapes."""
     if torch.jit.is_tracing() or torch._C._len_torch_dispatch_stack():
         return True
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())  # type: ignore[no-untyped-call, unused-ignore]
 
 
 class Unwatched:
-    """A context in which the journal does not intercept torch's operations. It can be nested.
+    """A reentrant context in which the journal does not intercept torch operations.
 
-    The function mode has to leave torch's stack, because its presence alone turns off fused kernels of some modules.
+    It pops the journal's `TorchFunctionMode` off torch's stack, because the mere presence of a mode disables the fused
+    kernels of some modules.
 
     Attributes:
-        is_watching: whether there is a mode, and the script is outside this context.
+        is_watching: whether a mode is installed and the script is outside this context.
     """
 
     def __init__(self) -> None:
@@ -97,25 +98,25 @@ class Unwatched:
 
 
 class JournalRecorder:
-    """Holds the journal of this process, its stand-ins and its generators, for the classes that record.
+    """Holds this process's journal, placeholders and RNG access, which all recorder classes share.
 
     Args:
-        log: shows a line on the terminal, and takes its level.
+        log: prints a message on the terminal, optionally at a given log level.
 
     Attributes:
-        safeguard: the context of all recording. An error in it ends the journal, unless the script is repeating steps.
-        borrows: whether this rank has taken another one's values for a pass of the current step.
-        has_stale_weights: whether the job has had other weights here than this process has.
-        is_discarded: whether the script is in a call whose results come from the journal.
-        on_use: is called when the script needs the weights that the job has had here. Its argument tells whether the
-            script reads them, instead of computing with them.
+        safeguard: wraps all recording. An error inside it drops the journal, but propagates during a replay.
+        borrows: whether this rank has used another rank's values for a forward pass in the current step.
+        has_stale_weights: whether this process's weights differ from those that the job had at this position.
+        is_discarded: whether the script is inside a call whose results will be replaced from the journal.
+        on_use: called when the script needs the weights that the job had at this position. The argument is True if the
+            script copies or saves them, and False if it only computes with them.
     """
 
     def __init__(self, ranks: Ranks, loop: LoopState, log: Callable[..., None]) -> None:
         self._ranks = ranks
         self._log = log
-        self._named: set[str] = set()
-        self._vain: set[str] = set()
+        self._reported_lines: set[str] = set()
+        self._timed_out_call_sites: set[str] = set()
         self.loop = loop
         self.journal = Journal(ranks)
         self.safeguard = Safeguard(
@@ -130,18 +131,18 @@ class JournalRecorder:
 
     @property
     def is_before_last_step(self) -> bool:
-        """Whether the script is past an update, and the next step may be the first real one after the replay."""
+        """Whether an optimizer step has just happened, and the next step may be the first real one after a replay."""
         journal = self.journal
         return self.loop.has_updated and journal.to_last_step <= 0 and not journal.is_past_end
 
     def key_of_call(self, frame: FrameType, name: str) -> Key:
-        """Return the journal key for the script's call of a replaced function."""
+        """Return the journal key for the script's call of a patched function."""
         with self.safeguard:
             return self.journal.key(place_of_call(frame, name))
         return Key(self.journal.position, name)
 
     def follow_generators(self, key: Key) -> None:
-        """Record the states of the generators for the last steps only. In a replay, restore them."""
+        """Record the RNG states in an entry that is kept only for the last steps. In a replay, restore them."""
         if not self.journal.replays:
             with self.safeguard:
                 self.journal.add_passing(key, self.generators.read())
@@ -149,7 +150,7 @@ class JournalRecorder:
             self.generators.write(entry)
 
     def follow_generators_permanently(self, key: Key) -> None:
-        """Record the generators permanently, or restore them, before a draw such as the order of an epoch."""
+        """Record the RNG states permanently, e.g. before an epoch is shuffled. In a replay, restore them."""
         if not self.journal.replays:
             with self.safeguard:
                 self.journal.add(key, self.generators.read_changed())
@@ -157,16 +158,21 @@ class JournalRecorder:
             self.generators.write(entry)
 
     def borrow(self, key: Key, origin: Origin, is_pass: bool = False) -> Entry | None:
-        """Return another rank's entry in place of a missing own one, as for a step that this rank has missed."""
+        """Return another rank's entry as a substitute for a missing one, e.g. in a step that this rank missed."""
         journal = self.journal
         has_computed_step = journal.replays and not (self.borrows or is_pass)
         if self.loop.trains or (has_computed_step and origin is Origin.OWN):
             return None
-        place = key.name.partition(".")[0]
-        waits = not is_pass and journal.tick >= journal.end and not journal.is_resumed and place not in self._vain
+        call_site = key.name.partition(".")[0]
+        waits = (
+            not is_pass
+            and journal.tick >= journal.end
+            and not journal.is_resumed
+            and call_site not in self._timed_out_call_sites
+        )
         found = journal.find_elsewhere(key, waits)
         if found is None:
-            self._vain.update([place] if waits else ())
+            self._timed_out_call_sites.update([call_site] if waits else ())
             return None
         if origin is Origin.OWN and found[0] != self._ranks.rank:
             self.borrows |= is_pass
@@ -179,11 +185,11 @@ class JournalRecorder:
         return found[1]
 
     def name_line(self, fault: str = "uses a value that it could not restore") -> None:
-        """Warn that the script's current line gets another value than it would have without the restart."""
-        if self._ranks.is_extra_worker or self.journal.end == OPEN or len(self._named) >= _NAMED_LINES:
-            return  # without a journal, another line has said that nothing is exact
-        if (line := line_of_user(sys._getframe())) not in self._named:
-            self._named.add(line)
+        """Warn that the script's current line gets a different value than it would have without the restart."""
+        if self._ranks.is_extra_worker or self.journal.end == OPEN or len(self._reported_lines) >= _MAX_REPORTED_LINES:
+            return  # without a journal, an earlier warning has already said that recovery is inexact
+        if (line := line_of_user(sys._getframe())) not in self._reported_lines:
+            self._reported_lines.add(line)
             deviations.warn(
                 f"after its restart, rank {self._ranks.rank} {fault} at {line}; results that depend on this line may"
                 " differ from an uninterrupted run"

@@ -1,4 +1,4 @@
-"""Tensors that take the place of those which a replay does not compute, and all that is derived from them."""
+"""Placeholders (`StandIns`) for tensors that a replay does not compute, and tracking of tensors derived from them."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ _is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor
 
 
 class Origin(IntEnum):
-    """Which true data was missing when a tensor was computed in a replay."""
+    """Why a tensor in a replay lacks its original values: which real data was missing when it was computed."""
 
     NOTHING = 0
     COMMON = 1
-    """The weights or the summed gradients of its step, which are the same on all ranks."""
+    """The step's weights or all-reduced gradients, which are the same on all ranks."""
     OWN = 2
-    """The rank's own batch, or the outputs for it."""
+    """The rank's own batch, or the outputs computed from it."""
 
 
 def is_plain(value: Any) -> bool:
-    """Return whether a value is a tensor whose bytes can be read."""
+    """Return whether `value` is an ordinary dense tensor whose bytes can be read."""
     return (
         type(value) in _PLAIN_TYPES
         and value.layout is torch.strided
@@ -36,15 +36,15 @@ def is_plain(value: Any) -> bool:
 
 
 def is_hollow(tensor: Tensor) -> bool:
-    """Return whether all elements of a large tensor have the same memory."""
+    """Return whether a tensor with more than `SMALL` elements is an expanded scalar, like a large placeholder."""
     return tensor.numel() > SMALL and tensor.layout is torch.strided and not any(tensor.stride())
 
 
 class StandIns:
-    """Marks the storages whose values are not those that the script had originally. It is false if none is marked.
+    """Creates placeholders, and marks the storages that lack their original values. Falsy if none is marked.
 
     Attributes:
-        may_exist: False only if none is marked. It is quicker to read than the truth value, which updates it.
+        may_exist: False only if no storage is marked. It is cheaper to read than `bool(self)`, which updates it.
     """
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class StandIns:
     def new(
         self, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: Origin, has_graph: bool = False
     ) -> Tensor:
-        """Return a marked tensor of zeros. A large one is an expanded scalar, and so needs no memory."""
+        """Return a marked tensor of zeros. A large one is an expanded scalar, so it needs no memory."""
         kind = dtype, device, origin, has_graph, torch.is_inference_mode_enabled()
         if (zero := self._zeros.get(kind)) is None:
             zero = self._zeros[kind] = torch.zeros((), dtype=dtype, device=device, requires_grad=has_graph)
@@ -75,7 +75,7 @@ class StandIns:
         self._zeros.clear()
 
     def origin(self, tensors: Iterable[Any]) -> Origin:
-        """Return the highest mark of some tensors, which is `NOTHING` if all have their true values."""
+        """Return the highest `Origin` among `tensors`, which is `NOTHING` if all have their original values."""
         worst = Origin.NOTHING
         for tensor in tensors if self._origins else ():
             if is_plain(tensor) and (origin := self._origins.get(tensor.untyped_storage(), worst)) > worst:
@@ -83,7 +83,7 @@ class StandIns:
         return worst
 
     def mark(self, tensors: Iterable[Any], origin: Origin) -> None:
-        """Mark the storages of some tensors as not having their true values."""
+        """Mark the storages of `tensors` as lacking their original values."""
         for tensor in tensors:
             if is_plain(tensor):
                 storage = tensor.untyped_storage()
@@ -91,19 +91,19 @@ class StandIns:
                 self.may_exist = True
 
     def clear(self, tensors: Iterable[Any]) -> None:
-        """Unmark some tensors, because they have their true values or a warning has named them."""
+        """Unmark `tensors`, because they have their original values again or have been reported in a warning."""
         for tensor in tensors if self._origins else ():
-            if is_plain(tensor) and not is_hollow(tensor):  # its memory is that of others too
+            if is_plain(tensor) and not is_hollow(tensor):  # expanded placeholders share one storage
                 self._origins.pop(tensor.untyped_storage(), None)
 
     def clear_memory(self, storages: Iterable[Any]) -> None:
-        """Unmark some storages. None stands for one that has been freed."""
+        """Unmark `storages`, skipping the None entries that stand for freed ones."""
         for storage in storages:
             if storage is not None:
                 self._origins.pop(storage, None)
 
     def overwrite(self, tensor: Tensor, values: Tensor) -> None:
-        """Copy the true values into a tensor and unmark it, unless it has no memory. Autograd does not see this."""
+        """Copy the original values into a tensor, bypassing autograd, and unmark it. Skip expanded placeholders."""
         if is_hollow(tensor):
             return
         with torch.inference_mode(tensor.is_inference()):
@@ -111,6 +111,6 @@ class StandIns:
         self.note_overwritten(tensor)
 
     def note_overwritten(self, tensor: Tensor) -> None:
-        """Unmark a tensor that has got its true values, unless it is only a part of its storage."""
+        """Unmark a tensor that has received its original values, unless it covers only part of its storage."""
         if self._origins and is_plain(tensor) and tensor.nbytes == tensor.untyped_storage().nbytes():
             self._origins.pop(tensor.untyped_storage(), None)

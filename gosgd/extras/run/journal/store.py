@@ -1,7 +1,8 @@
-"""The journals of all ranks as records on the board. Those of other hosts have to be fetched before a read.
+"""Stores the journals of all ranks as board records. Journals from other hosts must be fetched before reading.
 
-Each frame first goes to a ring of *recent* records, together with entries that only the last steps need. The *tail*
-collects older frames in compressed blocks, and becomes a *segment* when it is large enough to lie on the disk.
+Each frame is first written to a ring buffer of *recent* records, together with the entries that are kept only for the
+last steps. Older frames are appended to the *tail* record in compressed blocks. Once the tail is large enough for the
+board to move it to disk, it becomes an immutable *segment*.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import JOURNAL, KEY
 
 _RECENT_FRAMES = 96
-"""The size of the ring. A step has two frames, and the ring must cover the batches that loaders read ahead."""
+"""The size of the ring buffer. It must cover the batches that loaders prefetch, at two frames per step."""
 _BLOCK_FRAMES = 64
 _HELD_FRAMES = 6
 
 
 class Store:
-    """Reads and writes the board records of one rank's journal. Only that rank writes them.
+    """Reads and writes the board records of one rank's journal. Only that rank may write them.
 
     Attributes:
-        segment_bytes: the size of its segments, which is all that grows with the steps.
+        segment_bytes: the total size of the segments, the only part of the journal that grows with training.
     """
 
     def __init__(self, board: Board, rank: int) -> None:
@@ -49,11 +50,11 @@ class Store:
         return bytes(self._board.get(f"{self._prefix}{name}") or b"")
 
     def _recent(self, number: int) -> list[Frame]:
-        """Return the passing entries of a cut, and then its frame unless that has gone straight to a segment."""
+        """Return a cut's frame of passing entries, then its lasting frame unless that was too large for the ring."""
         return list(decode(self._read(f"recent-{number % _RECENT_FRAMES}")))
 
     def frames(self) -> Iterator[Frame | None]:
-        """Yield all frames in their order, and None whenever the next one has not been written."""
+        """Yield the lasting frames in order, and None whenever the next frame has not been written yet."""
         number = segments = 0
         while True:
             before = number
@@ -71,11 +72,11 @@ class Store:
                 yield None
 
     def passing(self) -> list[Frame]:
-        """Return the frames of the entries that only the last steps have, in their order."""
+        """Return the frames of passing entries, which exist only for the last steps, oldest first."""
         return sorted(frame for slot in range(_RECENT_FRAMES) for frame in self._recent(slot)[:1])
 
     def held(self) -> list[Frame]:
-        """Return the frames of the large entries of the very last cuts, in their order."""
+        """Return the frames of held entries, which exist only for the last few cuts, oldest first."""
         return sorted(frame for slot in range(_HELD_FRAMES) for frame in decode(self._read(f"held-{slot}")))
 
     def end(self) -> int:
@@ -85,20 +86,20 @@ class Store:
         return next((frame.tick for frame in reversed(self.passing()) if frame.tick != OPEN), OPEN)
 
     def has_failed(self) -> bool:
-        """Return whether a process of the rank has called `mark_failed`."""
+        """Return whether any process of this rank has called `mark_failed`."""
         return self._board.has(self._prefix + FAILED)
 
     # ---- writing
 
     def mark_failed(self) -> None:
-        """Keep restarts and checkpoints from using this journal, and free its memory for the other records."""
+        """Prevent restarts and checkpoints from using this journal, and free its shared memory for other records."""
         self._board.put(self._prefix + FAILED)
         for name in self._board.names():
             if name.startswith(self._prefix) and is_versioned(name):
                 self._board.remove(name)
 
     def continue_writing(self) -> int:
-        """Find where the rank's earlier processes have stopped writing, and return the next frame's number."""
+        """Find where the rank's earlier processes stopped writing, and return the number of the next frame."""
         self._segments = next(n for n in itertools.count() if not self._board.has(f"{self._prefix}{SEGMENT}{n}"))
         self.segment_bytes = sum(self._board.size(f"{self._prefix}{SEGMENT}{n}") for n in range(self._segments))
         last_segment = self._read(f"{SEGMENT}{self._segments - 1}")
@@ -114,7 +115,7 @@ class Store:
         return number
 
     def write(self, frame: Frame, passing: Frame, held: Frame | None) -> None:
-        """Write the lasting, passing and held entries of a cut. Readers see the cut after its last write."""
+        """Write a cut's lasting, passing and held frames. Readers see the cut only once all of them are written."""
         board, encoded = self._board, frame.encode()
         board.check_room(len(passing.data) + (0 if held is None else len(held.data)))
         if held is not None:
@@ -134,11 +135,11 @@ class Store:
         board.replace(f"{self._prefix}recent-{frame.number % _RECENT_FRAMES}", recent)
 
 
-# ---- the copy in the run directory
+# ---- journals in checkpoints
 
 
 class Archive:
-    """Copies the journals to and from a checkpoint. Their segments never change, and so are files of their own."""
+    """Copies the journals to and from checkpoints. Segments are immutable, so each is stored in a separate file."""
 
     def __init__(self, board: Board, folder: Path) -> None:
         self._board = board
@@ -146,7 +147,7 @@ class Archive:
         self._files: dict[str, str] = {}
 
     def collect(self) -> dict[str, Any] | None:
-        """Return all journals for a checkpoint, or None if one has failed. Call `write_segments` before saving it."""
+        """Return all journals for a checkpoint, or None if any has failed. Call `write_segments` before saving."""
         board = self._board
         if any(name.startswith(ALL_JOURNALS) and name.endswith(FAILED) for name in board.names()):
             return None
@@ -155,7 +156,7 @@ class Archive:
             name: board.get(name) for name in board.names() if name.startswith(ALL_JOURNALS) and SEGMENT not in name
         }
         records = {name: torch.frombuffer(data, dtype=torch.uint8) for name, data in changing.items() if data}
-        board.fetch(ALL_JOURNALS)  # a tail may have become a segment meanwhile
+        board.fetch(ALL_JOURNALS)  # a tail may have become a segment in the meantime
         for name in board.names():
             if name.startswith(ALL_JOURNALS) and SEGMENT in name and name not in self._files:
                 self._files[name] = _name_of(self._content_of(name))
@@ -165,25 +166,25 @@ class Archive:
         return f"{JOURNAL.label}\n".encode() + (self._board.get(name) or b"")
 
     def write_segments(self, journals: Mapping[str, Any]) -> None:
-        """Write the new segments of a result of `collect`.
+        """Write the segment files that a result of `collect` refers to, unless they exist.
 
-        Each file is named by its content, so none replaces one of another checkpoint.
+        Files are named by a hash of their content, so they never overwrite a segment of another checkpoint.
         """
         for name, file in journals.get("segments", {}).items():
             if not (self._folder / file).exists():
                 write_atomically(self._folder / file, functools.partial(Path.write_bytes, data=self._content_of(name)))
 
     def remove_segments(self) -> None:
-        """Remove all files, because the run begins anew."""
+        """Remove all segment files, because the run is starting over."""
         for path in self._folder.glob("*.segment"):
             path.unlink(missing_ok=True)
 
     def restore(self, journals: Mapping[str, Any], checkpoint: Path, rank: int) -> None:
-        """Put the journal of a rank on the board, from the entry of a checkpoint.
+        """Put the journal of `rank` on the board. `journals` is the result of `collect` stored in `checkpoint`.
 
         Raises:
             UserError: a segment is missing or damaged.
-            NewerFormatError: a later release has written the entry.
+            NewerFormatError: the journals were written by a newer release.
         """
         JOURNAL.check_object(checkpoint, journals)
         self._files |= journals["segments"]

@@ -1,7 +1,8 @@
-"""Records the values that a script computes outside its modules, and gives them back in a replay.
+"""Records the values that a script computes outside its modules, and restores them in a replay.
 
-These are the small results of operations on larger tensors or on a loss, and all that reaches Python. Sums, schedules
-and decisions follow from them. All other results of stand-ins are stand-ins too.
+Two kinds of values are recorded: small results of operations on larger tensors or on a loss, and every value that the
+script reads into Python. A replay recomputes running sums, schedules and decisions from them. Any other result computed
+from a placeholder is marked as a placeholder too.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from gosgd.extras.run.journal.stand_ins import SMALL, Origin, is_hollow, is_plai
 Function = Callable[..., Any]
 
 _ROUTINE_POSITIONS = 8
-_COUNTS = 2**12
-"""The largest number of elements in a histogram that is recorded, such as a confusion matrix."""
+_MAX_HISTOGRAM_SIZE = 2**12
+"""The maximum number of elements in a recorded histogram, such as a confusion matrix."""
 
 
 class _Kind(Enum):
-    """What a function of torch does with the values of its tensors."""
+    """How a torch function uses the values of its tensor arguments."""
 
     IGNORES = auto()
     COMPUTES = auto()
@@ -39,7 +40,7 @@ class _Kind(Enum):
     REPLACES = auto()
     COPIES = auto()
     SELECTS = auto()
-    """The shape of its result may depend on them."""
+    """The shape of the result may depend on the values, as when indexing with a mask."""
     DRAWS = auto()
     DIFFERENTIATES = auto()
     IS_LOSS = auto()
@@ -76,7 +77,7 @@ def _classify(function: Function) -> tuple[_Kind, str]:
 
 
 class ValueRecorder(TorchFunctionMode):
-    """A function mode that records the small results of the script's torch operations, or restores them."""
+    """A `TorchFunctionMode` that records small results of the script's operations, and restores them in a replay."""
 
     def __init__(self, recorder: JournalRecorder) -> None:
         super().__init__()
@@ -91,14 +92,14 @@ class ValueRecorder(TorchFunctionMode):
         self._drawn_at: dict[str, int] = {}
 
     def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        # A loop over the parameters, as for a moving average, makes hundreds of unrecorded calls in each step.
+        # Fast path: a loop over the parameters, such as an EMA update, makes hundreds of unrecorded calls per step.
         is_unrecorded = function in self._unrecorded or (function == _DATA and self._loop.is_in_step)
         if (is_unrecorded and not self._stand_ins.may_exist) or not self._unwatched.is_watching:
             return function(*args, **kwargs) if kwargs else function(*args)
         return self._watch(function, args, kwargs or {})
 
     def _watch(self, function: Function, args: Any, options: Any) -> Any:
-        kind, name = self._kinds.get(function) or self._learn(function)
+        kind, name = self._kinds.get(function) or self._classify_and_cache(function)
         loop = self._loop
         if kind is _Kind.IGNORES or not loop.is_followed:
             return function(*args, **options)
@@ -108,40 +109,41 @@ class ValueRecorder(TorchFunctionMode):
             return function(*args, **options)
         if kind is _Kind.READS:
             with self._safeguard:
-                args = self._to_read(name, args[0]), *args[1:]
+                args = self._tensor_to_read(name, args[0]), *args[1:]
             return function(*args, **options)
         if not loop.is_in_step and _copies_weights(kind, args):
             with self._unwatched:
                 self._recorder.on_use(True)
         if self._stand_ins or kind is _Kind.DIFFERENTIATES:
             return self._compute(function, kind, name, args, options)
-        result = function(*args, **options)  # all tensors have their true values
+        result = function(*args, **options)  # no placeholders exist, so the result is exact
         if kind in _IN_PLACE or name == "data":
             return result
         with self._safeguard:
-            return self._follow(result, kind, name, _operands(args, options), Origin.NOTHING, None)
+            return self._record_or_restore(result, kind, name, _operands(args, options), Origin.NOTHING, None)
         return result
 
-    def _learn(self, function: Function) -> tuple[_Kind, str]:
+    def _classify_and_cache(self, function: Function) -> tuple[_Kind, str]:
         kind, name = self._kinds[function] = _classify(function)
         if kind in (_Kind.IGNORES, _Kind.WRITES):
             self._unrecorded.add(function)
         return kind, name
 
     def _key(self, name: str) -> Key | None:
-        """Return the key of the current call, or None if there is nothing to record."""
+        """Return the journal key for the current call, or None if the call is not to be recorded."""
         place = place_of_value(sys._getframe(), name)
         return None if place is None or is_tracing() else self._journal.key(place)
 
     def _find(self, key: Key, origin: Origin) -> Entry | None:
-        if self._recorder.borrows and self._loop.is_in_step:  # a skipped pass may have left values in attributes
+        # A skipped forward pass may have left stale values in module attributes.
+        if self._recorder.borrows and self._loop.is_in_step:
             origin = Origin.OWN
         return self._journal.find(key) or (self._recorder.borrow(key, origin) if origin else None)
 
     def _before_draw(self, name: str) -> None:
-        """Record or restore the generators before a rare random draw, whose result may be used for long.
+        """Record or restore the RNG states before an infrequent random draw, whose result may be in use for long.
 
-        Draws that come in every step need no entry, because the journal has the generators of the last steps.
+        Draws that occur in every step need no entry, because the journal has the RNG states of the last steps.
         """
         if (key := self._key(name)) is not None:
             place = key.name.partition(".")[0]
@@ -149,10 +151,10 @@ class ValueRecorder(TorchFunctionMode):
                 self._recorder.follow_generators_permanently(key)
             self._drawn_at[place] = key.position
 
-    # ---- values that reach Python
+    # ---- values that the script reads into Python
 
-    def _to_read(self, name: str, tensor: Tensor) -> Tensor:
-        """Record a tensor that the script reads, as with `item()`. In a replay, return the recorded one instead."""
+    def _tensor_to_read(self, name: str, tensor: Tensor) -> Tensor:
+        """Record a tensor that the script reads, e.g. with `item()`. In a replay, return the recorded tensor."""
         journal = self._journal
         is_abridged = name in ("__repr__", "__format__") and tensor.numel() > SMALL
         if is_abridged or not is_plain(tensor) or (key := self._key(name)) is None:
@@ -160,8 +162,8 @@ class ValueRecorder(TorchFunctionMode):
         origin = self._stand_ins.origin([tensor])
         entry = self._find(key, origin)
         if entry is not None and entry.about == describe(tensor):
-            is_right = not origin and tensor.is_cpu and tensor.is_contiguous() and bytes_of(tensor) == entry.parts[0]
-            if not is_right:  # otherwise an array keeps the memory of its tensor
+            is_correct = not origin and tensor.is_cpu and tensor.is_contiguous() and bytes_of(tensor) == entry.parts[0]
+            if not is_correct:  # keep a correct tensor, so that `numpy()` still shares its memory
                 return tensor_of(entry.about, entry.parts[0])
         elif origin:
             self._recorder.name_line()
@@ -192,54 +194,54 @@ class ValueRecorder(TorchFunctionMode):
         except (RuntimeError, IndexError):
             if not origin:
                 raise
-            if kind in _IN_PLACE:  # a stand-in has no room for the result
+            if kind in _IN_PLACE:  # an expanded placeholder has no memory to write to
                 return arguments[0]
-            result = self._without_values(function, arguments, options, operands[0].device, origin)
+            result = self._infer_placeholders(function, arguments, options, operands[0].device, origin)
         if kind in _IN_PLACE:
             self._note_write(kind, name, arguments and (*arguments, *options.values()), operands, origin)
             return result
         with self._safeguard:
-            return self._follow(result, kind, name, operands, origin, key)
+            return self._record_or_restore(result, kind, name, operands, origin, key)
         return result
 
-    def _follow(
+    def _record_or_restore(
         self, result: Any, kind: _Kind, name: str, operands: Sequence[Tensor], origin: Origin, key: Key | None
     ) -> Any:
-        """Record the result of an operation or restore it, and return what the script is to get."""
+        """Record an operation's result, or restore it in a replay. Return the result for the script."""
         if kind is _Kind.COMPARES:
-            return self._follow_answer(name, result, origin)
-        if kind is _Kind.SELECTS and type(result) is Tensor and _has_selected(name, operands):
-            result = self._follow_shape(name, result, origin)
+            return self._record_or_restore_bool(name, result, origin)
+        if kind is _Kind.SELECTS and type(result) is Tensor and _is_masked_selection(name, operands):
+            result = self._record_or_restore_shape(name, result, origin)
         results = result if isinstance(result, (tuple, list)) else (result,)
         if _is_worth_recording(name, results, operands, origin) and (key := key or self._key(name)) is not None:
-            self._follow_results(key, results, origin)
+            self._record_or_restore_tensors(key, results, origin)
         elif origin:
             self._stand_ins.mark([one for one in results if not any(one is old for old in operands)], origin)
         return result
 
     def _use_in_training(self, kind: _Kind, operands: Sequence[Tensor]) -> Origin:
-        """Warn that a real step uses a stand-in from the replay, and unmark it so that the warning comes once."""
+        """Warn that a real training step uses a placeholder from the replay, and unmark it to warn only once."""
         if kind is not _Kind.REPLACES or self._stand_ins.origin(operands[1:]):
             self._recorder.name_line()
             self._stand_ins.clear(operands)
         return Origin.NOTHING
 
     def _move(self, function: Function, arguments: Any, options: Any, origin: Origin) -> Tensor:
-        """Carry out `to()` on a stand-in without allocating its elements, as torch would."""
+        """Apply `to()`, `cuda()` or `cpu()` to a placeholder without materializing it, which torch would do."""
         tensor = arguments[0]
         corner = function(tensor[(slice(1),) * tensor.dim()], *arguments[1:], **options)
         return self._stand_ins.new(tensor.shape, corner.dtype, corner.device, origin, corner.requires_grad)
 
-    def _without_values(
+    def _infer_placeholders(
         self, function: Function, arguments: Any, options: Any, device: torch.device, origin: Origin
     ) -> Any:
-        """Return stand-ins for the results of a function that refuses zeros, such as the inverse of a matrix."""
+        """Return placeholders for the results of a function that fails on zeros, such as a matrix inverse."""
 
-        def stand_in(result: Tensor) -> Tensor:
+        def placeholder(result: Tensor) -> Tensor:
             return self._stand_ins.new(result.shape, result.dtype, device, origin, result.requires_grad)
 
         arguments, options = tree_map_only(Tensor, lambda one: one.to("meta"), (arguments, options))
-        return tree_map_only(Tensor, stand_in, function(*arguments, **options))
+        return tree_map_only(Tensor, placeholder, function(*arguments, **options))
 
     def _note_write(self, kind: _Kind, name: str, arguments: Any, operands: Sequence[Tensor], origin: Origin) -> None:
         if not self._stand_ins or not arguments:
@@ -247,7 +249,7 @@ class ValueRecorder(TorchFunctionMode):
         is_replaced = kind is _Kind.REPLACES and not self._stand_ins.origin(operands[1:])
         if is_replaced and (name != "__setitem__" or arguments[1] is ... or arguments[1] == slice(None)):
             self._stand_ins.note_overwritten(arguments[0])
-        elif origin and name.startswith("_foreach_"):  # each tensor depends only on those with the same index
+        elif origin and name.startswith("_foreach_"):  # each target depends only on the operands at the same index
             for index, target in enumerate(arguments[0]):
                 sources = [one[index] if type(one) in (list, tuple) else one for one in arguments]
                 if own_origin := self._stand_ins.origin(sources):
@@ -255,7 +257,7 @@ class ValueRecorder(TorchFunctionMode):
         elif origin:
             self._stand_ins.mark(_operands(arguments[:1], {}), origin)
 
-    def _follow_results(self, key: Key, results: Sequence[Tensor], origin: Origin) -> None:
+    def _record_or_restore_tensors(self, key: Key, results: Sequence[Tensor], origin: Origin) -> None:
         journal, entry = self._journal, self._find(key, origin)
         if entry is not None and entry.about == [describe(one) for one in results]:
             for result, about, part in zip(results, entry.about, entry.parts, strict=True):
@@ -265,7 +267,7 @@ class ValueRecorder(TorchFunctionMode):
         elif not journal.replays:
             journal.add(key, Entry([describe(one) for one in results], [journal.part_of(one) for one in results]))
 
-    def _follow_answer(self, name: str, answer: Any, origin: Origin) -> Any:
+    def _record_or_restore_bool(self, name: str, answer: Any, origin: Origin) -> Any:
         if not isinstance(answer, bool) or (key := self._key(name)) is None:
             return answer
         if (entry := self._find(key, origin)) is not None:
@@ -276,8 +278,8 @@ class ValueRecorder(TorchFunctionMode):
             self._journal.add(key, Entry(answer))
         return answer
 
-    def _follow_shape(self, name: str, result: Tensor, origin: Origin) -> Tensor:
-        """Record the shape of a selection by a mask, or return a stand-in with the recorded shape."""
+    def _record_or_restore_shape(self, name: str, result: Tensor, origin: Origin) -> Tensor:
+        """Record the shape of a masked selection. In a replay, return a placeholder with the recorded shape."""
         if not is_plain(result) or (key := self._key(f"shape of {name}")) is None:
             return result
         if not origin:
@@ -302,27 +304,28 @@ def _operands(arguments: Any, options: Any) -> list[Tensor]:
     return operands
 
 
-def _has_selected(name: str, operands: Sequence[Tensor]) -> bool:
+def _is_masked_selection(name: str, operands: Sequence[Tensor]) -> bool:
     if name == "__getitem__":
         return any(index.dtype is torch.bool for index in operands[1:])
     return name != "where" or len(operands) == 1
 
 
 def _is_worth_recording(name: str, results: Sequence[Any], operands: Sequence[Tensor], origin: Origin) -> bool:
-    """Return whether results need an entry: they are small, no views, and a replay could not compute them."""
-    largest = _COUNTS if name in ("bincount", "histc") else SMALL
+    """Return whether to record `results`: they must be small, not be views, and not be recomputable in a replay."""
+    largest = _MAX_HISTOGRAM_SIZE if name in ("bincount", "histc") else SMALL
     for result in results:
         if type(result) is not Tensor or result.numel() > largest or not is_plain(result):
             return False
     if not results or not (origin or any(_is_source(operand, results[0]) for operand in operands)):
         return largest > SMALL
-    if name == "detach":  # of a loss that the model has left in an attribute, for example
+    if name == "detach":  # for example, of a loss that the model stored in an attribute
         return True
     shared = {operand.untyped_storage().data_ptr() for operand in operands if is_plain(operand)}
     return not any(result.untyped_storage().data_ptr() in shared for result in results)
 
 
 def _is_source(operand: Tensor, result: Tensor) -> bool:
+    """Return whether `operand` is larger than `result` or part of an autograd graph, so a replay may lack it."""
     return operand.dim() > result.dim() or operand.numel() > result.numel() or operand.grad_fn is not None
 
 
