@@ -1,4 +1,4 @@
-"""The tensors in a batch, whatever containers a script uses."""
+"""Finds the tensors in a batch, whichever containers the script uses."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ def _add_tensors(tensors: list[Tensor], values: Iterable[Any], depth: int) -> No
 
 
 def leading_size(inputs: Any) -> int:
-    """Return the rows of a batch as far as its first tensor shows them, or 0."""
+    """Return the batch size, taken from the first non-scalar tensor in `inputs`, or 0 if there is none."""
     return next((tensor.shape[0] for tensor in tensors_in(inputs) if tensor.dim()), 0)

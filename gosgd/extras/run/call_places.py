@@ -1,4 +1,4 @@
-"""Identifies the script's lines that call torch, to tell calls in every step from occasional ones."""
+"""Identifies the script's call sites, to distinguish calls that occur in every step from occasional ones."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ KNOWN_LIBRARIES = (
     "lightning",
     "pytorch_lightning",
 )
-"""Modules that gather single numbers in a step only to log their mean, or to scale the loss by it."""
-_STARTER = "gosgd.extras.run.launcher.script_main"
+"""Modules that gather scalars during a step only to log their mean, or to scale the loss by it."""
+_LAUNCHER_MODULE = "gosgd.extras.run.launcher.script_main"
 
 
 def stack(frame: FrameType | None) -> Iterator[FrameType]:
@@ -28,30 +28,30 @@ def stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def is_installed(code: CodeType) -> bool:
-    """Return whether code belongs to Python or to an installed package."""
+    """Return whether `code` belongs to the standard library or to an installed package."""
     return code.co_filename.startswith((sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<"))
 
 
 def place_of(frame: FrameType) -> int:
-    """Return a number for the lines that have led to a frame, which is the same in all processes of the script."""
+    """Return a hash of the line numbers in the stack of `frame`. It identifies a call site across processes."""
     return hash(tuple(one.f_lineno for one in frames_of_script(frame)))
 
 
 def frames_of_script(frame: FrameType) -> list[FrameType]:
-    """Return a frame and its callers, without those of gosgd and those that start the script."""
-    # A forked worker also has the frames of its launcher, which differ between `gosgd` and `python -m gosgd`.
-    frames = itertools.takewhile(lambda one: _module_of(one) != _STARTER, stack(frame))
+    """Return a frame and its callers, excluding gosgd's frames and those that launched the script."""
+    # A forked worker inherits its launcher's frames, which differ between `gosgd` and `python -m gosgd`.
+    frames = itertools.takewhile(lambda one: _module_of(one) != _LAUNCHER_MODULE, stack(frame))
     return [one for one in frames if not _module_of(one).startswith(("gosgd.", "runpy"))]
 
 
 def _module_of(frame: FrameType) -> str:
-    """Return the name of a frame's module, also if `python -m` runs it as `__main__`, as it does a worker's."""
+    """Return the name of a frame's module, even if it runs as `__main__` under `python -m`, as a worker does."""
     names = frame.f_globals
     return str(getattr(names.get("__spec__"), "name", None) or names.get("__name__", ""))
 
 
 def is_trainers_own(frame: FrameType) -> bool:
-    """Return whether no code of the user lies between the loop of transformers' Trainer and a frame."""
+    """Return whether the Hugging Face Trainer's loop reached `frame` without passing through user code."""
     for one in stack(frame):
         if one.f_code.co_name == "_inner_training_loop":
             return True
@@ -61,10 +61,10 @@ def is_trainers_own(frame: FrameType) -> bool:
 
 
 class RoutineUses:
-    """Recognizes the places that use the model in every iteration, as for a moving average or a teacher's output.
+    """Detects call sites that use the model in every iteration, such as an EMA update or a teacher's forward pass.
 
     Args:
-        first_iterations: in which every use counts as routine, because nothing is known about it yet.
+        first_iterations: the number of initial iterations in which every use counts as routine, for lack of history.
     """
 
     def __init__(self, first_iterations: int) -> None:
@@ -72,10 +72,10 @@ class RoutineUses:
         self._last_uses: dict[int, tuple[int, bool]] = {}
 
     def is_routine(self, frame: FrameType, iteration: int) -> bool:
-        """Record a use, and return whether its place has also used the model in the previous iteration."""
-        place = place_of(frame)
-        last, is_routine = self._last_uses.get(place, (None, False))
+        """Record a use of the model, and return whether the same call site also used it in the previous iteration."""
+        call_site = place_of(frame)
+        last, is_routine = self._last_uses.get(call_site, (None, False))
         if last != iteration:
             is_routine = last == iteration - 1 or iteration <= self._first_iterations
-            self._last_uses[place] = iteration, is_routine
+            self._last_uses[call_site] = iteration, is_routine
         return is_routine

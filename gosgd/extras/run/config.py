@@ -10,16 +10,16 @@ from gosgd.configs.schema_base import Config, Field
 Steps = Literal["auto", "equal", "by-speed"]
 BALANCED = "balanced_sync"
 HOST_MEMORY = "--host-memory"
-"""Argument of a worker that stores its messages in host memory."""
+"""The command-line flag that makes a worker store its messages in host memory."""
 
 
 class Script(Config):
-    """The program of every worker.
+    """The program that every worker runs.
 
     Attributes:
-        path: the file of the script, or the name of a module.
-        is_module: whether `path` names a module, as after `python -m`.
-        arguments: the further words of its command line.
+        path: the script's file, or the name of a module.
+        is_module: whether `path` names a module, as with `python -m`.
+        arguments: the script's command-line arguments.
     """
 
     path: str
@@ -28,7 +28,7 @@ class Script(Config):
 
     @property
     def name(self) -> str:
-        """The name of the file without its suffix, or the last part of the module's name."""
+        """The file name without its suffix, or the last component of the module name."""
         return self.path.rpartition(".")[2] if self.is_module else Path(self.path).stem
 
 
@@ -38,16 +38,16 @@ class ScriptOptions(Config):
     Attributes:
         dir: run directory.
         workers: number of workers with which the job starts.
-        max_workers: number of workers that can be in the job at once.
-        restarts: number of times in a row that a worker is restarted.
-        grace_s: seconds that workers have to save and leave after a stop signal.
-        log_every: local steps between lines of metrics.
+        max_workers: maximum number of workers in the job at the same time.
+        restarts: maximum number of consecutive restarts of a worker.
+        grace_s: seconds that workers have to save and exit after a stop signal.
+        log_every: number of local steps between metrics records.
         checkpoint_every_s: seconds between checkpoints of the consensus model; 0: only at the end.
-        wait_for_restart_s: time for which the steps of `balanced_sync` wait for a dead rank. By default they wait
-            until its restart has not advanced for two minutes.
-        steps: whether fast workers make more steps; `auto` does so where it is known to be safe.
-        group_size: processes of each worker, which average their gradients with DDP.
-        exchange: `method` and its options, for a script that sets none.
+        wait_for_restart_s: seconds that `balanced_sync` waits for a failed rank. By default, it waits until the restart
+            has made no progress for two minutes.
+        steps: whether fast workers take more steps; `auto` allows it where it is known to be safe.
+        group_size: number of processes per worker, which average their gradients with DDP.
+        exchange: `method` and its options, used if the script does not set them.
     """
 
     dir: str
@@ -64,7 +64,7 @@ class ScriptOptions(Config):
 
 
 class ScriptRun(Config):
-    """A job of `gosgd run`."""
+    """The configuration of a `gosgd run` job."""
 
     name: str
     script: Script
@@ -72,7 +72,7 @@ class ScriptRun(Config):
 
 
 class SharedSettings(Config):
-    """What a host that joins takes over from the job."""
+    """The settings that a joining host takes from the running job."""
 
     script: Script
     steps: Steps
@@ -81,5 +81,5 @@ class SharedSettings(Config):
 
     @classmethod
     def of_run(cls, run: ScriptRun) -> SharedSettings:
-        """Return the settings of a run."""
+        """Return the shared settings of `run`."""
         return cls(script=run.script, steps=run.run.steps, group_size=run.run.group_size, exchange=run.run.exchange)

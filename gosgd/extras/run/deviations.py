@@ -1,7 +1,7 @@
-"""The reasons for which the result of a script may differ from torchrun's by more than rounding.
+"""Deviations: events that may make a script's result differ from torchrun's by more than rounding.
 
-Any part of a worker calls `record` or `warn`. The entries go to the board, so that they outlive their process and reach
-all hosts, and from there to the checkpoint and the summary.
+Any code in a worker can call `record` or `warn`. Entries are stored on the board, so that they outlive the process and
+reach all hosts. From there they are copied to the checkpoint and the summary.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ _log.setLevel(logging.INFO)
 
 
 def record(reason: str) -> None:
-    """Add an entry for the current step. The terminal shows it only at the end of the job."""
+    """Record a deviation at the current step. It is printed only at the end of the job."""
     _log.info("%s", reason)
 
 
 def warn(reason: str) -> None:
-    """Add an entry like `record`, and show it at once as a warning."""
+    """Record a deviation like `record`, and also log it as a warning right away."""
     _log.warning("%s", reason)
 
 
 class Deviations(logging.Handler):
-    """The entries of a job. Each reason appears once, with the step at which it was first recorded.
+    """Collects a job's deviations. Each reason appears once, with the step at which it was first recorded.
 
     Attributes:
-        present_step: returns the number of updates so far.
+        present_step: returns the number of optimizer steps so far.
     """
 
     def __init__(self, board: Board) -> None:
@@ -42,18 +42,18 @@ class Deviations(logging.Handler):
         self.present_step: Callable[[], int] = lambda: 0
 
     def install(self) -> None:
-        """Receive the calls of `record` and `warn` in this process."""
+        """Start collecting this process's calls of `record` and `warn`."""
         _log.addHandler(self)
 
     def emit(self, record: logging.LogRecord) -> None:
         self.extend([{"step": self.present_step(), "reason": record.getMessage()}])
 
     def extend(self, entries: Iterable[Deviation]) -> None:
-        """Put entries on the board, such as those of a checkpoint."""
+        """Store deviations on the board, for example those loaded from a checkpoint."""
         for entry in entries:
             self._board.put(f"{_PREFIX}{zlib.crc32(ascii(entry['reason']).encode()):x}", json.dumps(entry).encode())
 
     def entries(self) -> list[Deviation]:
-        """Return the entries of all ranks, in the order of their steps."""
+        """Return the deviations of all ranks, sorted by step."""
         records = (self._board.get(name) for name in self._board.names() if name.startswith(_PREFIX))
         return sorted((json.loads(one) for one in records if one), key=lambda one: (one["step"], one["reason"]))

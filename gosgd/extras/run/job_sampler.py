@@ -1,4 +1,4 @@
-"""Batch sampler for training loops of users, whose epochs follow the job."""
+"""A batch sampler for custom training loops, whose epochs are shared by all workers of the job."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ class JobSampler(Sampler[list[int]]):
             sampler.set_epoch(epoch)
             for inputs, targets in loader: ...
 
-    An epoch ends on all workers at once, when they have together made a step for every batch. A restarted worker gets
-    no batches of the epochs that are over, and so it arrives at the position of the job. Between epochs the model of
-    every worker is the consensus, and schedulers of torch that step after each batch follow the job.
+    An epoch ends on all workers at once, when together they have trained on as many batches as the epoch has. A
+    restarted worker gets no batches for finished epochs, so it catches up with the job. Between epochs, every worker
+    holds the consensus model. torch's schedulers that step after each batch follow the progress of the job.
 
     Args:
-        data: the data set, of which only the length is used.
-        batch_size: samples in a batch of one worker.
-        shuffle: whether each epoch has another random order.
-        seed: of the order. It must be the same on all workers.
-        drop_last: whether to leave out an incomplete last batch.
-        accumulation: batches that the loop uses for one step of the optimizer.
+        data: the data set. Only its length is used.
+        batch_size: the batch size per worker.
+        shuffle: whether to shuffle the samples in each epoch.
+        seed: the shuffling seed. It must be the same on all workers.
+        drop_last: whether to drop an incomplete last batch.
+        accumulation: gradient accumulation: the number of micro-batches per optimizer step.
 
     Raises:
-        UserError: a number is out of range, or the data set has no batch.
+        UserError: `batch_size` or `accumulation` is below 1, or the data set is too small for one batch.
     """
 
     def __init__(
@@ -71,19 +71,19 @@ class JobSampler(Sampler[list[int]]):
             follow_attached(exchange)
 
     def __len__(self) -> int:
-        """Return the batches of one worker in an epoch, if all workers are equally fast."""
+        """Return the number of batches per worker and epoch, assuming that all workers are equally fast."""
         return self._steps * self._accumulation
 
     def set_epoch(self, epoch: int) -> None:
-        """Choose the epoch of the next iteration. Without this call, each iteration is the next epoch."""
+        """Set the epoch of the next iteration. Without this call, each iteration advances the epoch by one."""
         self._epoch = epoch
 
     def __iter__(self) -> Iterator[list[int]]:
-        """Yield the samples of this worker's batches, until the job has completed the epoch."""
+        """Yield the sample indices of this worker's batches, until the job has completed the epoch."""
         loader_pass = self.begin_pass()
         strategy = current_local_steps()
         if loader_pass is None or strategy is None:
-            yield from self._next_share()  # workers that step together must make the same number of steps
+            yield from self._next_share()  # synchronous workers must take the same number of steps
             return
         for batch in loader_pass:
             if loader_pass.accepts():
@@ -92,7 +92,10 @@ class JobSampler(Sampler[list[int]]):
         strategy.finish_pass(loader_pass)
 
     def begin_pass(self) -> LoaderPass | None:
-        """Return the batches of the next epoch for a loader, which tells when its loop gets them."""
+        """Start the next epoch for a loader that reports when its loop receives each batch.
+
+        Return None if the local-steps strategy is not tracking this sampler's exchange.
+        """
         strategy = current_local_steps()
         training = None if strategy is None else strategy.trainings.active
         if strategy is None or not isinstance(training, AttachedTraining) or training.exchange is not self._exchange:
@@ -107,7 +110,7 @@ class JobSampler(Sampler[list[int]]):
         return loader_pass
 
     def _next_share(self) -> Iterator[list[int]]:
-        """Yield the batches of this rank in the next epoch. The first batches of the epoch fill the last steps."""
+        """Yield this rank's batches for the next epoch, padding the last step with the epoch's first batches."""
         order = self._order(self._epoch)
         self._epoch += 1
         job, size = self._exchange.job, self._batch_size

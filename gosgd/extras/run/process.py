@@ -1,6 +1,7 @@
-"""One process of a script: its place among the ranks, its process groups, and the strategy of its training.
+"""The state of one script process: its rank, its process groups and its training strategy.
 
-The replaced functions of torch and of other libraries find the strategy here. Without a process they do what they did.
+The patched functions of torch and other libraries look up the strategy here. If there is no `ScriptProcess`, they
+behave like the originals.
 """
 
 from __future__ import annotations
@@ -30,23 +31,23 @@ from gosgd.extras.run.watched_pass import WatchedPass
 from gosgd.gossip.runtime.job import Job
 
 _current: ScriptProcess | None = None
-_AS_IN_TORCH = Strategy()
+_PASS_THROUGH = Strategy()
 
 
 def current_process() -> ScriptProcess | None:
-    """Return the process of the script that is running here, or None; also in a loader process."""
+    """Return the current `ScriptProcess`, or None if there is none, as in a DataLoader worker."""
     return _current
 
 
 def in_main_thread() -> ScriptProcess | None:
-    """Return `current_process` in the thread that trains, and None in threads that load data or write files."""
+    """Return `current_process()` in the training thread, and None in other threads, such as data loading threads."""
     return _current if _current is not None and threading.get_ident() == _current.thread else None
 
 
 def current_strategy() -> Strategy:
-    """Return the strategy in the thread that trains, and elsewhere one that leaves everything to torch."""
-    # Every call of a module gets here, so this does without a call of `in_main_thread`.
-    return _current.strategy if _current is not None and threading.get_ident() == _current.thread else _AS_IN_TORCH
+    """Return the current strategy in the training thread, and otherwise one that keeps torch's behavior."""
+    # This runs on every module call, so `in_main_thread` is inlined.
+    return _current.strategy if _current is not None and threading.get_ident() == _current.thread else _PASS_THROUGH
 
 
 def _forget_process() -> None:
@@ -55,23 +56,23 @@ def _forget_process() -> None:
 
 
 class ScriptProcess:
-    """The state of a script's process that both strategies use. `gosgd run` has a subclass.
+    """The state of a script's process that both strategies share. `gosgd run` uses the subclass `ScriptWorker`.
 
     Args:
-        job: that of the first training.
+        job: the job of the script's first training phase.
 
     Attributes:
-        captured: receives the passes over loaders that a library begins, while it is not None.
-        own_checkpoint: the position at which the file was written that the script has loaded before its training.
-        has_captured_graph: whether the script has recorded a CUDA graph.
-        on_backward: is called after each backward pass of the script, with its roots.
+        captured: while this is a list, it collects the loader iterations that a library starts.
+        own_checkpoint: if the script loaded a checkpoint of its own before training, the position where it was saved.
+        has_captured_graph: whether the script has captured a CUDA graph.
+        on_backward: called after each of the script's backward passes, with the tensors that it started from.
     """
 
     def __init__(self, job: Job, ranks: Ranks) -> None:
         global _current
         self.job = job
         self.ranks = ranks
-        self.strategy = _AS_IN_TORCH
+        self.strategy = _PASS_THROUGH
         self.collectives = ScriptCollectives(ranks)
         self.thread = threading.get_ident()
         self.captured: list[WatchedPass] | None = None
@@ -84,29 +85,29 @@ class ScriptProcess:
         os.register_at_fork(after_in_child=_forget_process)
 
     def close(self) -> None:
-        """Leave the other ranks, and let torch work as without gosgd."""
+        """Disconnect from the other ranks, and restore torch's normal behavior."""
         self.collectives.close()
         self.ranks.close()
         _forget_process()
 
     @property
     def replays(self) -> bool:
-        """Whether the script is replaying work that this job, or the one that it resumes, has already done."""
+        """Whether the script is replaying work already done by this job, or by the job that it resumes."""
         return self.ranks.replays or self.strategy.replays_earlier_job or self.strategy.replays_journal
 
     def suspend_strategy(self, exit_code: int) -> None:
-        """Leave the rest of an interrupted script to torch, because its worker is no longer in the job."""
+        """Run the rest of an interrupted script with torch's normal behavior, because its worker has left the job."""
         self._suspended = self._suspended or (self.strategy, exit_code)
-        self.strategy = _AS_IN_TORCH
+        self.strategy = _PASS_THROUGH
 
     def restore_strategy(self) -> int | None:
-        """Undo `suspend_strategy` after the script has ended, and return its exit code, or None without such a call."""
+        """Undo `suspend_strategy` after the script ends. Return the exit code passed to it, or None if not called."""
         if self._suspended is None:
             return None
         self.strategy, exit_code = self._suspended
         return exit_code
 
-    # ---- what a launcher adds
+    # ---- hooks that `ScriptWorker` implements under `gosgd run`
 
     @property
     def is_continuation(self) -> bool:
@@ -114,22 +115,22 @@ class ScriptProcess:
         return False
 
     def use_local_steps(self) -> None:
-        """Let the models in DDP train with gossip, because the script asks for that."""
+        """Switch DDP models from synchronous training to local steps with gossip, at the script's request."""
 
     def note_trainer_without_ddp(self) -> None:
         """Switch to local steps if a trainer with a single rank trains without DDP. Only `gosgd run` does so."""
 
     def note_own_processes(self, name: str) -> None:
-        """Run as under torchrun, or refuse local steps, because the script starts processes with `name`."""
+        """Handle a script that starts processes by calling `name`: run as under torchrun, or reject local steps."""
 
     def note_plain_operation(self) -> None:
-        """Tell the launcher that a death now ends the job, because an operation has used torch's own group."""
+        """Tell the launcher that a worker failure now ends the job, as an unmodified process group is in use."""
 
     def note(self, **figures: Any) -> None:
-        """Add metrics to the next line of this worker's metrics."""
+        """Add values to this worker's next metrics record."""
 
     def note_plan(self, steps: int = 0, samples_per_step: int = 0) -> None:
-        """Tell the launcher the steps of the job and the samples in a local step, as far as they are known."""
+        """Tell the launcher the job's total steps and the samples per local step. 0 means unknown."""
 
     def note_evaluation(self, step: int, figures: Mapping[str, float], is_final: bool) -> None:
         """Record an evaluation of the consensus model."""
@@ -141,10 +142,10 @@ class ScriptProcess:
     # ---- loaders and checkpoints of the script
 
     def read_through(self, batches: Iterator[Any], is_own: bool) -> Iterator[Any]:
-        """Yield the batches of a library's loader that reads ahead, and report each when the loop gets it.
+        """Yield the batches of a library's prefetching loader, and notify the strategy when the loop receives each.
 
         Args:
-            is_own: whether each batch is one of a `DataLoader` of this rank.
+            is_own: whether the batches correspond one-to-one to those of a `DataLoader` on this rank.
         """
         captured: list[WatchedPass] = []
         self.captured = captured
@@ -164,22 +165,22 @@ class ScriptProcess:
             loader_pass.abandon()
 
     def after_save(self, file: os.stat_result) -> None:
-        """Remember the position at which `torch.save` has written a file."""
+        """Remember the position at which `torch.save` wrote a file."""
         if self.strategy.is_training and not self.replays:
             self.ranks.board.put(_file_record(file), pickle.dumps(self.ranks.own.position))
 
     def after_load(self, file: os.stat_result) -> None:
-        """Set `own_checkpoint` if the script has loaded, before its training, a file that this job has saved."""
+        """Set `own_checkpoint` if the script loads a file that this job saved, and is not training yet."""
         if not self.strategy.is_training and (record := self.ranks.board.get(_file_record(file))):
             self.own_checkpoint = pickle.loads(record)
 
     # ---- collective operations
 
     def begin_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> dist.Work:
-        """Begin an operation of torch.distributed.
+        """Start one of the script's `torch.distributed` operations.
 
         Raises:
-            UserError: the operation is not possible with gossip.
+            UserError: the operation is not supported with local steps.
         """
         if group.plain is not None:
             self.note_plain_operation()
@@ -192,7 +193,7 @@ class ScriptProcess:
         if self.strategy.replay_operation(group, call, frame):
             return ScriptWork(call)
         situation = self.strategy.situation_of(call, frame)
-        if situation is None:  # the other ranks are at other steps
+        if situation is None:  # the other ranks are at different steps, so do not wait for them
             is_reduction = call.reduction is not None
             size = len(group.members)
             call.deliver(
@@ -203,4 +204,4 @@ class ScriptProcess:
 
 
 def _file_record(file: os.stat_result) -> str:
-    return f"saved-{file.st_ino}-{file.st_size}-{file.st_mtime_ns}"  # it stays the same if the file is renamed
+    return f"saved-{file.st_ino}-{file.st_size}-{file.st_mtime_ns}"  # unchanged if the file is renamed

@@ -1,6 +1,7 @@
-"""The events of a script. The replaced functions in patches/ report them, and a strategy decides what they mean.
+"""The interface through which the patched functions in patches/ report a script's events to a training strategy.
 
-There are two: synchronous/strategy.py and local_steps/strategy.py. The methods here do what torch would do.
+The two strategies are in synchronous/strategy.py and local_steps/strategy.py. The default methods here keep torch's
+normal behavior.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ Function = Callable[..., Any]
 
 
 class Forward(NamedTuple):
-    """What becomes of a forward pass through DDP.
+    """A strategy's decision about a forward pass through DDP.
 
     Attributes:
-        is_skipped: whether `output` takes the place of the pass.
-        end: is called with the output of a real pass, or with None after an error.
+        is_skipped: whether to skip the forward pass and return `output` instead.
+        end: called after a real forward pass with its output, or with None if it raised.
     """
 
     is_skipped: bool = False
@@ -37,21 +38,21 @@ class Forward(NamedTuple):
 
 
 class Strategy:
-    """Receives the events of one script process. A subclass overrides those that it handles."""
+    """Receives the events of one script process. Subclasses override the events that they handle."""
 
-    # ---- facts
+    # ---- state
 
     epochs = 0
-    """The passes over the loader of a synchronous training that have reached their end."""
+    """The number of completed passes over the training loader, in synchronous training."""
 
     @property
     def is_in_backward(self) -> bool:
-        """Whether the script is inside a backward pass. Gradient checkpointing has passes within it."""
+        """Whether the script is inside a backward pass, where activation checkpointing can run nested passes."""
         return False
 
     @property
     def is_training(self) -> bool:
-        """Whether a training is in progress under gosgd's control."""
+        """Whether training is in progress under gosgd's control."""
         return False
 
     @property
@@ -66,26 +67,26 @@ class Strategy:
 
     @property
     def has_own_exchange(self) -> bool:
-        """Whether the script has built the exchange of the current training."""
+        """Whether the script itself created the current `Exchange`, for example with `gosgd.attach`."""
         return False
 
     @property
     def replays_earlier_job(self) -> bool:
-        """Whether the script is replaying work that its rank has done in the job that this one resumes."""
+        """Whether the script is replaying work that its rank did in the job that this job resumes."""
         return False
 
     @property
     def findings(self) -> Sequence[Finding]:
-        """Damage to the weights that the strategy has noticed."""
+        """Problems with the weights that the strategy has detected."""
         return ()
 
     def step_of_loss(self, updates: int) -> int | None:
-        """Return the step to name in a warning about the current loss, or None if that loss is not checked."""
+        """Return the step to report in a warning about the current loss, or None if this loss is not checked."""
         return updates
 
     @property
     def replays_journal(self) -> bool:
-        """Whether the script is replaying work that an earlier process of its rank has recorded in the journal."""
+        """Whether the script is replaying work that an earlier process of its rank recorded in the journal."""
         return False
 
     # ---- the script's own work
@@ -99,7 +100,7 @@ class Strategy:
         return None
 
     def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
-        """Call a function of `torch.compile`."""
+        """Call a function compiled by `torch.compile`."""
         return function(*arguments, **options)
 
     def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
@@ -109,64 +110,64 @@ class Strategy:
     # ---- models
 
     def build_ddp(self, construct: Function, ddp: Any, options: dict[str, Any]) -> None:
-        """Call DDP's constructor, for which the script has given `options`."""
+        """Call DDP's constructor with the script's `options`."""
         construct(ddp, **options)
 
     def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
-        """Give DDP a communication hook."""
+        """Register a communication hook on DDP."""
         register(ddp, state, hook)
 
     def sends_buffers(self, ddp: Any) -> bool:
-        """Return whether DDP's broadcast of its buffers is to be left out."""
+        """Return whether the strategy synchronizes the buffers itself, so that DDP must skip its broadcast."""
         return False
 
     def note_other_parallelism(self, name: str) -> None:
-        """Called when the script uses something else than DDP in these processes, such as FSDP or `spawn`."""
+        """Called when the script uses parallelism other than DDP, such as FSDP or `spawn`."""
 
     def note_join(self) -> None:
-        """Called when the script enters `Join`, with which ranks make different numbers of steps."""
+        """Called when the script enters a `Join` context, in which ranks may take different numbers of steps."""
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
-        """Called before the script evaluates, saves or loads a module, or with None any object."""
+        """Called before the script evaluates, saves or loads `module`. None means that it could be any module."""
 
     def before_save(self, saved: Any) -> None:
         """Called before `torch.save` writes an object."""
 
-    # ---- one step, in the order of the calls
+    # ---- events of a training step, in call order
 
     def begin_loading(self, frame: FrameType) -> None:
-        """Called before the script begins a pass over a loader."""
+        """Called before the script starts iterating over a loader."""
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> WatchedPass:
-        """Return the iterator over the batch sampler of a loader, which is None if a library hides it."""
+        """Return the iterator over a loader's batch sampler. `loader` is None if a library hides the `DataLoader`."""
         return WatchedPass(sampler, samples)
 
     def note_loading(self, seconds: float) -> None:
-        """Called with the time for which the script has waited for a batch of a `DataLoader`."""
+        """Called with the time that the script waited for a batch from a `DataLoader`."""
 
     def hand_over(self, loader_pass: WatchedPass, frame: FrameType) -> None:
-        """Called when a loop gets a batch."""
+        """Called when the script's loop receives a batch."""
 
     def begin_forward(self, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
-        """Called before a forward pass through DDP, with its args and kwargs. Return whether it is skipped."""
+        """Called before a forward pass through DDP, with `inputs` as (args, kwargs). Decide whether to skip it."""
         return Forward()
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
-        """Make a backward pass from some tensors.
+        """Called in place of a backward pass from the tensors `roots`. `run` performs the real backward pass.
 
         Args:
-            is_usual: whether it adds to the gradients of all leaves, and builds no graph.
+            is_usual: whether it accumulates into the gradients of all leaves, and does not create a graph.
         """
         run()
 
     def note_cuda_graph(self, may_contain_step: bool) -> None:
-        """Called before a CUDA graph is captured. One of the script's own may contain DDP and the optimizer."""
+        """Called before a CUDA graph is captured. If the script captures it, it may include DDP and the optimizer."""
 
     def note_gradient_call(self, creates_graph: bool) -> None:
         """Called when the script calls `torch.autograd.grad`."""
 
     def before_update(self, optimizer: Optimizer, closure: Function | None) -> Function | None:
-        """Called before `optimizer.step()`. Return the closure that it is to get."""
+        """Called before `optimizer.step()`. Return the closure to pass to it."""
         return closure
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
@@ -176,63 +177,63 @@ class Strategy:
         """Called after `GradScaler.step`, which may have skipped the update."""
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], None], has_arguments: bool) -> None:
-        """Called in place of `scheduler.step()`, which `step` carries out."""
+        """Called in place of `scheduler.step()`. `step` performs the real call."""
         step()
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
-        """Called when a loop has got all batches."""
+        """Called when the script's loop has received all batches of a loader."""
 
     # ---- collective operations
 
     def operation_of_ddp(self, group: GroupState, call: CollectiveCall) -> dist.Work | None:
-        """Begin an operation if it is one of DDP's own, and otherwise return None."""
+        """Start an operation if DDP itself issued it. Otherwise return None."""
         return None
 
     def replay_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> bool:
-        """Give the script the results that an operation has had before, and return whether there are any."""
+        """Deliver an operation's recorded results to the script, and return False if there are none."""
         return False
 
     def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
-        """Return where the script calls a collective operation, or None if the other ranks are at other batches."""
+        """Return the circumstances of a collective, or None if it must not wait for ranks at different steps."""
         return Situation()
 
     def while_waiting(self) -> None:
-        """Answer the other processes during a wait."""
+        """Serve other ranks' requests while this process is waiting."""
 
-    # ---- trainers; each context lasts for the call that it is named after
+    # ---- trainers: each context wraps one call of the library
 
     def transformers_train(self, trainer: Any) -> AbstractContextManager[None]:
-        """Return the context of `Trainer.train`."""
+        """Return the context that wraps `Trainer.train`."""
         return contextlib.nullcontext()
 
     def transformers_epoch(self, trainer: Any, arguments: dict[str, Any]) -> AbstractContextManager[None]:
-        """Return the context of `Trainer._run_epoch`, which may change its arguments."""
+        """Return the context that wraps `Trainer._run_epoch`. It may modify `arguments`."""
         return contextlib.nullcontext()
 
     def lightning_fit(self, loop: Any) -> AbstractContextManager[None]:
-        """Return the context of `_FitLoop.run`."""
+        """Return the context that wraps `_FitLoop.run`."""
         return contextlib.nullcontext()
 
     def lightning_epoch(self, package: Any, loop: Any, fetcher: Any) -> AbstractContextManager[Any]:
-        """Return the context of `_TrainingEpochLoop.run`, which gives it its fetcher."""
+        """Return the context that wraps `_TrainingEpochLoop.run`. It yields the data fetcher for that call to use."""
         return contextlib.nullcontext(fetcher)
 
-    # ---- the end, under `gosgd run`
+    # ---- the end of a script under `gosgd run`
 
     def complete(self) -> None:
-        """Complete the training after the script has ended without an error."""
+        """Finish training after the script has ended without an error."""
 
     def save_for_restart(self, error: BaseException) -> bool:
-        """Save the state if gosgd may have caused an error, and return whether all ranks are to start again."""
+        """Save the state if gosgd may have caused `error`, and return whether all ranks should be restarted."""
         return False
 
     def save_after_error(self) -> None:
-        """Save the newest weights, because the job cannot go on."""
+        """Save the latest weights, because the job cannot continue."""
 
     @property
     def is_outside_steps(self) -> bool:
-        """Whether the script evaluates or saves, or has left its loop. A restart would repeat an error there."""
+        """Whether the script is evaluating or saving, or has left its loop. A restart would repeat an error there."""
         return False
 
     def close(self) -> None:
-        """Release all that the training holds."""
+        """Release all resources used for training."""

@@ -1,10 +1,10 @@
-"""Lines that a worker of a script shows on the launcher's terminal."""
+"""Constants for the messages that a script's worker prints on the launcher's terminal."""
 
 from __future__ import annotations
 
 import logging
 
 NOTE = logging.WARNING - 1
-"""Level of the lines that the launcher shows although they are no warnings."""
+"""Log level for messages that the launcher prints even though they are not warnings."""
 CONTINUES = "gosgd: the script continues"
-"""Line in the standard error of a restarted script, after which it prints what its predecessor has not."""
+"""Marker in a restarted script's stderr. The output after it is new, not a repeat of the previous process's output."""

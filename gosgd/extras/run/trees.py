@@ -1,4 +1,4 @@
-"""Takes the inputs and outputs of a module apart, whatever classes they have. pickle knows how to walk any object."""
+"""Flattens and rebuilds module inputs and outputs of any class, using pickle to traverse them."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ _ARRAYS = (Tensor, np.ndarray)
 _BUILT_IN = frozenset((str, bool, type(None), dict, list, tuple))
 
 
-class _NamingPickler(pickle.Pickler):
-    """Stores an object as the result of `name`, unless that is None."""
+class _PersistentIdPickler(pickle.Pickler):
+    """A pickler that stores `name(value)` as a persistent ID in place of each value for which it is not None."""
 
     def __init__(self, file: io.BytesIO, name: Callable[[Any], Any]) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL)
@@ -41,13 +41,13 @@ class _Unpickler(pickle.Unpickler):
 
 
 class Tree:
-    """An object, flattened into its leaves and a pickled skeleton. Leaves are tensors, arrays and numbers.
+    """An object flattened into its leaves and a pickled skeleton. Leaves are tensors, arrays and numbers.
 
     Args:
-        is_leaf: names further leaves.
+        is_leaf: returns True for additional objects to treat as leaves.
 
     Attributes:
-        skeleton: is the same for objects that differ only in their leaves.
+        skeleton: the pickled structure, which is the same for objects that differ only in their leaves.
     """
 
     def __init__(self, value: Any, is_leaf: Callable[[Any], bool] | None = None) -> None:
@@ -56,13 +56,13 @@ class Tree:
         indices: dict[int, int] = {}
 
         def name(one: Any) -> int | None:
-            if is_leaf is None and type(one) in _BUILT_IN:  # most of the hundreds of objects in a model's output
+            if is_leaf is None and type(one) in _BUILT_IN:  # fast path: a model's output can hold hundreds of these
                 return None
             if type(one) in (int, float):
                 self.leaves.append(one)
                 return len(self.leaves) - 1
             if isinstance(one, _ARRAYS) or (is_leaf is not None and is_leaf(one)):
-                if id(one) not in indices:  # labels are often the inputs themselves
+                if id(one) not in indices:  # labels are often the same tensor as the inputs
                     indices[id(one)] = len(self.leaves)
                     self.leaves.append(one)
                 return indices[id(one)]
@@ -71,8 +71,8 @@ class Tree:
                 return -len(self._constants)
             return None
 
-        pickler = _NamingPickler(file := io.BytesIO(), name)
-        pickler.fast = True  # its memo would make the text depend on which equal strings are one object
+        pickler = _PersistentIdPickler(file := io.BytesIO(), name)
+        pickler.fast = True  # no memo, or the skeleton would depend on which equal strings are the same object
         pickler.dump(value)
         self.skeleton = file.getvalue()
 
@@ -82,29 +82,29 @@ class Tree:
         return [leaf for leaf in self.leaves if isinstance(leaf, Tensor)]
 
     def build(self, leaves: Sequence[Any]) -> Any:
-        """Return a new object with other leaves."""
+        """Return a new object with the same structure and the given leaves."""
         return _Unpickler(self.skeleton, lambda name: leaves[name] if name >= 0 else self._constants[-name - 1]).load()
 
     def with_leaves(self, leaves: Sequence[Any]) -> Tree:
-        """Return the tree of the object that `build` would return."""
+        """Return a tree with the same structure and the given leaves."""
         other = copy.copy(self)
         other.leaves = list(leaves)
         return other
 
     def with_tensors(self, change: Callable[[Tensor], Tensor]) -> Any:
-        """Return a new object in which a function has replaced each tensor."""
+        """Return a new object in which each tensor is replaced by `change(tensor)`."""
         return self.build([change(leaf) if isinstance(leaf, Tensor) else leaf for leaf in self.leaves])
 
 
 class Parcel(NamedTuple):
-    """A copy of an object in host memory, which can go to another process."""
+    """A copy of an object in host memory, which can be sent to another process."""
 
     text: bytes
     tensors: list[Tensor]
 
     @classmethod
     def of(cls, value: Any) -> Parcel:
-        """Copy an object. This waits for the device."""
+        """Copy an object to host memory. This synchronizes with the device."""
         tensors: list[Tensor] = []
         names: dict[int, Any] = {}
 
@@ -112,27 +112,27 @@ class Parcel(NamedTuple):
             if isinstance(one, torch.device) and one.type != "cpu":
                 return "device"
             if isinstance(one, Tensor) and id(one) not in names:
-                is_last = one.dim() == 4 and one.is_contiguous(memory_format=torch.channels_last)
-                names[id(one)] = len(tensors), one.is_cpu, one.requires_grad, is_last
+                is_channels_last = one.dim() == 4 and one.is_contiguous(memory_format=torch.channels_last)
+                names[id(one)] = len(tensors), one.is_cpu, one.requires_grad, is_channels_last
                 tensors.append(one.detach().to("cpu", copy=True, memory_format=torch.contiguous_format))
                 alive.append(one)
             return names.get(id(one))
 
-        alive: list[Tensor] = []  # otherwise another object could get the id of a temporary one
-        _NamingPickler(file := io.BytesIO(), name).dump(value)
+        alive: list[Tensor] = []  # keeps temporaries alive, so that their ids are not reused
+        _PersistentIdPickler(file := io.BytesIO(), name).dump(value)
         return cls(file.getvalue(), tensors)
 
     def open(self, device: torch.device) -> Any:
-        """Rebuild the object. Tensors from the sender's GPU go to `device`, and all are new leaves of autograd."""
+        """Rebuild the object, with the sender's GPU tensors on `device`. All tensors are new autograd leaves."""
         opened: dict[int, Tensor] = {}
 
         def find(name: Any) -> Any:
             if name == "device":
                 return device
-            index, is_cpu, requires_grad, is_last = name
+            index, is_cpu, requires_grad, is_channels_last = name
             if index not in opened:
                 tensor = self.tensors[index].detach().to("cpu" if is_cpu else device)
-                tensor = tensor.contiguous(memory_format=torch.channels_last) if is_last else tensor
+                tensor = tensor.contiguous(memory_format=torch.channels_last) if is_channels_last else tensor
                 opened[index] = tensor.requires_grad_(requires_grad)
             return opened[index]
 
@@ -140,8 +140,8 @@ class Parcel(NamedTuple):
 
 
 def tensors_of_output(output: Any) -> list[Tensor]:
-    """Return the tensors in an object, as far as they can be found."""
+    """Return the tensors in an object of any class. If it cannot be pickled, search only standard containers."""
     try:
         return Tree(output).tensors
-    except Exception:  # pickle raises errors of any kind
+    except Exception:  # pickling can raise any kind of exception
         return tensors_in(output)

@@ -1,4 +1,4 @@
-"""One iteration over a loader, as far as both strategies follow it."""
+"""The base class with which both strategies track one iteration over a loader."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 Batch = Any
-"""The indices of the samples in a batch, or a single index if the loader makes no batches."""
+"""The sample indices of a batch, or a single index if the loader does not batch."""
 
 
 class WatchedPass(Iterator[Batch]):
-    """Takes the place of the iterator over a loader's batch sampler.
+    """Replaces the iterator over a loader's batch sampler.
 
-    A batch goes through three stages, between which loaders read ahead: the loader draws its indices, then `accepts`
-    the loaded batch, and at last the loop gets it.
+    A batch passes through three stages, and loaders may prefetch between them: the loader draws the batch's indices,
+    then it calls `accepts` for the loaded batch, and finally the script's loop receives the batch.
 
     Args:
         sampler: yields the indices of each batch.
-        samples: length of the data set, or None if its batches have no numbers.
+        samples: the length of the data set, or None if it cannot be indexed, like an `IterableDataset`.
 
     Attributes:
-        length: number of batches, if it is known.
-        is_wrapped: whether a library reads one batch ahead, and tells when the loop gets a batch.
+        length: the number of batches, if known.
+        is_wrapped: whether a library prefetches one batch, and itself reports when the loop receives a batch.
         is_exhausted: whether the loader has yielded its last batch.
         is_abandoned: whether the loop has dropped the iterator.
     """
@@ -39,11 +39,11 @@ class WatchedPass(Iterator[Batch]):
         return next(self._source)
 
     def next_batch(self, load: Callable[[], Any]) -> Any:
-        """Return the next batch, which `load` takes from the loader."""
+        """Return the next batch. `load` fetches it from the real loader."""
         return load()
 
     def accepts(self) -> bool:
-        """Return whether the oldest batch that has been drawn is to be used."""
+        """Return whether to use the oldest prefetched batch, rather than discard it."""
         return True
 
     def abandon(self) -> None:

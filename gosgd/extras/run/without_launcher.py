@@ -1,4 +1,4 @@
-"""A `ScriptProcess` for one training, in a script that torchrun or plain Python has started."""
+"""Sets up a `ScriptProcess` for one training phase, in a script started by torchrun or `python`, not `gosgd run`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _new_strategy(job: Job, replaces_ddp: bool) -> LocalSteps:
 
 
 def follow_attached(exchange: Exchange) -> None:
-    """Follow an exchange that the script has built, until it is closed. Under `gosgd run` this has been done."""
+    """Track the loaders and optimizers for a script's own exchange until it closes. `gosgd run` already does this."""
     if (present := current_local_steps()) is not None:
         newest = present.trainings.newest
         if present.replaces_ddp or (newest is not None and newest.exchange is exchange):
@@ -41,7 +41,7 @@ def follow_attached(exchange: Exchange) -> None:
 
 @contextlib.contextmanager
 def gossip_in_place_of_ddp() -> Iterator[LocalSteps]:
-    """In the block, a model in DDP trains as under `gosgd run`. Before and after it, the process group is torch's."""
+    """Train DDP models with gossip inside the block, as `gosgd run` does. Restore torch's process group afterwards."""
     torch_distributed.register_backend()
     torch_training.patch_models()
     strategy = _new_strategy(Job.from_environment(), replaces_ddp=True)

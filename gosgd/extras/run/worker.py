@@ -1,4 +1,4 @@
-"""A worker of `gosgd run`: it chooses the strategy, protects the script's files, and ends the job."""
+"""A worker of `gosgd run`, which chooses the strategy, protects the script's files, and ends the job."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ _log = logging.getLogger("gosgd")
 
 
 class ScriptWorker(ScriptProcess):
-    """The process of a script that `gosgd run` has started.
+    """A script process started by `gosgd run`.
 
     Attributes:
-        marks: tell the supervisor how the script has fared.
-        logs: of the script.
+        marks: marker files that tell the supervisor the outcome of the script.
+        logs: tracks the script's own log files.
     """
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
@@ -92,11 +92,11 @@ class ScriptWorker(ScriptProcess):
         ranks.on_announcement = self._update_protection
         self._update_protection()
 
-    # ---- the choice of the strategy
+    # ---- choosing the strategy
 
     @property
     def needs_exchange(self) -> bool:
-        """Whether the job has local steps, so that a script without DDP or an exchange is a mistake."""
+        """Whether the job uses local steps, in which case a script with neither DDP nor an exchange is an error."""
         return self._synchronous is None
 
     def use_local_steps(self) -> None:
@@ -112,9 +112,9 @@ class ScriptWorker(ScriptProcess):
         self._update_protection()
 
     def note_trainer_without_ddp(self) -> None:
-        """Let a trainer with one rank train with gossip, because `balanced_sync` needs a model in DDP.
+        """Switch a single-rank trainer to local steps with gossip, because `balanced_sync` needs a DDP model.
 
-        Alone it makes the same updates, and it can still be restarted, resumed and joined.
+        With one worker the updates are the same, and the job still supports restarts, resuming and joining workers.
         """
         is_open = self._synchronous is not None and not (self.strategy.is_training or self.strategy.is_plain)
         if self.ranks.size == 1 and is_open:
@@ -139,7 +139,7 @@ class ScriptWorker(ScriptProcess):
 
     def _update_protection(self) -> None:
         ranks = self.ranks
-        # Until a worker has joined, its model may be another one or untrained.
+        # Until a new worker has received the job's weights, it must not overwrite files with its untrained model.
         is_new_worker = (
             ranks.is_extra_worker and not ranks.own.has_weights and (self._protection or not self._has_exchange)
         )
@@ -153,7 +153,7 @@ class ScriptWorker(ScriptProcess):
                 self._thread_draws.report(ranks.rank)
 
     def _is_past_replay(self) -> bool:
-        """Return whether the script trains, and will replay no steps. Other threads call this."""
+        """Return whether the script is training and has no steps left to replay. Other threads call this."""
         strategy = self._synchronous
         if strategy is None or strategy.is_plain or strategy.has_updated_without_ddp:
             return True
@@ -202,7 +202,7 @@ class ScriptWorker(ScriptProcess):
         ranks, records = self.ranks, self._files.records
         if ranks.group.index:
             return
-        followers = range(ranks.rank + 1, ranks.rank + ranks.group.size)  # they would be ended with this process
+        followers = range(ranks.rank + 1, ranks.rank + ranks.group.size)  # they are killed when this process exits
         ranks.move_to(Position(END))
         ranks.wait(lambda: all((status := ranks.status(rank)) and status.ended for rank in followers))
         self.marks.mark_completed(self.job.rank)
@@ -213,20 +213,20 @@ class ScriptWorker(ScriptProcess):
             records.write_final_summary(summary, self.marks)
 
     def end_without_rank(self) -> str:
-        """Save the model after a `LostRankError`, keep the job from going on, and return where the model is."""
+        """Save the model after a `LostRankError` and mark the job as failed. Return a message on where the model is."""
         self.marks.mark_failure_after_training(self.job.rank)
         self.strategy.save_after_error()
         path = self._files.checkpoint.path
         return f"the model is saved in {path}" if path.exists() else "no model has been saved"
 
     def save_after_deadlock(self) -> str:
-        """Save the model from within a wait that will not end. Return its file, or an empty text if there is none."""
+        """Save the model from inside a deadlocked wait. Return its path, or "" if no checkpoint exists."""
         self.strategy.save_after_error()
         path = self._files.checkpoint.path
         return str(path) if path.exists() else ""
 
     def start_all_again(self, error: BaseException) -> bool:
-        """Ask for a new start of all workers if that helps against an error, and return whether it does."""
+        """Request a restart of all workers if that can recover from `error`, and return whether it was requested."""
         is_planned = self.strategy.save_for_restart(error)
         if is_planned or isinstance(error, NoMemberLeftError):
             self.marks.ask_for_new_start(is_planned)
@@ -234,7 +234,7 @@ class ScriptWorker(ScriptProcess):
         return False
 
     def leave(self, has_failed: bool) -> None:
-        """Release all that this process holds. After a failure the others wait a while for its restart."""
+        """Release this process's resources. After a failure, do not announce an end, so that peers await a restart."""
         if has_failed and self.strategy.is_outside_steps:
             self.marks.mark_failure_after_training(self.job.rank)
         self.strategy.close()
