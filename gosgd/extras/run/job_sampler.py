@@ -67,7 +67,7 @@ class JobSampler(Sampler[list[int]]):
         self._batches = batches
         self._steps = math.ceil(math.ceil(batches / accumulation) / exchange.job.workers)
         self._epoch = 0
-        if exchange.kind.rejoins and exchange.job.shard is None and exchange.job.directory.capacity > 1:
+        if exchange.traits.rejoins and exchange.job.shard is None and exchange.job.directory.capacity > 1:
             follow_attached(exchange)
 
     def __len__(self) -> int:

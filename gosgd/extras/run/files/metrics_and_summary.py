@@ -108,7 +108,7 @@ class ScriptRecords:
         if exchange.job.workers > 1:
             self._deviations.extend([{"step": 0, "reason": f"the workers train with the method {method}, not as DDP"}])
         consensus = exchange.consensus()
-        lacks_workers = not exchange.kind.steps_together and exchange.publishing.lacks_workers(at_last_step=True)
+        lacks_workers = not exchange.traits.steps_together and exchange.publishing.lacks_workers(at_last_step=True)
         if consensus is not None and not lacks_workers:
             summary["consensus_error"] = consensus.error
         return summary

@@ -76,13 +76,13 @@ def method_kind_of(options: ScriptOptions) -> MethodTraits:
             checked.check(options.workers)
     except UserError as error:
         raise UserError(f"--exchange: {error}") from None
-    if not method.kind.pushes and name != BALANCED:
+    if not method.traits.pushes and name != BALANCED:
         raise UserError(
             f"--exchange: gosgd run does not support method={name}, whose workers depend on each other or on a server;"
-            f" choose {BALANCED}, {METHODS.listed(lambda kind: kind.pushes)}, or use gosgd.attach(model, optimizer,"
+            f" choose {BALANCED}, {METHODS.listed(lambda traits: traits.pushes)}, or use gosgd.attach(model, optimizer,"
             f" method={name!r}) under torchrun"
         )
-    return method.supervision(name, checked)
+    return method.traits_for(name, checked)
 
 
 def _check_balanced(given: Mapping[str, Any], steps: str) -> None:

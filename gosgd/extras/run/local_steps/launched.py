@@ -139,10 +139,10 @@ class LaunchedTrainings(Trainings, Listener):
             return None  # an exchange of additional parameters, or of a separate job that the script created
         self.process.use_local_steps()
         method = type(exchange)
-        if not method.kind.pushes:
+        if not method.traits.pushes:
             raise UserError(
                 f"got the exchange method {method.Options.model_fields['method'].default} under gosgd run, expected"
-                f" {METHODS.listed(lambda kind: kind.pushes)}; to use any other method, start the script with torchrun"
+                f" {METHODS.listed(lambda traits: traits.pushes)}; to use any other method, start the script with torchrun"
             )
         if exchange.options.local_patterns():
             raise UserError(

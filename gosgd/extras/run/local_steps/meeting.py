@@ -99,7 +99,7 @@ class ConsensusMeeting:
         """Restore the local weights, unless the script has modified the model, for example by loading a checkpoint."""
         if self.state.checksums() == self._checksums:
             self.state.write(self._local_weights)
-        elif self._exchange is not None and self._exchange.kind.has_mass and self._ranks.own.has_weights:
+        elif self._exchange is not None and self._exchange.traits.has_mass and self._ranks.own.has_weights:
             self._discard_old_weights(self._exchange)
         self._local_weights = {}
         self.is_loaded = False

@@ -202,7 +202,7 @@ class AttachedTraining(Training):
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
             if self.mode.is_chosen:
-                self.mode.advise(optimizer, has_rate_of_ddp=not self.exchange.kind.has_mass)
+                self.mode.advise(optimizer, has_rate_of_ddp=not self.exchange.traits.has_mass)
 
     def _follow_plateau(self) -> None:
         """Adopt the learning rates that another rank's `ReduceLROnPlateau` set after an earlier epoch."""

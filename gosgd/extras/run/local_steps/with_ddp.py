@@ -165,7 +165,7 @@ class DDPTraining(Training):
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)
             if (member := self._membership.member) is not None:
-                self.mode.advise(optimizer, has_rate_of_ddp=not member.kind.has_mass)
+                self.mode.advise(optimizer, has_rate_of_ddp=not member.traits.has_mass)
             if self._membership.state is not ExchangeState.LEFT:
                 self.exchange.overlap(optimizer)
         self.division.remember_rates([optimizer])
