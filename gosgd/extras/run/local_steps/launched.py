@@ -142,7 +142,8 @@ class LaunchedTrainings(Trainings, Listener):
         if not method.traits.pushes:
             raise UserError(
                 f"got the exchange method {method.Options.model_fields['method'].default} under gosgd run, expected"
-                f" {METHODS.listed(lambda traits: traits.pushes)}; to use any other method, start the script with torchrun"
+                f" {METHODS.listed(lambda traits: traits.pushes)}; to use any other method, start the script with"
+                " torchrun"
             )
         if exchange.options.local_patterns():
             raise UserError(
