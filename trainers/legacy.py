@@ -17,7 +17,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.worker import checkpoints, evaluation, monitor
 from gosgd.trainers.worker.final_results import FinalResults
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
-from gosgd.trainers.worker_setup import worker_options
+from gosgd.trainers.worker_assembly import worker_options
 
 
 class WorkerCheckpoints(checkpoints.WorkerCheckpoints):

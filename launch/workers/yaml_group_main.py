@@ -14,8 +14,8 @@ from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
 from gosgd.launch.workers.yaml_worker import create_worker, start_reporter
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.replicated_trainer import run_ddp_follower
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.trainer import run_ddp_follower
 from gosgd.utils.loader_signals import protect_loader_workers
 
 

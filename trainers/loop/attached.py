@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,18 +15,15 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_leaves, tree_map
 
-from gosgd.gossip import Exchange, FullySync, GoSGD
+from gosgd.gossip import FullySync, GoSGD
 from gosgd.gossip.communication.recorder import Recorder
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
-from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
-from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import get_method_options, get_method_traits
 from gosgd.trainers.local_step.data_wait import DataWaitTimer
@@ -41,11 +37,9 @@ from gosgd.trainers.loop.evaluator import LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
-from gosgd.trainers.replicated_trainer import build_replication
-from gosgd.trainers.simulation import create_clock
 from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
-from gosgd.trainers.worker_setup import build_exchange, create_profiler, find_sampler_id, worker_options
+from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -119,10 +113,13 @@ class AttachedLoop:
             model, regularizers, self._optimizers, objects, context.batches, context.progress, context.device, profile
         )
 
-        self.exchange: Exchange | None = None
+        self._assembly = assembly = WorkerAssembly(
+            run, context.directory, context.job, context.device, model, regularizers, batch_size=1
+        )
+        self.exchange, self._replication, self._flat = assembly.exchange, assembly.replication, assembly.flat
         self.services: WorkerServices | None = None
-        self._replication: Replication | None = None
-        self._join_job(exchanged_modules(run, model, regularizers))
+        self._parameter_groups = 0
+        self._adapt_assembly()
         self.gradient_sync = sync = self._create_gradient_sync()
         self.wrapped = modules if sync is None else tree_map(partial(self._wrap, sync), modules)
         self._watch: CollectiveWatch | None = None
@@ -132,32 +129,26 @@ class AttachedLoop:
 
     # ---- setup
 
-    def _join_job(self, modules: Sequence[nn.Module]) -> None:
-        run, job, device = self._context.run, self._context.job, self._context.device
-        if job.shard is not None and job.shard.index:
-            self._replication = build_replication(run, modules, job, device)
-        else:
-            job = dataclasses.replace(job, clock=create_clock(run, job, device, batch_size=1))
-            self.exchange, self._replication = build_exchange(run, self._context.directory, modules, job, device)
-            self.exchange.defer_start()
-            load_initial_personal_layers(run, modules[0], self.exchange.flat, job.rank)
-        owner = self._replication or self.exchange
-        assert owner is not None
-        self._flat = owner.flat
-        self._parameter_groups = 0
+    def _adapt_assembly(self) -> None:
+        """Prepare the exchange for user code, which may run forward passes early and call its own collectives."""
+        exchange, workers = self.exchange, self._context.job.workers
+        if exchange is not None:
+            exchange.defer_start()
         for optimizer in self._optimizers.all:
-            owner.overlap(optimizer)
-        if isinstance(owner, Replication) and isinstance(self.state, ReplicatedLoopState):
-            self.state.join(owner)
-        elif isinstance(owner, Collective) and job.workers > 1:
+            self._assembly.overlap(optimizer)
+        if self._replication is not None and isinstance(self.state, ReplicatedLoopState):
+            self.state.join(self._replication)
+        elif isinstance(exchange, Collective) and workers > 1:
             # On the default group, a stray collective of the user would be matched with one of ours.
-            owner.join_group()
-            owner.group = Shard().group_with_replicas(job.workers)
+            exchange.join_group()
+            exchange.group = Shard().group_with_replicas(workers)
 
     def _create_gradient_sync(self) -> GradientSync | None:
         run, method = self._context.run, get_method_options(self._context.run)
         size, find_unused, section = run.train.replicate, run.train.find_unused_parameters, "train"
+        compression = None
         if isinstance(method, FullySyncConfig):
+            compression = getattr(self._replication or self.exchange, "compression", None)
             size *= self._context.job.workers
             find_unused, section = find_unused or method.find_unused_parameters, "exchange"
         if isinstance(self.exchange, FullySync):
@@ -168,9 +159,6 @@ class AttachedLoop:
         weights = self._flat.vector[: self._flat.parameter_size]
         # An all-reduce within one worker is part of that worker's computation.
         recorder = self.exchange.job.clock.recorder if self.exchange and size > run.train.replicate else Recorder()
-        compression = None
-        if isinstance(method, FullySyncConfig):
-            compression = getattr(self._replication or self.exchange, "compression", None)
         return GradientSync(ranks, weights, find_unused, f"{section}.find_unused_parameters", recorder, compression)
 
     def _wrap(self, sync: GradientSync, module: nn.Module) -> nn.Module:
@@ -216,16 +204,15 @@ class AttachedLoop:
         context, run = self._context, self._context.run
         self._fix_duration()
         self._find_untrained()
-        shard = Shard() if self._replication is None else self._replication.shard
-        self._checks = LoopChecks(context, self.exchange, self._flat, shard, self.state)
+        self._checks = LoopChecks(context, self.exchange, self._flat, self._assembly.shard, self.state)
         if run.train.sampling != "independent" and not context.batches:
             raise UserError("got train.sampling for a loop without worker.batches, expected no such key; remove it")
-        generation = 0 if self.exchange is None else find_sampler_id(context.directory, self.exchange).generation
+        generation = self._assembly.sampler_id.generation
         if self._watch is not None:
             self._watch.end_iteration()
         if self._replication is not None:
             generation = self._replication.share(generation)
-        seed_process(run.seed, context.job.rank, generation, (context.job.shard or Shard()).index)
+        seed_process(run.seed, context.job.rank, generation, self._assembly.shard.index)
         if context.batches and run.simulate is None:  # loading takes no simulated time
             self.state.data_wait = DataWaitTimer(context.device, None if self.exchange is None else _LOADING_ADVICE)
         for batches in context.batches:
@@ -247,10 +234,7 @@ class AttachedLoop:
             run = run.model_copy(update={"run": run.run.model_copy(update={"eval_every": self.state.epoch_steps})})
             if context.job.local_rank == 0:
                 context.directory.update_env_file(eval_every=run.run.eval_every)
-        options, writers = worker_options(run, context.directory), ShardWriters(Shard(), None)
-        self.services = WorkerServices(
-            options, context.directory, self.exchange, self.state, evaluator, writers, context.resume
-        )
+        self.services = self._assembly.create_services(run, self.state, evaluator, context.resume)
         context.cleanup.enter_context(self.services.running())
         return self.services.steps()
 

@@ -1,0 +1,144 @@
+"""Puts a worker together, in the same way for the built-in trainer and for a user's `loop`."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from gosgd import gossip
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.methods import METHODS
+from gosgd.gossip.methods.replication import Replication
+from gosgd.gossip.runtime.job import Job
+from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard, create_replica_group, create_subgroups
+from gosgd.regularizers import Regularizer
+from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
+from gosgd.trainers.checkpoints.tensor_file import ShardWriters
+from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits, options
+from gosgd.trainers.local_step.device_and_threads import describe_devices
+from gosgd.trainers.local_step.regularizer_setup import exchanged_modules
+from gosgd.trainers.run_files import loggers
+from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.simulation import create_clock
+from gosgd.trainers.torch_settings.profiling import StepProfiler
+from gosgd.trainers.worker.evaluator import Evaluator
+from gosgd.trainers.worker.options import WorkerOptions
+from gosgd.trainers.worker.services import WorkerServices
+from gosgd.trainers.worker.training_state import TrainingState
+
+_log = logging.getLogger("gosgd")
+_FOLLOWER_TIMEOUT = timedelta(days=20)
+"""Followers wait on the CPU for a loop's `evaluate`, which has no time limit. They die with their leader."""
+
+
+class WorkerAssembly:
+    """Builds the clock, the exchange and the DDP group for one process's model, and later the worker's services.
+
+    Attributes:
+        exchange: None in a follower, which is any process of a `train.replicate` worker except the first.
+        replication: the worker's DDP group, or None without `train.replicate`.
+        shard: this process's position in the worker's DDP or FSDP2 group.
+        sampler_id: the rank and a number to mix into seeds, so that each restart of a worker draws a new sample order.
+            A follower must get that number from the first process.
+        writers: the processes that write the worker's files: all of them with FSDP2, and otherwise only the first.
+        overlap: registers an optimizer; see `Exchange.overlap`.
+    """
+
+    def __init__(
+        self,
+        run: RunConfig,
+        directory: RunDirectory,
+        job: Job,
+        device: torch.device,
+        model: nn.Module,
+        regularizers: Sequence[Regularizer],
+        batch_size: int,
+    ) -> None:
+        self.model, self.regularizers, self.device = model, regularizers, device
+        self._directory = directory
+        self.exchange: gossip.Exchange | None
+        self.replication: Replication | None = None
+        self.sampler_id, self.writers = WorkerId(job.rank, 0), ShardWriters()
+        is_follower = run.train.replicate > 1 and job.shard is not None and job.shard.index > 0
+        if not is_follower:
+            job = dataclasses.replace(job, clock=create_clock(run, job, device, batch_size))
+        modules = exchanged_modules(run, model, regularizers)
+        if run.train.replicate == 1:
+            method_options = options(run.exchange, "method")
+            self.exchange = gossip.build(run.exchange.method, modules, job=job, seed=run.seed, **method_options)
+            self.flat, self.overlap = self.exchange.flat, self.exchange.overlap
+            self.shard = self.exchange.job.shard or Shard()
+        else:
+            self.replication = build_replication(run, modules, job, device)
+            self.flat, self.overlap = self.replication.flat, self.replication.overlap
+            self.exchange, self.shard = self.replication.exchange, self.replication.shard
+        if self.exchange is not None:
+            self._prepare_exchange(run, self.exchange)
+
+    def _prepare_exchange(self, run: RunConfig, exchange: gossip.Exchange) -> None:
+        directory, job = self._directory, exchange.job
+        if not exchange.store_center_in(directory.snapshots) and job.rank == 0:
+            backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"
+            with contextlib.suppress(OSError):  # set aside old parameter server checkpoints, so none is resumed
+                directory.snapshots.rename(backup_folder)
+                _log.warning(
+                    "the run resumes with an exchange.method that has no parameter server, so the server state of the"
+                    " previous method is kept in %s; to continue from it, rename that folder to `server`",
+                    backup_folder,
+                )
+        exchange.report_to(directory.add_notice)
+        exchange.publish_regularly(False)  # snapshot the weights for the evaluating worker only when it needs them
+        load_initial_personal_layers(run, self.model, exchange.flat, job.rank)
+        shard = job.shard or Shard()  # the exchange sees a worker's FSDP2 processes, but not its followers
+        # The restart counts of FSDP2 processes can differ if the worker was killed during start-up.
+        (generation,) = shard.agree(exchange.me.generation)
+        if generation:
+            self.sampler_id = WorkerId(job.rank, generation + (max(0, directory.job_number()) << 16))
+        if shard.count > 1:
+            self.writers = ShardWriters(shard, job.store(f"files-{shard.start}", own_replica=True))
+
+    def create_services(
+        self, run: RunConfig, state: TrainingState, evaluator: Evaluator, resume: bool
+    ) -> WorkerServices:
+        assert self.exchange is not None, "a follower has no services"
+        settings = worker_options(run, self._directory)
+        return WorkerServices(settings, self._directory, self.exchange, state, evaluator, self.writers, resume)
+
+
+def build_replication(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
+    """Create the worker's DDP process group. Its first process also sets up weight averaging with other workers."""
+    job = dataclasses.replace(job, collective_timeout=get_method_options(run).collective_timeout())
+    get_method_traits(run).join_group_of_shards(job, device)
+    timeout = INTRA_WORKER_TIMEOUT if run.loop is None else _FOLLOWER_TIMEOUT
+    group = create_replica_group(run.train.replicate, timeout)
+    if run.loop is not None and group is dist.group.WORLD:  # which is left to the loop's own collectives
+        group = create_subgroups([dist.get_process_group_ranks(group)], timeout)
+    exchange_class = METHODS.get(run.exchange.method)
+    return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
+
+
+def create_profiler(run: RunConfig, directory: RunDirectory, job: Job) -> StepProfiler:
+    is_first_process = job.shard is None or job.shard.index == 0
+    path = directory.path / "profile" / f"worker-{job.rank}.pt.trace.json"
+    return StepProfiler(run.train.profile if is_first_process else None, path)
+
+
+def worker_options(run: RunConfig, directory: RunDirectory) -> WorkerOptions:
+    return WorkerOptions(
+        name=run.name,
+        method=run.exchange.method,
+        run=run.run,
+        stop=run.train.stop,
+        monitor=run.train.monitor,
+        processes=run.train.processes,
+        open_metrics=lambda path, series, enabled: loggers.open_metrics(path, run, directory, series, enabled),
+        describe_devices=partial(describe_devices, run),
+    )
