@@ -47,8 +47,8 @@ def _assemble(run: RunConfig, directory: RunDirectory, job: Job) -> tuple[Data, 
     return data, WorkerAssembly(run, directory, job, device, model, regularizers, data.batch_size)
 
 
-class Worker:
-    """Runs one worker's training loop, from restoring a checkpoint to leaving the job.
+class BuiltinRunner:
+    """Runs the built-in training loop in one worker, as `LoopRunner` runs a user's `loop`.
 
     Args:
         job: rank, world size and device of this worker.

@@ -16,12 +16,12 @@ from gosgd.launch.tools.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 _CLOCKS = {"wall-clock": time.perf_counter, "CPU": time.process_time}
 
 
-class TimedWorker(Worker):
+class TimedWorker(BuiltinRunner):
     """A worker of the trainer that takes steps and evaluates on command."""
 
     def __init__(self, rank: int, job: ShmDirectory, folder: Path) -> None:

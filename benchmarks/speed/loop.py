@@ -25,7 +25,7 @@ from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.workers.yaml_worker import create_worker
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 _TURN_STEPS, _WORKERS = 10, 2
 _JOBS = (
@@ -84,7 +84,7 @@ def _work(index: int, jobs: list[tuple[RunConfig, RunDirectory, ShmDirectory]], 
     kind, rank = divmod(index, _WORKERS)
     run, directory, place = jobs[kind]
     worker = create_worker(run, directory, Job(rank, _WORKERS, rank, place, supervised=True), resume=False)
-    if isinstance(worker, Worker):
+    if isinstance(worker, BuiltinRunner):
         with worker.services.running():
             for position in _in_turns(worker.services.steps(), is_second=False):
                 worker.local.step(position)

@@ -22,7 +22,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main as gosgd_command
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 _FEATURES = 10
 
@@ -33,7 +33,7 @@ def _train(folder: Path) -> None:
     settings = ["model={name: mlp, hidden: [64]}", "train={steps: 5}", "run={device: cpu, tensorboard: false}"]
     loaded, directory = load("digits", [data, *settings], RunConfig), RunDirectory(folder / "run")
     directory.prepare(loaded, workers=1)
-    Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
+    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
 
 

@@ -31,7 +31,7 @@ from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import build_initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 _PERIOD, _BATCH, _CROP, _FILE_SAMPLES = 10, 16, 28, 1000
 
@@ -88,7 +88,7 @@ def _time(step: Callable[[], None], steps: int) -> list[float]:
 
 def _work(rank: int, run: RunConfig, folder: Path, place: ShmDirectory, pairs: int, steps: int) -> None:
     job = Job(rank, run.run.workers, rank, place, supervised=True)
-    worker = Worker(run, RunDirectory(folder / "run"), job, resume=False)
+    worker = BuiltinRunner(run, RunDirectory(folder / "run"), job, resume=False)
     positions = worker.services.steps()
     next(positions)
 

@@ -34,13 +34,13 @@ from gosgd.launch.workers.group_processes import group_processes
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 from gosgd.utils.errors import ConfigError, UserError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
 from gosgd.utils.safeguard import describe_error
 
-_workers: list[Worker | LoopRunner] = []
+_workers: list[BuiltinRunner | LoopRunner] = []
 """They live until the process exits. DDP would free gloo's threads while it holds the GIL, for which they may wait."""
 
 
@@ -101,14 +101,14 @@ def start_reporter(job: Job) -> Reporter | None:
     return reporter
 
 
-def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> Worker | LoopRunner:
+def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: bool) -> BuiltinRunner | LoopRunner:
     def abort(error: UserError) -> None:
         _record_error(directory, job, error)
         _reject(job, str(error))
         os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
 
     arguments = run, directory, job, resume
-    _workers.append(Worker(*arguments) if run.loop is None else LoopRunner(*arguments, abort))
+    _workers.append(BuiltinRunner(*arguments) if run.loop is None else LoopRunner(*arguments, abort))
     return _workers[-1]
 
 
@@ -128,7 +128,7 @@ def _train(
     run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
     """Run the training loop, and return (exit code, whether training ran to completion)."""
-    worker: Worker | LoopRunner | None = None
+    worker: BuiltinRunner | LoopRunner | None = None
     reporter: Reporter | None = None
     completed = True
     child_command = Command(
@@ -150,10 +150,11 @@ def _train(
         return FAILED_AFTER_TRAINING if job.supervised else FAILED, True
     except Exception as error:
         _record_error(directory, job, error)
-        has_stepped = isinstance(worker, Worker) and worker.exchange.status.process_steps > 0
+        has_stepped = isinstance(worker, BuiltinRunner) and worker.exchange.status.process_steps > 0
         is_loop = isinstance(worker, LoopRunner)
         if reporter is not None and worker is not None and (has_stepped or is_loop) and raised_in_user_code(error):
-            reporter.record_exception(error, worker.exchange.steps if isinstance(worker, Worker) else worker.steps)
+            steps = worker.exchange.steps if isinstance(worker, BuiltinRunner) else worker.steps
+            reporter.record_exception(error, steps)
         if is_loop:
             if not isinstance(error, UserError):
                 raise

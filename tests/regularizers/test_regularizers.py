@@ -27,7 +27,7 @@ from gosgd.regularizers.vcl import vcl_loss
 from gosgd.trainers.checkpoints.file_format import read
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 
 def points(*shape: int) -> Tensor:
@@ -293,7 +293,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one(job, monkeypatch):
             directory = RunDirectory(job / str(parts))
             directory.check(resume)
             directory.prepare(loaded, workers=1)
-            worker = Worker(loaded.config, directory, Job.from_environment(), resume)
+            worker = BuiltinRunner(loaded.config, directory, Job.from_environment(), resume)
             worker.work()
             directory.release()
         ends.append((worker.exchange.flat.vector, worker.local.regularizers))

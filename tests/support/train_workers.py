@@ -19,7 +19,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 
 class TrainWorker:
@@ -41,7 +41,7 @@ class TrainWorker:
             step(self, number)
 
         LocalTrainer.step = slowly  # type: ignore[method-assign]
-        self.worker = Worker(run, directory, Job.from_environment(), resume)
+        self.worker = BuiltinRunner(run, directory, Job.from_environment(), resume)
 
     def work(self) -> tuple[int, bytes]:
         """Train; return the final step and weights."""

@@ -29,7 +29,7 @@ from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexc
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 from gosgd.trainers.worker.measurement import Measurement
 
 CONFIG = """
@@ -76,7 +76,7 @@ def alone(source, name: str, *overrides: str, resume: bool = False) -> tuple[tor
     directory.prepare(loaded, workers=1)
     job = Job.from_environment()
     try:
-        worker = Worker(loaded.config, directory, job, resume)
+        worker = BuiltinRunner(loaded.config, directory, job, resume)
         worker.work()
     finally:
         job.directory.release()
@@ -151,7 +151,7 @@ def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
         directory.prepare(loaded, workers=1)
         job = Job.from_environment()
         for _ in range(2):  # the second one is a restart
-            worker = Worker(loaded.config, directory, job, resume)
+            worker = BuiltinRunner(loaded.config, directory, job, resume)
             worker.exchange.transport.close()
         first.append(next(worker.local.batches)[0])
         job.directory.release()

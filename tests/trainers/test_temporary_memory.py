@@ -18,7 +18,7 @@ from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.checkpoints.model_state import load_unexchanged_state, unexchanged_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 LARGE = 48 << 20
 """Size of the large tensor in bytes."""
@@ -175,7 +175,7 @@ def test_the_state_of_a_model_is_saved_and_restored_without_a_copy_of_a_tensor(c
 def new_worker(size, folder):
     overrides = [f"model={{name: mlp, hidden: [{size // 4 // 75}]}}", "optimizer={name: sgd, momentum: 0.9}"]
     run = load("digits", [*overrides, "data.batch_size=1", "run.tensorboard=false"], RunConfig).config
-    return Worker(run, RunDirectory(folder), Job.from_environment(), False)
+    return BuiltinRunner(run, RunDirectory(folder), Job.from_environment(), False)
 
 
 def checkpoint(size, folder, restores):

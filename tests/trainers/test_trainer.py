@@ -23,7 +23,7 @@ from gosgd.trainers.data.base import Batches
 from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.train_step import LocalTrainer, step_count
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 CONFIG = """
 name: small
@@ -52,7 +52,7 @@ def train(folder: Path, *overrides: str, resume: bool = False) -> RunDirectory:
     directory.prepare(loaded, workers=1)
     job = Job.from_environment()
     try:
-        Worker(loaded.config, directory, job, resume).work()
+        BuiltinRunner(loaded.config, directory, job, resume).work()
     except BaseException:
         job.abort()
         raise

@@ -19,7 +19,7 @@ from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 JOB = """
 name: job
@@ -44,7 +44,7 @@ def train(*overrides):
     plan = make_plan(read_run_config("job.yaml", overrides), "auto")
     plan.prepare_directory()
     try:
-        Worker(plan.run, plan.directory, Job.from_environment(), resume=True).work()
+        BuiltinRunner(plan.run, plan.directory, Job.from_environment(), resume=True).work()
     finally:
         plan.directory.release()
     return gosgd.open_run("run")

@@ -15,7 +15,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.cli.main import main
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")
@@ -40,7 +40,7 @@ def train(*overrides):
     small = ["model.path=tiny", "train.steps=4", "optimizer.lr=3e-2", "run={workers: 1, tensorboard: false}"]
     loaded, directory = load("finetune", [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)
-    Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
+    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
 
 

@@ -13,7 +13,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.progress import format_summary
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 from gosgd.utils.errors import UserError
 
 BEST = Path("run/best/model.safetensors")
@@ -36,7 +36,7 @@ def train(*overrides):
     planned = plan(*overrides)
     planned.prepare_directory()
     try:
-        Worker(planned.run, planned.directory, Job.from_environment(), resume=True).work()
+        BuiltinRunner(planned.run, planned.directory, Job.from_environment(), resume=True).work()
     finally:
         planned.directory.release()
     return gosgd.open_run("run").summary

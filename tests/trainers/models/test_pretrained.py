@@ -24,7 +24,7 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 transformers = pytest.importorskip("transformers")
 hub_utils = pytest.importorskip("huggingface_hub.utils")
@@ -82,7 +82,7 @@ def test_only_the_answers_of_a_chat_are_targets():
 def test_transformers_loads_the_final_folder_with_the_reported_loss(overrides, capsys):
     given, directory = loaded(*overrides), RunDirectory(Path("run"))
     directory.prepare(given, workers=1)
-    worker = Worker(given.config, directory, Job.from_environment(), resume=False)
+    worker = BuiltinRunner(given.config, directory, Job.from_environment(), resume=False)
     worker.work()
     directory.release()
     is_lora = "model.lora=2" in overrides
@@ -296,7 +296,7 @@ def test_reloaded_best_and_final_adapters_reproduce_logged_loss():
     )
     directory = RunDirectory(Path("run"))
     directory.prepare(given, workers=1)
-    Worker(given.config, directory, Job.from_environment(), resume=False).work()
+    BuiltinRunner(given.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
     run = gosgd.open_run("run")
     assert run.evaluate()["loss"] == pytest.approx(run.summary["loss"])

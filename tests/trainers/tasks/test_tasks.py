@@ -28,7 +28,7 @@ from gosgd.trainers.tasks import Classification, Task
 from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModel, LanguageModelConfig
-from gosgd.trainers.trainer import Worker
+from gosgd.trainers.trainer import BuiltinRunner
 
 HERE = "test_tasks"
 CONFIG = """
@@ -177,7 +177,7 @@ def test_label_smoothing_and_class_weights_change_only_the_training_loss():
 def test_language_model_trains_and_generates_text(capsys, tmp_path):
     loaded, directory = load("text.yaml", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
-    Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
+    BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False).work()
     directory.release()
     summary = json.loads(directory.summary.read_text())
     assert summary["loss"] < 1 and "accuracy" not in summary
@@ -288,7 +288,7 @@ def test_gossip_job_is_marked_finished_even_if_final_evaluation_fails(tmp_path, 
     options = [*custom, f"task={{name: '{HERE}:Unmeasured'}}", "train.steps=3", f"exchange.method={method}"]
     loaded, directory = load("text.yaml", options, RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
-    worker = Worker(loaded.config, directory, Job.from_environment(), resume=False)
+    worker = BuiltinRunner(loaded.config, directory, Job.from_environment(), resume=False)
     with pytest.raises(KeyError):
         worker.work()
     directory.release()
