@@ -1,4 +1,4 @@
-"""Shows the values in failed assertions of the helper modules, and provides the documented rules."""
+"""Enables pytest's assertion rewriting in the helper modules, and provides the documented update rules as a fixture."""
 
 import shutil
 from pathlib import Path
@@ -12,7 +12,7 @@ pytest.register_assert_rewrite("reported_numbers")
 
 @pytest.fixture
 def documented_rules(tmp_path, monkeypatch):
-    """A working directory with the rules of the examples and the manual."""
+    """Change to a working directory that contains the update rules from the examples and the manual."""
     monkeypatch.chdir(tmp_path)
     for path in EXAMPLES:
         shutil.copy(path, tmp_path)

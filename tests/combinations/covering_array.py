@@ -22,9 +22,9 @@ def all_pairs(dimensions):
 
 
 def complete(row, dimensions, forbidden, wanted=frozenset()):
-    """Fill in a partial row without adding a forbidden pair, or return None if that is impossible.
+    """Complete a partial row without adding a forbidden pair, or return None if that is impossible.
 
-    Each dimension gets the value that adds the most `wanted` pairs, and the first such value in a tie.
+    Each dimension gets the value that adds the most `wanted` pairs. Ties go to the first value.
     """
     choices = {}
     for name in dimensions:
@@ -43,13 +43,13 @@ def complete(row, dimensions, forbidden, wanted=frozenset()):
 
 
 def covering_array(dimensions, forbidden, seed):
-    """Return rows without a forbidden pair that contain every pair that such a row can contain."""
+    """Return rows that contain no forbidden pair, and together cover every pair that a valid row can contain."""
     generator = random.Random(seed)
 
     def shuffled(items):
         return generator.sample(list(items), len(items))
 
-    # The pairs of the largest dimensions determine the number of rows, and the others fit in along the way.
+    # Start with the pairs of the largest dimensions. They determine the row count, and the others fit into those rows.
     pairs = sorted(shuffled(all_pairs(dimensions)), key=lambda pair: -sum(len(dimensions[name]) for name, _ in pair))
     uncovered = set(pairs) - forbidden
     rows = []

@@ -1,4 +1,4 @@
-"""Records each worker's weights and the bytes that pass its transport, independently of gosgd's own counters."""
+"""Records each worker's weights and the bytes sent through its transport, independently of gosgd's own counters."""
 
 import os
 import pickle
@@ -85,7 +85,7 @@ class Observer:
 
     def count_message(self, writer, receiver, mailbox, sequence, details, *_):
         transport = self.exchange.transport
-        # Records of variable length store it in place of the mass.
+        # Variable-length records store their length in the field that normally holds the mass.
         self.sent_bytes += details[0] if transport.spec.slot_bytes else transport.slot(transport.me, details[2]).nbytes
 
     def count_request(self, client, operation, vector=None, **_):
@@ -95,7 +95,8 @@ class Observer:
 
     def end_step(self):
         exchange, flat = self.exchange, self.exchange.flat
-        if exchange.collective and exchange.options.averages_gradients:  # DDP reduces its buckets in C++
+        # DDP all-reduces in C++, where the calls cannot be intercepted.
+        if exchange.collective and exchange.options.averages_gradients:
             self.add_all_reduce(sum(one.nbytes for one in flat.parameters) + flat.vector[flat.parameter_size :].nbytes)
         elif exchange.collective:
             exchange.state_dict()  # waits for overlapped transfers
@@ -112,7 +113,7 @@ class Observer:
         self.write()
 
     def note_late_bytes(self):
-        """A finished worker is evaluated with the weights of its last step, but it still sends to the others."""
+        """Record bytes that a finished worker still sends to its peers, keeping the weights of its last step."""
         last = self.states[-1]
         if self.exchange.status.finished and last.sent_bytes != self.sent_bytes:
             self.states.append(last._replace(time=self.exchange.job.clock.now(), sent_bytes=self.sent_bytes))
@@ -129,7 +130,7 @@ def _kill_once(worker):
 
 
 def install():
-    """Apply $OBSERVED and $KILLED_STEP to the workers, which are forks of this process."""
+    """Install the hooks that $OBSERVED and $KILLED_STEP request. The workers inherit them when they are forked."""
     if "OBSERVED" in os.environ:
         spy(WorkerServices, "running", before=Observer)
     if "KILLED_STEP" in os.environ:

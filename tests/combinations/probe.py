@@ -1,7 +1,7 @@
-"""A model with prescribed gradients, which records its weights and its worker's messages before every step.
+"""A model with prescribed gradients, which records its weights and its worker's message counts before every step.
 
-The workers start apart, and have no gradient until the job reaches `MOVING_STEPS`. During those steps the gradient is
-constant. The remaining steps let delayed updates arrive.
+The workers start with different weights and zero gradients. The gradient is constant during `MOVING_STEPS`, and zero
+again afterwards, so that delayed updates can arrive.
 """
 
 import os
@@ -32,7 +32,7 @@ class Record(NamedTuple):
     weight: np.ndarray
     personal: float
     constants: np.ndarray
-    messages: Counter  # by mailbox, which is the block in GoSGD
+    messages: Counter  # message count per mailbox; GoSGD has one mailbox per block
 
 
 def read_records(rank):
@@ -58,10 +58,10 @@ def directed_ring(step, workers):
 
 
 class Probe(nn.Module):
-    """`personal` has a gradient in every step, so it counts the steps if it is a local layer.
+    """The probe model. `personal` has a gradient in every step, so it counts the steps if it is not exchanged.
 
     Args:
-        apart: whether the workers move to `start_of(rank)`, after gosgd has given them equal weights.
+        apart: whether each worker sets its weights to `start_of(rank)`, after gosgd has synchronized them.
         personal, adopted: whether to train the tensor of that name. `adopted` is unfrozen in the first step.
     """
 
@@ -102,7 +102,7 @@ class Probe(nn.Module):
 
 
 class Readout(Task):
-    """Evaluations log the weights themselves."""
+    """A task that reports the probe's weights as its evaluation metrics."""
 
     def loss(self, outputs, batch):
         return outputs[:, 0].mean()

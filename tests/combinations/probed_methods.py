@@ -1,4 +1,4 @@
-"""Every method, rule and compressor, with what its mathematics predicts for the model in probe.py."""
+"""Every method, update rule and compressor, with the results that theory predicts for the model in probe.py."""
 
 import re
 from collections.abc import Callable
@@ -12,15 +12,15 @@ EXAMPLES = [path for path in ROOT.glob("examples/*.py") if re.search(r"\(gosgd\.
 
 
 class Variant(NamedTuple):
-    """An `exchange` section, and the expected results as functions of the number of workers.
+    """An `exchange` config section and its expected results. `gain` and `limit` are functions of the worker count.
 
     Attributes:
-        gain: how far the consensus moves per mean update of the workers. None if that depends on the timing.
-        limit: the weights at which the workers meet, as a multiple of their initial mean. None if it is not preserved.
-        tolerance: relative error of both.
+        gain: the change of the consensus weights, relative to the workers' mean update. None if it depends on timing.
+        limit: the weights to which the workers converge, relative to their initial mean. None if that mean is lost.
+        tolerance: the relative tolerance for `gain` and `limit`.
         spread: the workers' remaining distance from their mean, which is about 1 at the start.
-        noise: without a `limit`, how far outside the range of their initial weights the workers may meet.
-        scatter: the standard deviation of the gain over the coordinates, which quantization noise adds.
+        noise: if `limit` is None, how far outside the range of their initial weights the workers may converge.
+        scatter: the standard deviation of the gain across coordinates, caused by quantization noise.
         adopts: whether to unfreeze a tensor during training.
     """
 
@@ -42,7 +42,7 @@ def method(name, **options):
 
 
 def gossip(rho=1, **options):
-    """The learning rate compensation is an estimate, which ignores deviations below 2%."""
+    """Return a GoSGD variant. Its tolerance is 5%, as learning-rate compensation ignores deviations below 2%."""
     return method("gosgd", rho=rho, **options)._replace(tolerance=0.05)
 
 
@@ -60,7 +60,9 @@ def share_beside_center(workers):
 
 
 def relay_gain(workers):
-    """A model reaches a worker at distance d with a delay of d - 1 steps."""
+    """Return the expected gain of RelaySum on a chain, where a model reaches a worker at distance d after d - 1 extra
+    steps.
+    """
     return 1 / (1 + fmean(max(0, abs(one - other) - 1) for one in range(workers) for other in range(workers)))
 
 
@@ -89,14 +91,14 @@ VARIANTS = {
     "gosgd_auto": gossip(rho="auto", max_bandwidth=1000),
     **{f"wire_{name}": gossip(wire_dtype=name) for name in ("float16", "bfloat16", "int8")},
     **{f"compress_{name}": gossip(compress=name) for name in ("float16", "bfloat16", "int8")},
-    # The probe's workers jump apart within a step, and a 2-bit message has an error of 0.7 times their distance.
-    # test_compressed_gossip.py shows that workers that already start apart meet at their mean.
+    # The probe's workers jump apart within one step, and a 2-bit message then has an error of 0.7 times their distance.
+    # test_compressed_gossip.py shows that workers which are apart from the start converge to their mean.
     "compress_modulo": gossip(compress="modulo")._replace(limit=None, noise=0.7, scatter=0.06),
     "ad_psgd": method("p2p", rule="gosgd:AdPsgd", tau=2),
     "ad_psgd_ring": method("p2p", schedule="ring"),
     "ad_psgd_directed": method("p2p", schedule="probe:directed_ring"),
     "tracking": rule("gosgd:GradientTracking", "ring"),
-    "choco_sign": rule("gosgd:ChocoSign")._replace(spread=0.1),  # signs correct the largest entries slowly
+    "choco_sign": rule("gosgd:ChocoSign")._replace(spread=0.1),  # sign compression corrects large entries slowly
     "choco_top_k": rule("gosgd:ChocoTopK", fraction=0.5, gamma=0.5),
     # The proximal term shrinks the distance from the last average by LR * mu in each of the two steps of a round.
     "fedprox": rule("gosgd:FedProx", tau=2, mu=8)._replace(
@@ -105,13 +107,13 @@ VARIANTS = {
     "scaffold": rule("gosgd:Scaffold", tau=2),
     "diloco": diloco(),
     "diloco_8_bits": diloco(bits=8)._replace(tolerance=0.02),
-    "diloco_4_bits": diloco(bits=4)._replace(tolerance=0.2),  # without error feedback
+    "diloco_4_bits": diloco(bits=4)._replace(tolerance=0.2),  # less exact, as it has no error feedback
     "streaming_diloco": method("diloco", tau=2, blocks=2, overlap_steps=1, outer_momentum=0.5, compress="int4").scaled(
         lambda workers: 0.7 / (1 - 0.5)
     ),
     **{f"persyn_{name}": method("persyn", tau=1, compress=name) for name in ("bfloat16", "int8", "int2")},
     **{f"ring_{name}": method("matrix", schedule="ring", compress=name) for name in ("float16", "int8")},
-    # Single values wrap around after the probe's jump, and each moves the mean of its group.
+    # After the probe's workers jump apart, some values wrap around, and each shifts the mean of its group.
     "ring_modulo": method("matrix", schedule="ring", compress="modulo")._replace(limit=None, noise=0.7, scatter=0.03),
     "sparse_loco": method(
         "matrix", schedule="complete", tau=2, blocks=2, compress="int4", rule="sparse_loco:SparseLoCo"

@@ -26,12 +26,12 @@ def plain_forward(weights, x, order):
 
 
 def edm_formula(y):
-    """With four groups."""
+    """Return the EDM loss with four groups of units."""
     return (y.unflatten(1, (4, -1)).mean(2).T.cov().triu(1) ** 2).sum()
 
 
 def reve_formula(h, logits, weight, labels):
-    """Without noise, and with a Gaussian density."""
+    """Return the REVE loss without noise and with a Gaussian density."""
     z = h @ (torch.linalg.pinv(weight) @ weight).detach()
     density = torch.distributions.Normal(z.detach().mean(0), z.detach().std(0, correction=0))
     return functional.cross_entropy(logits + (z - h) @ weight.T, labels) - density.log_prob(z).mean(0).sum()
@@ -61,7 +61,7 @@ class Oracle:
         self.critics = {name: copy.deepcopy(one.critic).double() for name, one in trainers.items()}
 
     def penalty(self, views, labels):
-        """Return the mean penalty of the views, and update SHADE's averages once with all of them."""
+        """Return the mean penalty over the input batches `views`, and update SHADE's moving averages once with all."""
         penalties, passes = [], []
         for x in views:
             calls, h, logits = plain_forward(self.weights, x.double(), self.order)

@@ -30,7 +30,7 @@ def consensus_error(states):
 
 
 def possible_states(job, point, moment="after"):
-    """Return the combinations of the workers' states that an evaluation, or the summary, may describe."""
+    """Return the combinations of worker states to which an evaluation, or the final summary, may refer."""
     candidates = []
     for states in map(read_states, job.ranks):
         if job.row["method"] in SYNCHRONOUS:
@@ -61,7 +61,8 @@ def check_bytes(job):
 
 
 def check_consensus_error(job):
-    for line in gosgd.open_run("uninterrupted").metrics:  # in real time, a slow worker may have published nothing yet
+    # In real time, a slow worker may not have published its weights yet, and the error is then None.
+    for line in gosgd.open_run("uninterrupted").metrics:
         assert (line["consensus_error"] is None) == (line["workers"] < len(job.ranks))
     for point in reported_points():
         if "step" in point and "consensus_error" not in point:

@@ -1,4 +1,4 @@
-"""A custom training loop that loads, resets and clips its weights when a test says so."""
+"""A custom training loop that loads, resets or clips its weights when a test tells it to."""
 
 import copy
 import logging.handlers
@@ -12,7 +12,7 @@ SIZE = 512
 
 
 def values(seed):
-    """A state dict."""
+    """Return a random state dict."""
     generator = torch.Generator().manual_seed(seed)
     return {name: torch.randn(SIZE, generator=generator) for name in ("body.weight", "head.weight", "statistic")}
 
@@ -49,7 +49,7 @@ class ScriptedWorker:
     def close(self):
         return self.weights() if self.exchange.close() else None
 
-    # ---- loads
+    # ---- ways to load weights
 
     def load_state_dict(self, seed):
         self.model.load_state_dict(values(seed))
@@ -74,7 +74,7 @@ class ScriptedWorker:
         self.exchange.load_state_dict(state)
         self.model.load_state_dict(weights)
 
-    # ---- other changes
+    # ---- other ways to change weights
 
     def reset(self):
         self.model.head.weight.data.zero_()

@@ -18,7 +18,7 @@ DTYPES = {
     "bfloat16": [torch.bfloat16],
     "float16": [torch.float16],
     "mixed": [torch.bfloat16, torch.float32],
-    "float32": [torch.float32],  # shows that the steps suffice
+    "float32": [torch.float32],  # control case: shows that there are enough steps
 }
 SPECS = {name: name for name in COMPRESSORS if name != "modulo"} | {"topk": {"name": "topk", "fraction": 0.1}}
 METHODS = {
@@ -39,7 +39,7 @@ CASES = {
 
 
 class Worker:
-    """Its weights lie between 1 and 2, where the spacing of a dtype is its `eps`."""
+    """A worker whose weights lie between 1 and 2, where adjacent floating-point values are the dtype's `eps` apart."""
 
     def __init__(self, method, rank, options, dtypes):
         if options.get("rule") == "SparseLoCo":
@@ -51,7 +51,7 @@ class Worker:
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
 
     def deliver(self, updates):
-        """Take one step and rest. Return how far the final weights have moved, in spacings."""
+        """Apply one update, then step with zero gradients. Return the total weight change in units of `eps`."""
         self.exchange.start()
         for step in range(STEPS):
             for parameter, part in zip(self.model, np.split(updates[self.rank], len(self.model)), strict=True):

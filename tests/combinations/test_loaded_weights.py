@@ -1,4 +1,4 @@
-"""Weights that all workers load stay loaded, and other changes outside the optimizer work or get a warning."""
+"""Weights loaded on all workers are kept, and other changes outside the optimizer either work or log a warning."""
 
 import copy
 import pickle
@@ -68,7 +68,8 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
         if EXCHANGES[name]["method"] in WITHOUT_COMMON_STEPS:
             assert all(team.ask("warnings"))
         else:
-            # A compressor spreads the error of the other tensors' updates, of about 0.1, over the whole block.
+            # A compressor spreads the quantization error of the other tensors' updates, about 0.1, over the whole
+            # block.
             shares_noise = load == "load_head" and any(word in str(EXCHANGES[name]) for word in ("compress", "Choco"))
             assert distance(models, loaded(1)) < (0.3 if shares_noise else 1e-4)
             assert not any(team.ask("warnings"))

@@ -1,4 +1,4 @@
-"""Every method moves its tensors as far as its mathematics says, reaches a consensus, and logs what has happened."""
+"""Every method changes the weights as much as theory predicts, reaches a consensus, and logs accurate metrics."""
 
 import inspect
 import json
@@ -54,7 +54,7 @@ class ProbedJob:
         self.rested = np.stack([records[-1].weight for records in resting])
 
     def logged(self):
-        """Yield each line of metrics but those after the last step, with its worker's records up to that step."""
+        """Yield each metrics record with its worker's probe records up to that step, except after the last step."""
         for rank, records in enumerate(self.records):
             yield from ((line, records[: line["step"] + 1]) for line in self.lines[rank] if line["step"] < len(records))
 
@@ -82,7 +82,7 @@ def check_movement(job):
     if variant.adopts:
         gains.append(job.final["adopted"] / mean_update)
     for gain in gains:
-        if variant.gain is None:  # stale weights hold these rules back, but all coordinates equally
+        if variant.gain is None:  # stale weights slow these rules down, but equally in all coordinates
             assert 0.4 < gain.mean() < 1.2 and gain.std() < variant.tolerance
         else:
             error = gain / variant.gain(job.workers) - 1
@@ -97,7 +97,8 @@ def check_personal_layers(job):
 
 def check_constant_buffers(job):
     values = np.stack([*(record.constants for records in job.records for record in records), job.final["constants"]])
-    is_rounded = job.variant.exchange.get("wire_dtype") in ("float16", "bfloat16")  # unlike with `compress`
+    # `wire_dtype` quantizes buffers too, whereas `compress` does not.
+    is_rounded = job.variant.exchange.get("wire_dtype") in ("float16", "bfloat16")
     tolerances = {"rtol": 2**-8, "atol": 2**-24} if is_rounded else {"rtol": 1e-5}
     np.testing.assert_allclose(values, CONSTANTS.expand(values.shape), **tolerances)
 
@@ -107,7 +108,7 @@ def check_evaluated_steps(job):
     assert len(evaluations) >= 3 * job.workers
     for line, record in evaluations:
         assert line["test_personal"] == pytest.approx(record.personal, abs=1e-5)
-        if "requests" not in line["exchange"]:  # an evaluation may come before the server's reply to that step
+        if "requests" not in line["exchange"]:  # with a server, an evaluation may precede the reply for that step
             assert line["test_weight"] == pytest.approx(record.weight[0], abs=1e-5)
 
 
@@ -154,5 +155,5 @@ def test_no_method_rule_or_compressor_is_left_out():
     examples = [value for path in EXAMPLES for value in runpy.run_path(str(path)).values()]
     rules = {one.__name__ for one in exported + examples if inspect.isclass(one) and issubclass(one, gosgd.UpdateRule)}
     probed = set(re.findall(r"\w+", str([variant.exchange for variant in VARIANTS.values()])))
-    used_by_rules = {"int4", "sign", "topk"}  # DiLoCo with 4 bits and CHOCO
+    used_by_rules = {"int4", "sign", "topk"}  # covered indirectly by 4-bit DiLoCo and CHOCO
     assert {*gosgd.METHODS.names(), *rules, *COMPRESSORS} - probed - used_by_rules == {"UpdateRule", "PeerRule"}

@@ -26,12 +26,12 @@ SEED = 0
 ROWS_IN_CI = 3
 FORBIDDEN = [frozenset(pair) for conflict in CONFLICTS for pair in itertools.product(*conflict)]
 ACCEPTED = covering_array(DIMENSIONS, set(FORBIDDEN), SEED)
-# Each of these rows has a single conflict, which no other one can mask.
+# Each of these rows has exactly one forbidden pair, so that no other conflict can mask it.
 REJECTED = [row for pair in FORBIDDEN if (row := complete(dict(pair), DIMENSIONS, set(FORBIDDEN)))]
 
 
 def cases(rows, pinned=()):
-    """Mark the rows as nightly, except for a sample of small jobs that has as many different values as possible."""
+    """Return the rows as test cases. All are nightly, except for a CI sample of small jobs that covers many values."""
     small = [row for row in rows if not (row["replication"] and row["time"] == "nodes")]
     sample = [complete(row, DIMENSIONS, set(FORBIDDEN)) for row in pinned]
     rows = [*sample, *rows]
@@ -72,7 +72,7 @@ def test_compatible_options_train_and_satisfy_all_invariants(job, subtests):
         job.train("source", "data.path=source.npz", "train={steps: 2, stop: each}")
     assert main(["validate", "job.yaml"]) == 0
 
-    # Independent workers are deterministic too, but the weights that an evaluation finds depend on their speed.
+    # Independent workers are deterministic too, but which weights an evaluation sees depends on their speed.
     is_deterministic = job.row["method"] in SYNCHRONOUS or (job.row["method"] == "none" and not job.row["monitor"])
     last_step = job.settings["train.steps"]
     job.train("uninterrupted", OBSERVED="1")
@@ -110,7 +110,7 @@ def interrupt_and_resume(job, step):
     variables = {"INTERRUPTED_STEP": str(step), "AWAITED_WORKERS": str(awaited)}
     code, errors = job.command("train", "job.yaml", "run.dir=run", **variables)
     assert code == 0, errors
-    if job.row["method"] in SYNCHRONOUS:  # other jobs may end before any of their workers begins that step
+    if job.row["method"] in SYNCHRONOUS:  # an asynchronous job may end before any worker reaches that step
         assert Path("signalled").exists()
         assert list(Path("run/checkpoints").glob(f"*/step-{step:09}.safetensors"))
     job.train("run", "--resume=auto")
@@ -129,7 +129,7 @@ def read_csv(path):
 
 
 def saved_models(job):
-    """Yield the folder and the rank of each model of a run, and the flags that select it."""
+    """Yield the folder and rank of each saved model, and the CLI flags that select it."""
     for folder in ("final", "best") if job.row["monitor"] else ("final",):
         flags = ["--best"] if folder == "best" else []
         if job.row["personal"]:
@@ -139,7 +139,7 @@ def saved_models(job):
 
 
 def tolerance(job):
-    """Under autocast, the last bit of an input can change how an activation is rounded."""
+    """Return the tolerance, which is wider under autocast, where one input bit can change an activation's rounding."""
     return 2e-3 if job.row["precision"] else 1e-5
 
 
@@ -150,7 +150,7 @@ def assert_metrics(job, reported, expected, prefix=""):
 def check_resume(job):
     for key in ("steps", "stopped_early"):
         assert summary_of("run").get(key) == summary_of("uninterrupted").get(key), key
-    # DDP rebuilds its buckets after the first step of a process, which reorders a sum of more than two gradients.
+    # DDP rebuilds its buckets after a process's first step, which changes the summation order with over two ranks.
     ddp_size = job.settings.get("train.replicate", 1) * (len(job.ranks) if job.row["method"] == "fully_sync" else 1)
     for folder, rank, _ in saved_models(job):
         resumed, expected = (job.weights(f"{run}/{folder}", rank) for run in ("run", "uninterrupted"))
@@ -191,7 +191,7 @@ def check_predict(job):
             assert main(["predict", "run", "test.npz", "--out=predicted.csv", *options]) == 0
             columns = ["prediction"] if job.is_regression else [f"probability_{label}" for label in range(3)]
             predicted = torch.tensor([[float(row[name]) for name in columns] for row in read_csv("predicted.csv")])
-        else:  # the command does not support custom data
+        else:  # `gosgd predict` does not support custom datasets
             model = gosgd.open_run("run").load_model(best=folder == "best", worker=rank)
             with job.autocast():
                 outputs = model(read_table("test.npz")[0]).double()
@@ -224,7 +224,7 @@ def check_frozen_parameters(job):
 
 
 def orthogonalize_factors(folder):
-    """Training projects the factors of a classifier at any learning rate, so start from a fixed point of that."""
+    """Orthogonalize the saved classifier factors, because training does so even at a negligible learning rate."""
     for path in Path(folder).rglob("*.safetensors"):
         with safe_open(path, "pt") as file:
             metadata = file.metadata()
@@ -236,7 +236,7 @@ def orthogonalize_factors(folder):
 
 
 def check_warm_start_with_negligible_learning_rate(job):
-    """Two steps and an exchange leave the weights and the predictions of each worker as they were."""
+    """Check that two steps and an exchange leave each worker's weights and predictions unchanged."""
     shutil.copytree("run", "copy")
     source, folder = ("copy/best", "copy/best") if job.row["monitor"] == "best" else ("copy", "copy/final")
     if job.row["model"] == "factored" and job.row["frozen"] != "frozen_head":
@@ -247,7 +247,7 @@ def check_warm_start_with_negligible_learning_rate(job):
         before, after = job.weights(folder, rank), job.weights("warm/final", rank)
         floats = [name for name in before if before[name].is_floating_point()]
         bounds = {}
-        if (job.row["method"], job.row["compress"]) == ("gosgd", "int8"):  # the documented rounding of one message
+        if (job.row["method"], job.row["compress"]) == ("gosgd", "int8"):  # the documented int8 quantization error
             bounds = {"rtol": 0, "atol": max(before[name].abs().max().item() for name in floats) / 126}
         assert_close({name: after[name] for name in floats}, {name: before[name] for name in floats}, **bounds)
     assert_metrics(job, summary_of("warm"), job.metrics(job.weights("warm/final", 0)))

@@ -1,4 +1,4 @@
-"""For every pair of ways to run a model, each regularizer equals its float64 formula or raises a clear error."""
+"""For every pair of execution modes, each regularizer matches its float64 formula or raises a clear error."""
 
 import contextlib
 
@@ -15,8 +15,8 @@ from torch.utils.checkpoint import checkpoint
 from gosgd.utils.errors import UserError
 
 pytestmark = [
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # of the compiler's imports
-    pytest.mark.filterwarnings("ignore:The .grad attribute"),  # the compiler hides it unless warnings are errors
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # raised by torch.compile's imports
+    pytest.mark.filterwarnings("ignore:The .grad attribute"),  # torch.compile hides it unless warnings are errors
     pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad"),
 ]
 OPTIONS = {
@@ -25,7 +25,7 @@ OPTIONS = {
     "mutual_information": {"variance": 1e-40},
 }
 LAYERS = ["stem", "blocks.1.first", "blocks.2.first", "blocks.2.second"]
-"""Block 0 has no hooks, so the other blocks must not reuse its compiled code."""
+"""The regularized layers. Block 0 has none, so the other blocks must not reuse its compiled code."""
 DIMENSIONS = {
     "kind": list(KINDS),
     "compiled": ["eager", "model", "model_in_place", "blocks", "blocks_in_place"],
@@ -34,7 +34,7 @@ DIMENSIONS = {
     "precision": ["float64", "autocast"],
     "wrapper": ["bare", "ddp"],
     "backward": ["accumulated", "summed"],
-    "passes": ["g", "gg", "gn", "ngg"],  # with (g) and without (n) gradients
+    "passes": ["g", "gg", "gn", "ngg"],  # sequences of forward passes with (g) and without (n) gradients
     "blocks": ["distinct", "shared"],
     "weights": ["trained", "frozen"],
     "traced": ["example", "first_batch"],
@@ -91,7 +91,8 @@ def compile_model(model, how, backend="aot_eager"):
 def process_group(tmp_path):
     torch.compiler.reset()
     dist.init_process_group("gloo", store=dist.FileStore(str(tmp_path / "store"), 1), rank=0, world_size=1)
-    with torch._dynamo.config.patch(skip_nnmodule_hook_guards=True):  # as in a process without an earlier regularizer
+    # torch's default, which an earlier regularizer may have changed.
+    with torch._dynamo.config.patch(skip_nnmodule_hook_guards=True):
         yield
     dist.destroy_process_group()
     torch.compiler.reset()
@@ -111,13 +112,13 @@ def set_up(row, model, example):
 
 
 def autocast(row):
-    # torch 2.10 caches the weights that a pass under no_grad has cast, so that later passes give them no gradients.
+    # torch 2.10 caches weights that autocast has cast under no_grad, so later passes compute no gradients for them.
     cache = torch.__version__ >= "2.13"
     return torch.autocast("cpu", torch.bfloat16, enabled=row["precision"] == "autocast", cache_enabled=cache)
 
 
 def check(row):
-    """Compare the penalties of two micro-batches, and the sum of their gradients."""
+    """Compare the penalties of two micro-batches, and their summed gradients, with the reference formulas."""
     torch.manual_seed(0)
     dtype, tolerance = (torch.float64, 1e-9) if row["precision"] == "float64" else (torch.float32, 0.06)
     model, labels = Network(row).to(dtype), torch.arange(32) % 3
@@ -140,7 +141,7 @@ def check(row):
                     logits = called(x)
                 loss = loss + 0 * logits.sum()  # DDP expects a gradient for every parameter
             penalty = regularizer(labels)
-        margin = tolerance if row["kind"] == "reve" else 0  # its two terms are of order 1, and can cancel
+        margin = tolerance if row["kind"] == "reve" else 0  # REVE's two terms are of order 1, and can cancel
         assert penalty.item() == pytest.approx(expected.item(), rel=tolerance, abs=margin)
         loss, expected_loss = loss + penalty, expected_loss + expected
         if is_last or row["backward"] == "accumulated":
@@ -153,7 +154,10 @@ def check(row):
 
 
 def cases():
-    """CI runs the eager rows, and the first row that wraps the model or compiles blocks in place."""
+    """Yield the test cases.
+
+    CI runs all eager rows, and the first row of each compile mode that is not yet in `seen`.
+    """
     seen = {"model_in_place", "blocks"}
     for row in ROWS:
         mark = pytest.mark.nightly if row["compiled"] in seen else pytest.mark.slow

@@ -31,7 +31,9 @@ def read_table(path):
 
 
 def own_shard(path, test_path):
-    """Split the rows by their first feature, so that the targets of each worker have other statistics."""
+    """Return this worker's shard, split by the first feature so that each worker's targets have
+    different statistics.
+    """
     features, targets = read_table(path)
     rows = features[:, 0].argsort().chunk(int(os.environ["SHARDS"]))[int(os.environ.get("RANK", 0))]
     dataset = torch.utils.data.TensorDataset
@@ -39,7 +41,9 @@ def own_shard(path, test_path):
 
 
 def lazy_ring(step, workers):
-    """Unlike the built-in graphs, this one does not reach consensus in one exchange between two workers."""
+    """Return a mixing matrix that, unlike the built-in graphs, does not bring two workers to consensus
+    in one exchange.
+    """
     identity = np.eye(workers)
     return 0.75 * identity + 0.125 * (np.roll(identity, 1, 0) + np.roll(identity, -1, 0))
 
@@ -53,7 +57,7 @@ def interrupting_schedule(step, total_steps, factor=1.0):
     """Decay the learning rate, and send SIGTERM to the job during step $INTERRUPTED_STEP, counted from 1."""
     if step + 1 >= float(os.environ.get("INTERRUPTED_STEP", "inf")) and os.getpid() != int(os.environ["LAUNCHER"]):
         Path(f"interrupted-{os.environ['RANK']}").touch()
-        # Otherwise the launcher could stop a worker of balanced_sync before it has completed this step.
+        # Wait for all workers. Otherwise, the launcher could stop a balanced_sync worker before it completes this step.
         if len(list(Path().glob("interrupted-*"))) >= int(os.environ["AWAITED_WORKERS"]):
             with contextlib.suppress(FileExistsError):
                 Path("signalled").touch(exist_ok=False)

@@ -19,7 +19,7 @@ from gosgd.launch.supervisor import fork_server
 
 
 class _WithoutPandas:
-    """pyarrow imports pandas if it is installed, which takes each process longer than its training."""
+    """An import hook that hides pandas. pyarrow would import it, which takes longer than the training itself."""
 
     @staticmethod
     def find_spec(name, path, target=None):
@@ -31,7 +31,7 @@ def _launcher(arguments):
     sys.meta_path.insert(0, _WithoutPandas)
     os.environ["LAUNCHER"] = str(os.getpid())
     observed_workers.install()
-    # After a timeout, workers would start in new interpreters, where nobody observes them.
+    # After a fork server timeout, the workers would start in new interpreters, without the observer hooks.
     fork_server._RESPONSE_TIMEOUT_S = fork_server._IMPORT_TIMEOUT_S = PATIENCE_S
     return commands.gosgd(arguments)
 
@@ -65,7 +65,7 @@ class TinyJob:
         torch.save(self.model(init_seed=1).state_dict(), "source.pt")
         self._write_table("train.npz", 96, slopes=[1, 2, 0, 0])
         self._write_table("source.npz", 80, slopes=[2, 2, 0, 0])
-        # With other slopes, the held-out loss soon rises again, so that the best model is not the last one.
+        # The test set has different slopes, so that its loss soon rises again and the best model is not the last.
         self._write_table("test.npz", 21, slopes=[2, -0.5, 0, 0])
         self._write_table("other.npz", 21, slopes=[-3, -3, 0, 0])
 

@@ -26,7 +26,8 @@ DIMENSIONS = {
         "matrix": method("matrix", tau=2, schedule="tiny_components:lazy_ring"),
         "push_sum": method("matrix", tau=2, schedule="tiny_components:column_stochastic"),
         "persyn": method("persyn", tau=2),
-        "diloco": method("diloco", tau=2, outer_momentum=0.5, compress="int4"),  # unless `compress` replaces it
+        # The `compress` dimension may override this.
+        "diloco": method("diloco", tau=2, outer_momentum=0.5, compress="int4"),
         "fully_sync": method("fully_sync"),
         "balanced_sync": method("balanced_sync", split="equal"),
         "easgd": method("easgd", tau=2),
@@ -96,7 +97,7 @@ DIMENSIONS = {
     },
     "interruption": {"at_evaluation": {}, "at_exchange": {}, "at_both": {}, "at_end": {}},
 }
-"""The configuration keys of each value of each dimension. The first value is the default, and None means off."""
+"""For each dimension, the config overrides of each value. The first value is the default, and None means off."""
 
 PINNED = [
     {"method": "persyn", "replication": "replicate", "regularizer": "shade", "model": "dropout", "task": "regression"},
@@ -109,14 +110,16 @@ PINNED = [
         "model": "batch_norm",
     },
 ]
-"""Additional rows that CI always runs, because no other test resumes the state that differs between their processes."""
+"""Additional rows that CI always runs, because no other test resumes state that differs between a
+worker's processes.
+"""
 
 INTERRUPTED_STEP = {"at_evaluation": 3, "at_exchange": 4, "at_both": 6}
 SYNCHRONOUS = {"matrix", "push_sum", "persyn", "diloco", "fully_sync", "balanced_sync", "easgd"}
 
 
 def levels(dimension, *values, but=()):
-    """Return these values of a dimension, by default all that turn it on."""
+    """Return (dimension, value) pairs for `values`, or by default for all values except None and those in `but`."""
     return [(dimension, value) for value in values or DIMENSIONS[dimension] if value and value not in but]
 
 
@@ -138,4 +141,4 @@ CONFLICTS = [
     (levels("task", "regression"), levels("partition", "dirichlet")),
     (levels("task", "regression"), levels("regularizer", "reve", "critic")),
 ]
-"""Each level on the left must be rejected together with each one on the right. All other jobs must train."""
+"""Each level in the first list must be rejected together with each level in the second. All other jobs must train."""

@@ -12,7 +12,7 @@ BOUNDS = {
     "maxItems": operator.ge,
     "maxLength": operator.ge,
 }
-"""For each bound of JSON Schema, the relation between a new and an old value that accepts at least as much."""
+"""For each JSON Schema bound, the comparison of new with old under which the new bound accepts all old values."""
 
 
 def breaking_changes(old, new):
@@ -90,7 +90,7 @@ def split_signature(parameters):
 
 
 def option_changes(old, new):
-    if not old:  # a command
+    if not old:  # the entry is a command, not an option
         return
     if new["required"] and not old["required"]:
         yield "now required"
@@ -105,7 +105,7 @@ def option_changes(old, new):
 
 
 def key_changes(old, new):
-    if not old:  # a component
+    if not old:  # the entry is a component, not a key
         return
     if new["required"] and not old["required"]:
         yield "now required"
@@ -116,19 +116,19 @@ def key_changes(old, new):
 
 
 def keeps_default(old, new):
-    """The default of a section may have further keys."""
+    """Return whether the new default equals the old one. A section's default may gain additional keys."""
     if isinstance(old, dict) and isinstance(new, dict):
         return all(key in new and keeps_default(value, new[key]) for key, value in old.items())
     return old == new
 
 
 def refused(old, new):
-    """Return the schemas among `old` that none among `new` covers."""
+    """Return the schemas in `old` that no schema in `new` covers."""
     return [one for one in old if not any(covers(other, one) for other in new)]
 
 
 def covers(new, old):
-    """Whether each constraint of the schema `new` follows from the schema `old`."""
+    """Return whether the schema `old` implies every constraint of the schema `new`."""
     return all(follows(keyword, value, old) for keyword, value in new.items())
 
 

@@ -1,4 +1,4 @@
-"""Describes the public interface of the gosgd that Python imports, as data that JSON can store."""
+"""Describes the public interface of the currently imported gosgd as JSON-serializable data."""
 
 import argparse
 import functools
@@ -51,8 +51,8 @@ def resolve(path):
 
 
 def describe_object(path, found):
-    """Describe an object; a class has a further entry `path:member` for each of its members."""
-    if getattr(found, "__module__", "").startswith(("pydantic", "builtins")):  # their signatures are not ours to keep
+    """Describe an object. A class gets an additional entry `path:member` for each of its members."""
+    if getattr(found, "__module__", "").startswith(("pydantic", "builtins")):  # gosgd does not control these signatures
         return {path: {"kind": "attribute"}}
     if not inspect.isclass(found) or isinstance(found, GenericAlias):  # on Python 3.10 `list[int]` counts as a class
         return {path: describe_member(found)}
@@ -78,7 +78,7 @@ def names_of(cls):
 
 @functools.cache
 def instance_attributes(cls):
-    """Return the names that the methods of a class assign to."""
+    """Return the names of the instance attributes that a class's methods assign."""
     return re.findall(r"self\.(\w+)(?=[\w., ]*(?::[^=\n]+)? = )", inspect.getsource(cls))
 
 
@@ -91,7 +91,7 @@ def describe_member(member):
 
 
 def constructor_parameters(cls):
-    """Return the parameters of a class. A constructor with `*arguments` has those of the base class that it calls."""
+    """Return the constructor parameters of a class. If it takes `*arguments`, use those of its base class."""
     for base in cls.__mro__:
         if not base.__module__.startswith("gosgd."):
             continue
@@ -117,7 +117,7 @@ def parameters(function):
 
 
 def describe_command(command, name):
-    """Describe a command with its options, its positional arguments, which are numbered, and its subcommands."""
+    """Describe a command: its options, its numbered positional arguments, and its subcommands."""
     entries = {name: {}}
     position = 0
     for action in command._actions:

@@ -1,11 +1,11 @@
-"""Makes the run directories with which the tests check that stored data opens.
+"""Creates the run directories with which the tests check that stored data of earlier releases still opens.
 
     python tests/releases/make_runs.py COMMIT [RUN ...] [--into NAME]
 
 The code of COMMIT comes from `git archive` and trains tiny models in a temporary folder, with relative paths. The runs
 are added to tests/releases/stored/NAME.tar.xz, where NAME is the commit by default. Logs and TensorBoard files are left
-out, and in `env.json` the path of the program and the description of the system are replaced. Absolute paths become
-relative. Everything else is as that code wrote it.
+out, and in `env.json` the program path and the system description are replaced. Absolute paths become relative.
+Everything else stays exactly as that code wrote it.
 """
 
 import argparse
@@ -43,7 +43,7 @@ EQUAL_STEPS = "simulate={step_time: 1}"
 TWO_CARDS = "{step_time: 1, bandwidth: 1kB/s, links_per_node: 2}"
 PERSONAL = ["data.partition={name: classes, per_worker: 5}", "exchange.local=['head.*']"]
 WORST = "{metric: loss, mode: max}"
-"""Selects an early model, which differs from the final one and stays selected after a resume."""
+"""A `train.monitor` that selects an early model, which differs from the final one and stays selected after a resume."""
 POWERSGD = "{method: fully_sync, compress: {name: powersgd, rank: 1}}"
 IN_EPOCHS = [*COMMON, "train.steps=null", "train.epochs=5", f"exchange={POWERSGD}"]
 RUNS = {
@@ -102,7 +102,7 @@ COMMANDS = {name: ["train", *arguments, f"run.dir={name}"] for name, arguments i
 COMMANDS["script"] = ["run", "--workers", "2", "--log-every", "4", "--run-dir", "script", "train.py", "12"]
 COMMANDS["script_with_ddp"] = ["run", "--workers", "2", "--run-dir", "script_with_ddp", "train_with_ddp.py", "4"]
 STOPPED = {"script_stopped": "split=[3,1]", "script_stopped_with_gossip": "method=gosgd"}
-"""Scripts that are stopped inside their third epoch, by their option `--exchange`."""
+"""Script runs that are interrupted during their third epoch, with their `--exchange` option."""
 for name, option in STOPPED.items():
     COMMANDS[name] = ["run", "--workers", "2", "--exchange", option, "--run-dir", name, "train_in_epochs.py", "20"]
 IN_OPERATION = "script_stopped_in_operation"
@@ -117,13 +117,13 @@ LACKS = {
     "825c959": ("async_diloco", "downpour_sharded", *BALANCED),
     "52b4b42": ("downpour_sharded", *BALANCED),
 }
-"""The runs that a commit cannot make; all others have no sharded server."""
+"""The runs that each commit cannot create. Commits that are not listed only lack the sharded server."""
 WITH_PID = ["sh", "-c", 'LAUNCHER_PID=$$ exec "$@"', "sh"]
-"""Starts a command so that its scripts can send it a signal."""
+"""A command prefix that exports the launcher's PID, so that its scripts can send it a signal."""
 
 
 def extract(commit, folder):
-    """Write the code of a commit to a folder. Returns its import path, and the command that starts it."""
+    """Extract the code of a commit into a folder. Return its import path and the command that runs it."""
     folder.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=HERE.parent.parent, check=True, stdout=subprocess.PIPE)
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
@@ -133,7 +133,7 @@ def extract(commit, folder):
 
 
 def keep(run, target):
-    """Copy a run or a sweep without anything that describes this machine."""
+    """Copy a run or a sweep, leaving out everything that identifies this machine."""
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(run, target, ignore=shutil.ignore_patterns("logs", "tb", "*.log", "report*"))
     for file in target.rglob("env.json"):

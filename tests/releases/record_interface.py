@@ -1,10 +1,10 @@
-"""Records the public interface of a released commit in interface_COMMIT.json, which test_interface.py then holds.
+"""Records the public interface of a released commit in interface_COMMIT.json, which test_interface.py then enforces.
 
 It also lists the classes and functions of every public module in modules_COMMIT.json, for test_moved_names.py. A module
 is public if an earlier release has recorded it, or if docs/reference/python.md lists it. From 0.11.0 on, the
-same holds for each name in such a module.
+same rule applies to each name in such a module.
 
-python tests/releases/record_interface.py COMMIT
+    python tests/releases/record_interface.py COMMIT
 """
 
 import ast
@@ -36,7 +36,7 @@ def record(commit):
 
 
 def write(commit):
-    """Describe the release in the working directory."""
+    """Write the interface records of the release that is unpacked in the working directory."""
     tree = Path.cwd()
     assert Path(gosgd.__file__).is_relative_to(tree)
     manual = "\n".join(path.read_text() for path in [tree / "README.md", *sorted(tree.glob("docs/**/*.md"))])
@@ -96,7 +96,7 @@ def public_name_filter(tree, version):
 
 
 def module_of(path, modules):
-    """Return the longest of `modules` with which a dotted name begins, or "" for a name of the top-level package."""
+    """Return the longest of `modules` that is a prefix of a dotted name, or "" for a name in the top-level package."""
     module = path.removeprefix("gosgd.")
     while module and module not in modules:
         module = module.rpartition(".")[0]
@@ -129,7 +129,7 @@ def exporting_modules(tree):
 
 
 def import_paths(text):
-    """Return the dotted names in a text. It also yields file names such as gosgd.md, which name no object."""
+    """Return the dotted gosgd names in a text. These include file names such as gosgd.md, which are not objects."""
     paths = set(re.findall(r"\bgosgd(?:\.\w+)+", text))
     for module, names in re.findall(r"from (gosgd[\w.]*) import (\w+(?:, \w+)*)", text):
         paths |= {f"{module}.{name}" for name in names.split(", ")}
@@ -137,7 +137,10 @@ def import_paths(text):
 
 
 def public_entries(entries, code):
-    """Leave out members that are not public. A class with several paths keeps its members under the shortest one."""
+    """Return the entries without non-public members.
+
+    A class with several paths lists its members under the shortest.
+    """
     objects = {path: resolve(path) for path in entries if ":" not in path}
     public = {path: entries[path] for path in objects}
     for path, entry in entries.items():

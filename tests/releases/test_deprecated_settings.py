@@ -1,4 +1,4 @@
-"""Values of a configuration that the first release accepted."""
+"""Config values that the first release accepted and that are now deprecated."""
 
 import pytest
 from support.commands import Command, environment

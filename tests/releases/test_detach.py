@@ -1,4 +1,4 @@
-"""`gosgd train --detach` of the first release."""
+"""`gosgd train --detach`, an option of the first release."""
 
 import json
 import os

@@ -21,7 +21,7 @@ ANNOUNCED = [
     "exchange[async_diloco].outer_lr: the default changed from 1.0 to 'auto'",
     "exchange[async_diloco].outer_momentum: the default changed from 0.0 to 'auto'",
 ]
-"""Changes that the changelog names. They apply to new jobs only."""
+"""Interface changes that the changelog announces. They apply only to new jobs."""
 RECORDS = [
     pytest.param(path, marks=() if path.stem == "interface_1bba1c5" else pytest.mark.slow)
     for path in sorted(HERE.glob("interface_*.json"))

@@ -98,7 +98,8 @@ def test_a_misspelled_name_is_still_an_error():
 @pytest.mark.slow
 def test_an_old_module_path_runs_as_a_program():
     done = subprocess.run([sys.executable, "-m", "gosgd.gossip.central.server_process"], capture_output=True, text=True)
-    assert 'parameter_server/server_process.py", line' in done.stderr  # it has started, and lacks its argument
+    # The module ran, and failed for lack of an argument.
+    assert 'parameter_server/server_process.py", line' in done.stderr
 
 
 def test_only_the_compatibility_tests_use_old_module_paths():
@@ -107,4 +108,5 @@ def test_only_the_compatibility_tests_use_old_module_paths():
     texts = (path.read_text() for path in files if path.suffix in (".py", ".md", ".sh", ".yaml"))
     used = {name for text in texts for name in re.findall(r"\bgosgd(?:\.\w+)+", text)}
     assert len(used) > 500
-    assert [name for name in used if current_module(name) != name] == [gosgd.Job.server[1]]  # a released default
+    # The only exception is this default value, which a release has published.
+    assert [name for name in used if current_module(name) != name] == [gosgd.Job.server[1]]

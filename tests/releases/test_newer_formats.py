@@ -1,4 +1,4 @@
-"""A file of a newer format is refused with both versions, and nothing is skipped, changed or removed."""
+"""A file in a newer format is rejected with a message that gives both versions, and is never skipped or modified."""
 
 import json
 from pathlib import Path
@@ -33,7 +33,7 @@ def working_directory(tmp_path, monkeypatch):
 
 
 def newer_checkpoint(run):
-    """Only the label is like today's. It is the older checkpoint, which the next one would replace."""
+    """Relabel the oldest checkpoint, which the next save would delete, as a newer format with unknown contents."""
     path = min((run / "checkpoints/worker-0").iterdir())
     save_file({"other": torch.ones(1)}, path, {"format": "gosgd checkpoint 17"})
     return path, 2
@@ -127,7 +127,7 @@ def test_a_recorder_does_not_overwrite_a_newer_trace():
 
 
 def test_a_run_of_each_present_format_is_kept():
-    """Otherwise the next change of a format would have no file to test its conversion with."""
+    """Without a stored run in the current formats, the next format change would have no file to test its conversion."""
     runs = [STORED / name for name in WITH_SERVER]
     assert PRESENT in [versions_of(run) for run in runs]
 

@@ -1,4 +1,4 @@
-"""The top-level packages of the first release, which an import hook provides."""
+"""The first release's top-level package names still import, through an import hook."""
 
 import importlib
 import json
@@ -31,7 +31,7 @@ EXPORTED_BY_8FAE1BD = {
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    """A folder that replaces the checkout on the module path of this process."""
+    """Yield a folder that replaces the checkout on `sys.path`, with the import hook installed."""
     elsewhere = [entry for entry in sys.path if not any(Path(entry, name).exists() for name in NAMES)]
     monkeypatch.setattr(sys, "path", [str(tmp_path), *elsewhere])
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path])
@@ -76,7 +76,7 @@ def test_a_module_or_folder_of_the_user_is_not_hidden(folder, name, file):
     assert Path(module.__file__ or module.__path__[0]).is_relative_to(folder)
     if path.name == "train.py":
         assert importlib.import_module(f"{name}.train").OWNER == "user"
-    for submodule in ("methods", "base", "cli"):  # gosgd has them
+    for submodule in ("methods", "base", "cli"):  # gosgd's submodules must not leak into the user's package
         with pytest.raises(ModuleNotFoundError):
             importlib.import_module(f"{name}.{submodule}")
 

@@ -1,7 +1,7 @@
-"""Programs that were written for a release still train and end with one model.
+"""Programs written for earlier releases still train and end with one model.
 
-The folder `programs` has the scripts of each release's manual, examples and tests, and some that use what a release
-could do. Never change one to make a test pass: users cannot.
+The folder `programs` has the scripts from each release's manual, examples and tests, and others that use a release's
+features. Never change one to make a test pass, because users' programs must keep working unchanged.
 """
 
 import json
@@ -27,7 +27,7 @@ LAUNCHERS = {
 
 @pytest.fixture
 def launch(tmp_path, with_libraries):
-    """Runs a program in the folder `tmp_path`, and returns its output."""
+    """Return a function that runs a program in `tmp_path` and returns its output."""
 
     def run(launcher, name, *arguments):
         program, options = LAUNCHERS[launcher]
@@ -66,9 +66,9 @@ def results(folder):
 @pytest.mark.in_ci("torchrun-*", "*/my_script.py-*", "gosgd-0.2.0/library_use*", "gosgd-0.4.0/train_lightning*")
 def test_a_program_of_the_manual_learns_and_saves(tmp_path, launch, launcher, name, saved):
     output = launch(launcher, name)
-    if "gpt2" in name:  # an untrained model has 5.5
+    if "gpt2" in name:  # an untrained model has a loss of 5.5
         assert float(re.search(r"consensus of 2 workers: loss ([\d.]+\d)", output)[1]) < 3.5
-    else:  # guessing gives 0.25 or less
+    else:  # random guessing has an accuracy of at most 0.25
         assert float(re.findall(r"accuracy (\d\.\d+)", output)[-1]) > 0.8
     assert saved is None or (tmp_path / saved).exists()
 
@@ -80,7 +80,8 @@ def test_a_loop_that_divides_its_batches_finds_the_true_weights(launch):
 
 def test_a_loop_with_attach_learns(launch):
     output = launch("gosgd", "0.4.0/my_loop.py")
-    assert float(re.search(r"consensus of 2 workers, loss of the last batch (.*)", output)[1]) < 0.5  # of 1.4 at first
+    # The initial loss is 1.4.
+    assert float(re.search(r"consensus of 2 workers, loss of the last batch (.*)", output)[1]) < 0.5
 
 
 @pytest.mark.slow
@@ -108,7 +109,7 @@ def test_all_workers_end_with_the_same_trained_model(tmp_path, launch, launcher,
     found = results(tmp_path)
     assert len(found) == (1 if launcher == "one worker" else 2)
     assert found[0]["weight"] == found[-1]["weight"]
-    assert found[0]["loss"] < 0.5  # an untrained model has 0.7 or more
+    assert found[0]["loss"] < 0.5  # an untrained model has a loss of at least 0.7
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Files that release 3d812c8 read correctly give the same batches. The hashes were recorded with its code."""
+"""Files that release 3d812c8 read correctly still give the same batches, whose hashes were recorded with its code."""
 
 import hashlib
 

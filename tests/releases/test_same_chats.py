@@ -1,4 +1,4 @@
-"""Chats and texts that release 825c959 tokenized correctly give the same batches. Its code recorded the hashes."""
+"""Chats and texts that release 825c959 tokenized correctly still give the batches whose hashes it recorded."""
 
 import json
 

@@ -75,7 +75,7 @@ def test_without_the_final_model_the_checkpoints_give_the_consensus(name):
     model = gosgd.open_run(run).load_model()
     saved = [load_file(newest_checkpoint(run, rank)) for rank in (0, 1)]
     if method in ("gosgd", "p2p", "async_diloco") or any("pending" in key for key in saved[0]):
-        # Their final model also has what was in flight.
+        # The final model also includes updates that were in flight, so compare with the checkpoints' mean instead.
         masses = [float(one["masses"][0, 2]) if "masses" in one else 1.0 for one in saved]
         mean = (masses[0] * saved[0]["vector"].double() + masses[1] * saved[1]["vector"].double()) / sum(masses)
         first = next(model.parameters()).detach().flatten()

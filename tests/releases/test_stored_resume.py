@@ -1,4 +1,4 @@
-"""Runs of all releases continue where they ended."""
+"""Stored runs of all releases resume where they ended."""
 
 import dataclasses
 import functools
@@ -30,17 +30,17 @@ WITH_RULES = ("/rule", "/choco", "/merge", "/p2p", "/diloco_4_bits")
 COMPRESSED = ["6aef368/modulo_matrix", "6aef368/diloco_int2", "6aef368/diloco_sign"]
 IN_FLIGHT = ("/overlap", "/blocks", "/streamed", "/streamed_persyn", "/int8", "/modulo", *COMPRESSED)
 UNTRACED = [name for name in RUNS if name.endswith(("/async_diloco", "/balanced_sync", *WITH_RULES, *IN_FLIGHT))]
-"""These methods cannot record a trace."""
+"""Stored runs whose methods cannot record a trace."""
 REPLICATED = "3425efa/replicated"
 SHARDED = "directory_11/diloco_fsdp"
 WITH_PACKET_IN_TRANSIT = "directory_11/async_diloco"
-"""Worker 0 has the newest checkpoint, which lacks the last packet of worker 1."""
+"""A stored run in which worker 0 has the newest checkpoint, which lacks the last packet of worker 1."""
 STREAMED = ["directory_10/streamed", "61306f0/streamed", "61306f0/streamed_persyn"]
 
 
 @pytest.fixture(autouse=True)
 def first_steps(tmp_path, monkeypatch):
-    """Each worker, a fork of this process, saves its weights, optimizer and regularizers before its first step."""
+    """Make each forked worker save its weights, optimizer state and regularizer state before its first step."""
     monkeypatch.chdir(tmp_path)
 
     def observed(self, step, position):
@@ -57,7 +57,7 @@ def first_steps(tmp_path, monkeypatch):
 
 
 def resume(run):
-    """Train until STEPS; returns the new traces."""
+    """Resume the run up to STEPS, and return the new traces."""
     more = [f"train.steps={STEPS}", "exchange.trace=updates"]
     assert main(["train", str(run / "config.resolved.yaml"), *more, "--resume", "auto"]) == 0
     return replay.read_traces(run / "trace")
@@ -68,13 +68,13 @@ def vector_of(trace, do):
 
 
 def weights_in(checkpoint):
-    """The exchanged vector, and the layers of `exchange.local` that are stored beside it."""
+    """Return a checkpoint's flat vector, followed by the `exchange.local` layers that are stored separately."""
     layers = [one.flatten().float() for name, one in checkpoint.items() if name.startswith("model.tensors.")]
     return torch.cat([checkpoint["vector"], *layers])
 
 
 def assert_same_state(stored, rank):
-    """The tensors of the optimizer and the regularizers before a worker's first step are those of its checkpoint."""
+    """Check that a worker's optimizer and regularizer tensors before its first step match its checkpoint."""
     first = torch.load(f"first-{rank}.pt")
     found = {
         f"local.optimizer.state.{index}.{name}": value
@@ -112,9 +112,9 @@ def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variab
 
     for rank, trace in enumerate(traces):
         assert trace.events[0]["step"] == steps[rank]
-        if not ("downpour" in name and steps[rank] % 5 == 0):  # otherwise it begins with a fetch
+        if not ("downpour" in name and steps[rank] % 5 == 0):  # at these steps, Downpour begins with a fetch
             assert torch.equal(vector_of(trace, "place"), stored[rank]["vector"])
-        if Path(f"first-{rank}.pt").exists():  # with `stop: total`, the other worker may have made all steps
+        if Path(f"first-{rank}.pt").exists():  # with `stop: total`, the other worker may have taken all steps
             assert_same_state(stored[rank], rank)
     if center is not None:
         assert torch.equal(vector_of(traces[0], "center"), center)
@@ -155,7 +155,8 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
     # The worker that begins later may have received a packet before its first step.
     first = [torch.load(f"first-{rank}.pt")["weights"] for rank in trained]
     if name == WITH_PACKET_IN_TRANSIT:
-        # The checkpoints differ by that packet and a smaller local step. Adding it twice or never gives an error of 1.
+        # The checkpoints differ by that packet and a smaller local update. Applying the packet twice or not at all
+        # would give a relative error of 1.
         without, with_it = (one["vector"][:16] for one in stored)  # later layers are shifted by padding
         assert any(0 < (weights[:16] - with_it).norm() / (without - with_it).norm() < 0.3 for weights in first)
     else:
@@ -178,7 +179,7 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
 )
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")
 def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_release(name, monkeypatch):
-    """These checkpoints hold overlapped exchanges in flight, or lie between two exchanges."""
+    """These checkpoints contain overlapped exchanges in flight, or were saved between two exchanges."""
     monkeypatch.setattr(group_processes, "subprocess", FORKING_SUBPROCESS)
     run = copy_of(name)
     for file in run.glob("checkpoints/*/step-000000012*"):
@@ -186,9 +187,9 @@ def test_a_deterministic_run_resumes_from_step_8_to_the_final_model_of_its_relea
     released = (run / "final").rename("released")
     stored = {key: tensor.clone() for key, tensor in load_file(newest_checkpoint(run, 0)).items()}
     assert main(["train", str(run / "config.resolved.yaml"), "--resume", "auto"]) == 0
-    if name != SHARDED:  # a process has only its shard
+    if name != SHARDED:  # when sharded, each process has only part of the state
         assert_same_state(stored, 0)
-    # The stored steps may come from a CPU that rounds differently.
+    # The stored run may come from a CPU that rounds differently.
     torch.testing.assert_close(
         load_file(run / "final/model.safetensors"), load_file(released / "model.safetensors"), rtol=1e-4, atol=1e-5
     )
@@ -241,7 +242,7 @@ def test_the_best_model_survives_a_resume():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in WITH_SERVER if name.startswith("8fae1bd")])
 def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
-    """The job was killed after its snapshot, and before its last checkpoints."""
+    """Simulate a job that was killed after the sharded server's snapshot, but before the workers' last checkpoints."""
     run = copy_of(name)
     version, center = stored_center(run)
     center = center.clone()
@@ -285,7 +286,7 @@ def test_a_finished_run_is_not_trained_again(name, capsys):
 
 
 def test_a_snapshot_of_a_later_job_replaces_the_parts_even_if_it_has_fewer_moves():
-    """Commit 3d812c8 ignored the parts when it resumed such a run, and counted the moves from 0 again."""
+    """When commit 3d812c8 resumed such a run, it ignored the sharded snapshot and counted the updates from 0 again."""
     run = copy_of("8fae1bd/downpour")
     about, server = read_metadata(newest_checkpoint(run, 0)), run / "checkpoints/server"
     parts = snapshots.load_newest(server, about.dimension, about.fingerprint)
@@ -294,7 +295,7 @@ def test_a_snapshot_of_a_later_job_replaces_the_parts_even_if_it_has_fewer_moves
 
 
 def test_a_slow_worker_of_the_first_release_continues_from_its_own_checkpoint():
-    """Its few steps do not mean that it left the job early."""
+    """A low step count must not be taken to mean that the worker left the job early."""
     folder = copy_of("8fae1bd/gosgd_total") / "checkpoints"
     about, state = read(newest_checkpoint(folder.parent, 1))
     assert Checkpoints(folder, 1).save(dataclasses.replace(about, step=1000), state)

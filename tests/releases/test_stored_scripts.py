@@ -1,4 +1,4 @@
-"""Stored runs of scripts can be shown and continued."""
+"""Stored runs of scripts can be inspected and resumed."""
 
 import json
 import shutil
@@ -14,7 +14,8 @@ from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 
-# `start` ends by merging the messages that have arrived. A worker that made steps meanwhile would change the weights.
+# Makes the other workers wait for rank 0's first step. `start` ends by merging the messages that have arrived, so an
+# earlier step by a peer would change the weights.
 STEPS_WAIT_FOR_RANK_0 = """
 import os, time
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -37,7 +38,7 @@ def test_a_script_continues_with_its_weights_and_step(name, tmp_path, monkeypatc
     assert main(["run", "--workers", "2", "--resume", str(run), "train.py", "16"]) == 0
     step, weights = torch.load("first.pt")
     assert step == 12
-    assert weights.tolist() == stored[stored != 0].tolist()  # the vector has zeros between its tensors
+    assert weights.tolist() == stored[stored != 0].tolist()  # the flat vector has zero padding between its tensors
     summary = json_of(run / "final/summary.json")
     assert (summary["steps"], summary["job"]) == (16, 1)
 
@@ -66,7 +67,7 @@ def test_a_script_with_balanced_sync_continues_with_its_optimizer_state(version,
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory):
-    """The folder in which the script of the stopped runs has trained under torchrun."""
+    """Train the script of the interrupted runs under torchrun without interruption, and return its folder."""
     folder = tmp_path_factory.mktemp("torchrun")
     words = ["--standalone", "--nproc-per-node=2", str(STORED / "train_in_epochs.py"), "0"]
     with Command(folder, words, environment(), torchrun) as process:
@@ -75,7 +76,7 @@ def undisturbed(tmp_path_factory):
 
 
 def resume_stopped(name):
-    """Complete a stopped run in the working directory, and return the losses after its epochs."""
+    """Resume an interrupted run in the working directory, and return the loss after each epoch."""
     shutil.copy(STORED / "train_in_epochs.py", ".")
     assert main(["run", "--workers", "2", "--resume", str(copy_of(name)), "train_in_epochs.py", "0"]) == 0
     return json_of(Path("evaluations.json"))
@@ -95,8 +96,8 @@ def test_a_stopped_script_with_gossip_makes_only_its_remaining_steps(undisturbed
     losses = resume_stopped("1edf36b/script_stopped_with_gossip")
     after = json_of(Path("run/final/summary.json"))
     assert (before["interrupted"], after["interrupted"], after["method"]) == (True, False, "gosgd")
-    assert 32 <= after["steps"] < 40  # it repeats at most a part of one epoch of 8 steps
-    # A script that began anew would need all its epochs to get below the loss of torchrun's first.
+    assert 32 <= after["steps"] < 40  # at most part of one 8-step epoch is repeated
+    # If the script had restarted from scratch, it would need all its epochs to beat torchrun's loss after epoch 1.
     assert max(losses[1:]) < json_of(undisturbed / "evaluations.json")[0]
 
 
@@ -113,5 +114,5 @@ def test_a_script_that_was_stopped_in_an_operation_replays_its_journal_segments(
     assert any(run.glob("journal/*.segment"))
     assert main(["run", "--workers", "2", "--resume", str(run), "train_with_average.py", "0"]) == 0
     assert "fast-forwards through 8 steps" in capsys.readouterr().err
-    # The stored steps may come from a CPU that rounds differently.
+    # The stored run may come from a CPU that rounds differently.
     torch.testing.assert_close(torch.load("result.pt"), expected, rtol=1e-12, atol=1e-12)

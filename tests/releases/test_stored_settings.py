@@ -1,4 +1,4 @@
-"""A resumed run keeps the stored value of every key that the user has not set, and prints what changes."""
+"""A resumed run keeps the stored value of every key that the user has not set, and prints the keys that change."""
 
 import math
 import os
@@ -35,7 +35,7 @@ def working_directory(tmp_path, monkeypatch):
 
 
 def changes(name, run):
-    """The keys of a stored run that have another value in a configuration; None for those that it lacks."""
+    """Return the keys whose value in `run` differs from the stored run's, with the new value, or None if removed."""
     stored = flatten(yaml.safe_load((STORED / name / "config.resolved.yaml").read_text()))
     now = flatten(yaml.safe_load(dump(run)))
     return {key: now.get(key) for key, value in stored.items() if now.get(key) != value and key != "run.dir"}
@@ -193,6 +193,6 @@ def test_other_hosts_agree_to_the_stored_settings():
 
 @pytest.mark.parametrize(("overrides", "compensate"), [([], False), (["exchange.compensate=true"], True)])
 def test_a_run_from_before_compensation_continues_without_it(overrides, compensate):
-    """Its learning rate was chosen for the progress that it had."""
+    """The run's learning rate was tuned without compensation, so enabling it would change the effective rate."""
     copy_of("825c959/gosgd")
     assert resumed("digits", *overrides).exchange.compensate is compensate

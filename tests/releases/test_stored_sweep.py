@@ -1,4 +1,4 @@
-"""The sweep of a release is continued and reported."""
+"""A sweep stored by an earlier release can be resumed and reported."""
 
 import csv
 from pathlib import Path

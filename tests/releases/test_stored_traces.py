@@ -24,7 +24,10 @@ def test_a_trace_is_replayed_to_the_final_weights(name, capsys):
 
 
 def test_the_parts_of_a_sharded_server_may_have_served_the_workers_in_different_orders(tmp_path):
-    """Worker 0 is first at part 0 and second at part 1. Each move with alpha 0.5 makes both sides their mean."""
+    """Worker 0 is served first by server shard 0, and second by shard 1.
+
+    With alpha 0.5, an update averages both sides.
+    """
     for rank, at, start, end in ((0, [1, 2], [0, 0], [0, 2]), (1, [2, 1], [8, 8], [4, 4])):
         events = [
             {"do": "begin", "member": [rank, 0], "updates": True, "dimension": 2, "dtype": "float32", "workers": 2},

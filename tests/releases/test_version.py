@@ -1,4 +1,4 @@
-"""The version has one source, which the command line, the distribution and the changelog agree with."""
+"""The version is defined once, and the command line, the package metadata and the changelog agree with it."""
 
 import re
 from pathlib import Path

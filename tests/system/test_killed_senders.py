@@ -1,4 +1,4 @@
-"""`async_diloco` on real processes that are killed and stopped at random: every packet is added exactly once."""
+"""`async_diloco` on real processes that are killed and suspended at random: every packet is applied exactly once."""
 
 import random
 import signal
@@ -14,7 +14,9 @@ from gosgd.gossip.methods.async_diloco import shared_base
 
 WORKERS, BLOCKS, GROUP, GENERATIONS = 4, 2, 512, 2
 CELLS = WORKERS * GENERATIONS
-"""Each process has one group of every block for itself. Signs and one scale represent it exactly."""
+"""Each process updates only its own cell: one quantization group per block, which signs and a scale
+represent exactly.
+"""
 
 
 class Cells(nn.Module):
@@ -24,23 +26,23 @@ class Cells(nn.Module):
 
 
 class Counter(Worker):
-    """Each of its packets adds 1 to its own cell, so a cell is the number of its packets in a base."""
+    """A worker whose every packet adds 1 to its own cell, so the cell counts its packets in the shared base weights."""
 
     def __init__(self, *arguments, **options):
-        # All packets are kept. A worker that had to take the base instead would lose the steps it makes meanwhile.
+        # Keep all packets for retransmission. A worker that had to download the base weights would lose its own steps.
         shared_base._SMALL_MODEL_LOG_PACKETS = 10**4
         super().__init__(*arguments, **options)
 
     def count(self, steps):
         exchange = self.exchange
-        exchange._count_workers = lambda: WORKERS  # so that the share of a packet does not depend on who is alive
+        exchange._count_workers = lambda: WORKERS  # so that a packet's weight does not depend on who is alive
         rank, generation = exchange.me
         for _ in range(steps):
             self.model.weight.data[:, generation * WORKERS + rank] += WORKERS
             exchange.step()
 
     def count_until_killed(self, steps, seconds):
-        """The kernel ends the process at any point of a later step. On a busy machine it makes no more of them."""
+        """Take `steps` steps, then let SIGALRM kill the process during a later one. At most 50 more steps are taken."""
         self.count(steps)
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_REAL, seconds)
@@ -66,7 +68,7 @@ def test_updates_apply_exactly_once_when_senders_are_killed_at_random(team, seed
     for rank in generator.sample(range(WORKERS), 3):
         victim = job.workers[rank]
         stopped, *others = generator.sample([one for one in job.workers if one is not victim], WORKERS - 1)
-        stopped.signal(signal.SIGSTOP)  # so that it needs the victim's last packets from the others
+        stopped.signal(signal.SIGSTOP)  # it must then get the victim's last packets from the other workers
         victim.begin("count_until_killed", generator.randrange(10, 40), generator.uniform(0.001, 0.005))
         for other in others:
             other.begin("count", generator.randrange(20, 40))

@@ -24,7 +24,7 @@ TRAIN = ("train", "own.yaml", "train.steps=1500")
 
 @contextlib.contextmanager
 def nobody_left(job):
-    """Kill processes that a failed test has left."""
+    """On exit, kill any processes that a failed test has left running."""
     try:
         yield
     finally:
@@ -47,7 +47,7 @@ def test_killing_launcher_at_startup_leaks_no_processes_or_shared_memory(job):
 
 
 def test_cleanup_keeps_pid_file_written_by_replacement_worker(tmp_path, monkeypatch):
-    """A launcher that waits for the end of the job starts new workers while the shared memory is being deleted."""
+    """A waiting launcher may start new workers while the old worker is still deleting the shared memory."""
     pid_file, release = RunDirectory(tmp_path).pid_file(1), ShmDirectory.release
     pid_file.write_text("1\n")
 
@@ -56,8 +56,8 @@ def test_cleanup_keeps_pid_file_written_by_replacement_worker(tmp_path, monkeypa
         pid_file.write_text("2\n")
 
     monkeypatch.setattr(ShmDirectory, "release", released)
-    monkeypatch.setattr(signal, "signal", lambda *_: None)  # this process does not end afterwards
-    monkeypatch.setenv(SUPERVISOR_ENV, str(os.getpid()))  # not the parent of this process
+    monkeypatch.setattr(signal, "signal", lambda *_: None)  # leaves the test process's signal handlers alone
+    monkeypatch.setenv(SUPERVISOR_ENV, str(os.getpid()))  # not this process's parent, so it looks dead
     monkeypatch.setenv(SHM_DIR_ENV, str(ShmDirectory.create(2, 2).path))
     monkeypatch.setenv("RANK", "1")
     clean_up_after_launcher(tmp_path)
@@ -65,8 +65,8 @@ def test_cleanup_keeps_pid_file_written_by_replacement_worker(tmp_path, monkeypa
 
 
 def inherit_an_orphan() -> int:
-    """Reap an orphan, but not a child of this process; return the exit code of the child."""
-    prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: orphans become its children, like those of process 1
+    """Reap an orphan but not this process's own child, and return that child's exit code."""
+    prctl(36, 1)  # PR_SET_CHILD_SUBREAPER: adopt orphans, as PID 1 does in a container
     child = subprocess.Popen(["sh", "-c", "read line; exit 7"], stdin=subprocess.PIPE)
     orphan = subprocess.check_output(["sh", "-c", "sleep 0.01 > /dev/null & echo $!"], text=True).strip()
     while Path("/proc", orphan).exists():
@@ -79,7 +79,7 @@ def inherit_an_orphan() -> int:
 
 
 def test_orphaned_processes_are_reaped_in_container():
-    process = os.fork()  # without other children
+    process = os.fork()  # a fresh process has no other children
     if process == 0:
         code = 1
         with contextlib.suppress(Exception):
@@ -90,7 +90,7 @@ def test_orphaned_processes_are_reaped_in_container():
 
 @pytest.mark.slow
 def test_closing_terminal_checkpoints_and_stops_job(job):
-    """The workers have loader processes, and writing to the terminal fails."""
+    """The job has DataLoader workers, and writing to the closed terminal fails."""
     (job / "slowly").touch()
     command = ["-m", "gosgd", *TRAIN, "data.loader_workers=1", f"run.dir={job}/run"]
     pid, terminal = pty.fork()
@@ -108,9 +108,9 @@ def test_closing_terminal_checkpoints_and_stops_job(job):
 
 
 def test_next_job_removes_shared_memory_of_killed_job(job, monkeypatch):
-    """Including the files of a central variable, and without touching a running job."""
+    """The cleanup must include the parameter server's files, and must leave a running job alone."""
     (job / "slowly").touch()
-    monkeypatch.chdir(job.parent)  # processes with the working directory `job` are killed
+    monkeypatch.chdir(job.parent)  # the test kills every process whose working directory is `job`
     with reaped([in_new_process(Holder, "")]) as (alive,):
         alive.answer()
         other = alive.ask("make_a_job")

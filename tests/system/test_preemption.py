@@ -1,4 +1,4 @@
-"""SIGTERM at seeded moments, on a link that needs 48 s for one copy of the model. The grace period is 30 s."""
+"""SIGTERM at seeded random times, with a grace period of 30 s and a link that needs 48 s to send the model."""
 
 import contextlib
 import json
@@ -70,13 +70,13 @@ def saved_steps(job):
 def has_reached(job, phase, method):
     if phase == "finish":
         return saved_steps(job) == [STEPS, STEPS]
-    if (phase, method) == ("evaluation", "diloco"):  # it begins with a transfer
+    if (phase, method) == ("evaluation", "diloco"):  # this evaluation begins with a transfer
         return 2 in completed_steps(job, 0)
     return len([*job.glob(f"{phase}-*")]) >= (2 if phase == "start" else 1)
 
 
 def preempt(job, hosts, signalled=(0, 1), steps=None):
-    """Check that all workers save their last step, and exit without being killed."""
+    """Send SIGTERM, and check that all workers checkpoint their last step and exit without being killed."""
     start_time = time.monotonic()
     for host in signalled:
         hosts.running[host].send_signal(signal.SIGTERM)
@@ -90,7 +90,7 @@ def preempt(job, hosts, signalled=(0, 1), steps=None):
 
 
 def resume(job, *arguments):
-    """Check that each worker has taken each step exactly once, and return the median final weight."""
+    """Resume the job, check that each worker took each step exactly once, and return the median final weight."""
     with running(job, None, "--resume=auto", *arguments) as hosts:
         assert hosts.ended() == [0, 0], hosts.errors(0) + hosts.errors(1)
     assert not json.loads((job / "run/final/summary.json").read_text())["interrupted"]
@@ -113,13 +113,13 @@ def test_a_preempted_job_resumes_without_losing_a_step(job, method, phase, seed)
         preempt(job, hosts)
     weight = resume(job, *arguments)
     print(f"the final weights are {weight:.2f}")
-    if method in ("diloco", "downpour"):  # the others depend on the timing of their messages
+    if method in ("diloco", "downpour"):  # with the other methods, the result depends on message timing
         assert weight == pytest.approx(STEPS if method == "diloco" else 2 * STEPS, abs=0.01)
 
 
 @pytest.mark.nightly
 def test_eager_messages_in_flight_do_not_delay_a_checkpoint(job):
-    exchange = "exchange={method: gosgd, rho: auto, blocks: 32, wire_dtype: float16}"  # of 47 kB
+    exchange = "exchange={method: gosgd, rho: auto, blocks: 32, wire_dtype: float16}"  # messages of 47 kB
     with on_slow_link(job, exchange) as hosts:
         until(lambda: len(completed_steps(job, 0)) > STEPS / 2)
         preempt(job, hosts)

@@ -1,4 +1,4 @@
-"""Real processes that push at full speed and are killed or stopped at random: no message is torn, no mass lost."""
+"""Processes that push at full speed and are killed or suspended at random: no torn messages or unaccounted mass."""
 
 import os
 import random
@@ -16,7 +16,7 @@ from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 
 @pytest.fixture
 def processes():
-    """Starts a job of real processes, and ends them with their children."""
+    """Yield a function that starts a job of real processes, and afterwards end them and their children."""
     jobs, children = [], []
 
     def make(founders: int, **options) -> Processes:
@@ -33,7 +33,7 @@ def processes():
 
 
 def received(job: Processes, rank: int) -> int:
-    """Number of messages that a founder has read."""
+    """Return the number of messages that an initial worker has read."""
     words = job.view.open(WorkerId(rank, 0))
     acknowledgements = [
         words[control_block.acknowledgement_index(job.capacity, sender)] for sender in range(job.capacity)
@@ -42,7 +42,7 @@ def received(job: Processes, rank: int) -> int:
 
 
 def frozen_ledger(job: Processes):
-    """The ledger while every member is stopped at an arbitrary instruction."""
+    """Return the mass ledger while every worker is suspended at an arbitrary instruction."""
     members = list(job.members.values())
     for member in members:
         member.signal(signal.SIGSTOP)
@@ -121,7 +121,7 @@ def test_push_sum_mass_is_accounted_for_when_workers_with_forked_children_are_ki
 
 
 def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
-    """With two slots, one of which holds the unread message to the stopped peer."""
+    """Each worker has only two slots, one of which is tied up by the unread message to the suspended peer."""
     job = processes(3, dimension=20_000, slots=2)
     first, second, stopped = job.found(patience=5)
     others = [first, second]
@@ -130,7 +130,7 @@ def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     words = [job.view.open(WorkerId(rank, 0)) for rank in range(3)]
 
     def sent(to: int | None) -> list[int]:
-        """Messages of each of the others to a rank, or to each other."""
+        """Return how many messages workers 0 and 1 have each sent to rank `to`, or to each other if it is None."""
         return [
             control_block.unpack_sequence(words[rank][control_block.announcement_index(1 - rank if to is None else to)])
             for rank in (0, 1)
@@ -142,7 +142,7 @@ def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     until(lambda: more([0, 0], sent(2), 5))
     stopped.signal(signal.SIGSTOP)
     at = sent(None)
-    until(lambda: more(at, sent(None), 50))  # the rest go on
+    until(lambda: more(at, sent(None), 50))  # the other two keep exchanging
     to_the_stopped = sent(2)
     time.sleep(0.2)
     assert to_the_stopped == sent(2)
@@ -152,7 +152,7 @@ def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     before = words[2][read]
     stopped.signal(signal.SIGCONT)
     until(lambda: words[2][read] != before)
-    until(lambda: more(to_the_stopped, sent(2), 0))  # mail goes to it again
+    until(lambda: more(to_the_stopped, sent(2), 0))  # the resumed worker gets new messages
     (tmp_path / "enough").touch()
     answers([*others, stopped])
     assert [one["skipped_no_slot"] for one in ask_all(others, "counters")] == [0, 0]

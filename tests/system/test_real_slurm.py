@@ -45,7 +45,7 @@ NodeName=node[0-1] CPUs=2 RealMemory=16000
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1 GraceTime=3600
 PartitionName=high Nodes=ALL PriorityTier=2
 """
-# As on many clusters, the host name is not the node name. So torchrun cannot guess which node hosts the rendezvous.
+# As on many clusters, the hostname differs from the node name, so torchrun cannot guess the rendezvous host.
 ON_NODE = """
 hostname machine{node}
 mount --bind {folder}/hosts /etc/hosts
@@ -57,7 +57,7 @@ ISOLATED = ["unshare", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child"
 
 
 def wait_until(condition):
-    """Poll slowly, because most conditions start a command of SLURM. The test's timeout ends the wait."""
+    """Poll once per second, because most conditions run a SLURM command. Only the test's timeout limits the wait."""
     while not condition():
         time.sleep(1)
 
@@ -73,7 +73,7 @@ def slurm(tmp_path_factory):
         (folder / "hosts").write_text("".join(["127.0.0.1 localhost\n", *names]))
         (folder / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
         (folder / "slurm.conf").write_text(CONFIGURATION.format(folder=folder))
-        (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused, but version 2 would need systemd
+        (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # unused, but cgroup v2 would need systemd
         (folder / "munge.key").write_bytes(os.urandom(128))
 
         def on(node, *command):
@@ -90,7 +90,7 @@ def slurm(tmp_path_factory):
         def start(node, *command):
             log = daemons.enter_context((folder / f"{command[0]}-{node}.log").open("w"))
             daemon = daemons.enter_context(subprocess.Popen(on(node, *command), env=variables, stdout=log, stderr=log))
-            daemons.callback(daemon.kill)  # with all processes of its PID namespace
+            daemons.callback(daemon.kill)  # also kills all processes in its PID namespace
 
         def run(*command):
             return subprocess.run(on(0, *command), env=variables, stdout=subprocess.PIPE, text=True, check=True).stdout
@@ -106,7 +106,7 @@ def slurm(tmp_path_factory):
 
 
 def preempt_and_finish(slurm, job, script, run):
-    """Preempt a job in training, and let it finish later. It must use the signal, because GraceTime is an hour."""
+    """Preempt a training job, and let it finish later. GraceTime is an hour, so the job must exit on the signal."""
     (job / "very_slowly").touch()
     number = slurm("sbatch", "--parsable", script).strip()
     metrics = run / "workers/0/metrics.jsonl"

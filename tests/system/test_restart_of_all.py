@@ -30,12 +30,12 @@ def check_result(job) -> None:
 
 
 def have_saved_step_20() -> bool:
-    """A checkpoint is written in the background, and is complete before the next one begins."""
+    """Return whether the checkpoints of step 20 are complete, which they are once the next checkpoint has begun."""
     return steps_made(0) > 30 and steps_made(1) > 30
 
 
 def resumed_steps(job, attempt: str) -> list[int]:
-    """Steps from which the workers have resumed."""
+    """Return the steps from which the workers resumed, according to the logs that match `attempt`."""
     logs = (job / "run" / "logs").glob(attempt)
     return [int(step) for log in logs for step in re.findall(r"resumes from step (\d+) of worker", log.read_text())]
 
@@ -57,7 +57,7 @@ def test_collective_job_restarts_from_newest_common_checkpoint(job, capsys):
     assert int(said[1]) >= 20
     assert resumed_steps(job, "worker-*/attempt-1/stderr.log") == [int(said[1])] * 2
     events = [(event["event"], event["worker"], event["attempt"]) for event in lines(job / "run" / "events.jsonl")]
-    if ("failure", 0, 0) in events:  # it may fail before the launcher has restarted it
+    if ("failure", 0, 0) in events:  # worker 0 may fail too, before the launcher restarts it
         events.remove(("failure", 0, 0))
     assert events == [("failure", 1, 0), ("restart_all", 1, 0), ("restart", 0, 1), ("restart", 1, 1)]
     check_result(job)
@@ -78,14 +78,14 @@ def test_run_directory_stays_locked_during_full_restart(job):
 
 @pytest.mark.slow
 def test_torchrun_restart_resumes_from_newest_common_checkpoint(job):
-    """Rank 0 is killed, which created the shared memory and the process group."""
+    """Kill rank 0, which created the shared memory and the process group."""
 
     def kill() -> None:
         until(have_saved_step_20)
         os.kill(pid_of(job, 0), signal.SIGKILL)
         (job / "slowly").unlink()
 
-    # The configuration is that of another run, which stays as it is.
+    # Use the config of another run, whose files must stay unchanged.
     earlier = {"config.resolved.yaml": dump(read_run_config("own.yaml", []).config), "env.json": '{"job": 0}'}
     (job / "earlier").mkdir()
     for name, text in earlier.items():

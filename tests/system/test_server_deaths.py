@@ -52,7 +52,7 @@ def test_killing_workers_mid_request_leaves_no_partial_update(job):
 
 @pytest.fixture
 def served(job):
-    """Processes of one job: a server, which `again` kills and replaces, and two workers."""
+    """Yield a job's processes, a server and two workers, with a function that kills and replaces the server."""
     with reaped([]) as everybody:
         start = partial(in_new_process, ServerInProcess, str(job.path))
 
@@ -149,7 +149,7 @@ def test_request_abandoned_by_interrupted_worker_is_still_applied(job):
     client.join(torch.zeros(D), 0, stop.is_set)
     other.join(torch.zeros(D), 0)
     push(client, 1)
-    with running.server._lock:  # as during long moves of other workers
+    with running.server._lock:  # blocks the server, as long updates from other workers would
         stop.set()
         assert client.flush(torch.full((D,), 3.0), 1.0) is None
         assert set(client.peek().tolist()) == {1.0}
@@ -188,7 +188,7 @@ def test_restarted_rank_0_recovers_central_weights_after_server_exit(job):
 def test_reply_timeout_after_interrupt_scales_with_model_size(job, monkeypatch):
     monkeypatch.setattr(
         "gosgd.gossip.communication.parameter_server.client._SERVER_BYTES_PER_S", D / 25, raising=False
-    )  # 100 s for this one
+    )  # 100 s for this model's 4 * D bytes
     running, stop = ServerThread(job), threading.Event()
     client = client_of(job)
     client.join(torch.zeros(D), 0, stop.is_set)
@@ -203,7 +203,7 @@ def test_reply_timeout_after_interrupt_scales_with_model_size(job, monkeypatch):
 
 
 def two_joined(directory):
-    """Clients of two workers, which the server lets start together."""
+    """Return the clients of two workers that have joined concurrently, as the server requires."""
     clients = client_of(directory), client_of(directory, 1)
     with ThreadPoolExecutor(2) as pool:
         assert all(pool.map(lambda one: one.join(torch.zeros(D), 0), clients))
@@ -230,7 +230,7 @@ def test_shutdown_does_not_wait_for_worker_that_never_joined(launcher):
     running = ServerThread(directory, launcher, start_s=0.1)
     client = client_of(directory)
     assert client.join(torch.zeros(D), 0)
-    if launcher:  # which would restart the worker
+    if launcher:  # a launcher would restart the missing worker
         assert client.leave(only_last=True) is False
         directory.abandon_rank(1)
     assert client.leave() is True

@@ -31,8 +31,9 @@ needs_network = pytest.mark.skipif(bool(why_no_network()), reason=why_no_network
 needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 needs_namespaces = pytest.mark.skipif(bool(why_none()), reason=why_none())
 CUTS_S = [10.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())]
-SERVED_CUT_S = float(os.environ.get("GOSGD_SERVED_CUT_S", "0"))  # long enough for the worker's first message
-BLOCKS = 3  # in which the weights of JOB are exchanged
+# Extra seconds for which a worker stays cut off from the server.
+SERVED_CUT_S = float(os.environ.get("GOSGD_SERVED_CUT_S", "0"))
+BLOCKS = 3  # the `exchange.blocks` of JOB
 JOB = """\
 name: hosts
 seed: 3
@@ -86,7 +87,7 @@ def digits():
 
 @pytest.fixture
 def cluster(job):
-    """Creates jobs on several hosts, and checks that they leave nothing."""
+    """Yield a function that creates multi-host jobs, and afterwards check that they left nothing behind."""
     made = []
 
     def make(hosts, net=None):
@@ -99,21 +100,21 @@ def cluster(job):
 
 
 def steps(views, rank, generation=0):
-    """Local steps of a worker since its start; 0 before it."""
+    """Return a worker's local steps since its process started, or 0 if it has not started."""
     member = WorkerId(rank, generation)
-    # Before it has appeared, its control words may not exist, and `open` would remember that.
+    # Check the board first: before the worker appears, its control block may not exist, and `open` would cache that.
     return next(
         (int(view.open(member)[control_block.PROCESS_STEPS]) for view in views if view.board[rank] > generation), 0
     )
 
 
 def weights(views, rank):
-    """Newest weights that a worker has published."""
+    """Return the newest weights that a worker has published."""
     member = WorkerId(rank, 0)
     view = next(view for view in views if view.board[rank])
     words = view.open(member)
     ring, last = torch.empty(0), -1
-    while last != words[control_block.PUBLISH_COUNT]:  # it was publishing others in the meantime
+    while last != words[control_block.PUBLISH_COUNT]:  # retry if the worker published during the read
         last = words[control_block.PUBLISH_COUNT]
         ring = torch.frombuffer(bytearray(view.file(member, "published").read_bytes()), dtype=torch.float32)
     blocks = ring.view(BLOCKS + 1, -1)
@@ -121,7 +122,7 @@ def weights(views, rank):
 
 
 def published(views):
-    """Whether every worker has published all its weights."""
+    """Return whether every worker has published all its weight blocks."""
     members = ((view, WorkerId(rank, 0)) for rank, view in enumerate(views))
     return all(
         view.board[member.rank] and view.open(member)[control_block.PUBLISH_COUNT] >= BLOCKS for view, member in members
@@ -129,13 +130,13 @@ def published(views):
 
 
 def distance(views):
-    """Distance between the weights of the first two workers, relative to their norm."""
+    """Return the distance between the first two workers' weights, relative to their norm."""
     one, other = weights(views, 0), weights(views, 1)
     return float((one - other).norm() / one.norm())
 
 
 def merged_twice(job):
-    """Messages that were merged more than once."""
+    """Return the messages that were merged more than once, with their counts."""
     merges = [event for path in (job / "run" / "trace").glob("*.jsonl") for event in lines(path)]
     counts = Counter(event["message"] for event in merges if event["do"] == "merge")
     assert len(counts) > 100
@@ -162,7 +163,7 @@ def test_training_survives_host_failure_and_network_partition(job, cluster, seco
         until(lambda: hosts.errors(1).count("unreachable") >= 2 and "worker 1 is unreachable" in hosts.errors(0))
         alone = [steps(views, rank) for rank in (0, 1)]
         time.sleep(max(0.0, cut_at + seconds - time.monotonic()))
-        until(lambda: all(steps(views, rank) > before + 20 for rank, before in enumerate(alone)))  # all workers go on
+        until(lambda: all(steps(views, rank) > before + 20 for rank, before in enumerate(alone)))  # both keep training
         gone_on = [steps(views, rank) - before for rank, before in enumerate(alone)]
         apart = distance(views)
         net.mend(1)
@@ -172,9 +173,9 @@ def test_training_survives_host_failure_and_network_partition(job, cluster, seco
         assert ledger.balanced
         assert sorted(ledger.held) == [(0, 0), (1, 0)]
         assert ledger.lost > 0
-        hosts.start(2, "hosts.yaml")  # it keeps its rank and gets the weights of the others
+        hosts.start(2, "hosts.yaml")  # the host keeps its rank and gets its weights from the others
         until(lambda: steps(hosts.views(), 2, 1) > 20)
-        # Over the slow link it meets worker 0 later than worker 1, and the end of the job needs all connections.
+        # Wait for all connections, which ending the job needs. The slow link delays the one between workers 2 and 0.
         logs = [job / "run/logs" / name / "stderr.log" for name in ("worker-0/attempt-0", "worker-2/attempt-1")]
         until(lambda: logs[0].read_text().count("worker 2 is reachable") > 1)
         until(lambda: all(f"worker {rank} is reachable" in logs[1].read_text() for rank in (0, 1)))
@@ -286,7 +287,7 @@ def test_sigterm_on_one_host_stops_all_workers_at_same_step(job, cluster, exchan
 
 
 def cut_off(hosts, net, own):
-    """Interrupt the link of a worker for some seconds: it waits and reports it, the others continue."""
+    """Cut worker 1's link for a few seconds, and check that it waits and logs this while the others continue."""
     net.cut(1)
     before = [own(rank) for rank in range(3)]
     (hosts.job / "held").unlink()
@@ -298,7 +299,7 @@ def cut_off(hosts, net, own):
 
 
 def kill_the_server(hosts, net, own):
-    """Kill the server: worker 0 starts another one, and all workers reconnect."""
+    """Kill the server, and check that worker 0 starts a new one and that all workers reconnect."""
     (server,) = [
         pid
         for pid in processes(hosts.job)
@@ -324,7 +325,7 @@ def kill_the_server(hosts, net, own):
 @pytest.mark.in_ci("downpour")
 def test_parameter_server_applies_updates_from_three_hosts_exactly_once(job, cluster, exchange, befalls, moves, steps):
     (job / "hosts.yaml").write_text(JOB.replace("lr: 0.3", "lr: 0.05"))
-    (job / "held").touch()  # no worker ends before the fault
+    (job / "held").touch()  # keeps the workers from finishing before the fault
     (job / "slowly.py").write_text(SLOWLY)
     with network(3) as net:
         hosts = cluster(3, net)
@@ -430,7 +431,7 @@ class Question(socketserver.BaseRequestHandler):
 
 
 class Other(socketserver.ThreadingTCPServer):
-    """A process that listens on torchrun's port."""
+    """An unrelated server that listens on torchrun's port."""
 
     allow_reuse_address = True
 
@@ -494,11 +495,11 @@ def assert_final_model_is_the_mean(job, checkpoint):
     assert not one.equal(other)
     mean = (one + other) / 2
     final = torch.cat([tensor.flatten() for tensor in load_file(job / "run/final/model.safetensors").values()])
-    torch.testing.assert_close(final.sort().values, mean[mean != 0].sort().values)  # the layouts differ
+    torch.testing.assert_close(final.sort().values, mean[mean != 0].sort().values)  # sorted, as the layouts differ
 
 
 def consensus_errors_on_two_hosts(job, cluster, exchange, eval_every):
-    """Return the errors of all evaluations and of the summary."""
+    """Return the consensus errors of all evaluations and of the final summary."""
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     hosts = cluster(2)
@@ -524,7 +525,7 @@ WIDE_BYTES = 3e6
 
 
 def train_wide_model(job, cluster, exchange, differs=False, mbits=None, eval_every=0, counted="rx"):
-    """Take two steps on two hosts. Return their output, and the model copies that the second has received (or sent)."""
+    """Take two steps on two hosts. Return their output, and the model copies that host 1 received ("rx") or sent."""
     (job / "wide.py").write_text(WIDE)
     overrides = (
         f"model={{name: 'wide:model', differs: {differs}}}",
@@ -546,7 +547,7 @@ def train_wide_model(job, cluster, exchange, differs=False, mbits=None, eval_eve
 @pytest.mark.parametrize(
     ("exchange", "all_reduces"),
     [
-        ("{method: persyn, tau: 5}", 2),  # the evaluated and the final average
+        ("{method: persyn, tau: 5}", 2),  # one average for an evaluation and one at the end
         ("{method: persyn, tau: 1}", 2),
         ("{method: easgd, tau: 2}", 1),
         ("{method: balanced_sync}", 2),
@@ -572,7 +573,7 @@ def test_workers_send_the_server_only_a_sample_for_the_consensus_error(job, clus
 @needs_network
 @pytest.mark.slow
 def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
-    """It takes 20 s, which is more than both timeouts."""
+    """The download takes 20 s, which is longer than both the start timeout and the hang detection timeout."""
     output, _ = train_wide_model(job, cluster, "{method: gosgd, rho: 0, start_timeout_s: 15}", differs=True, mbits=1.2)
     assert re.search(r"transferring the initial weights: .+B of 3 MB, [\d:]+ left", output)
     assert "starting without" not in output and "may hang" not in output
@@ -595,7 +596,7 @@ def test_a_finish_without_the_chain_shows_progress(job, cluster, method, subject
 @pytest.mark.parametrize("method", ["gosgd, rho: 0", "p2p", "async_diloco"], ids=["gosgd", "p2p", "async_diloco"])
 @pytest.mark.in_ci("gosgd")
 def test_a_preempted_job_uses_its_grace_period_for_the_final_average(job, cluster, method):
-    """A copy of the model takes 2 s, which is as long as many steps."""
+    """Sending the model takes 2 s, as long as many training steps."""
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     (job / "wide.py").write_text(WIDE)

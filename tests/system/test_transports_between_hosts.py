@@ -1,6 +1,6 @@
-"""Contract of the transports between hosts; test_transports covers a single host.
+"""Contract tests for the transports between hosts; test_transports.py covers a single host.
 
-Each emulated host has its own job directory and, where possible, its own network namespace. Members communicate through
+Each emulated host has its own job directory and, where possible, its own network namespace. Workers communicate through
 NIXL.
 """
 
@@ -37,7 +37,7 @@ ON_GPU = [
 
 @pytest.fixture(params=[Hosts, HostsWithDevices, MixedHosts, *ON_GPU], ids=lambda kind: kind.kind)
 def hosts(request):
-    """Creates jobs on several hosts and ends their members after the test."""
+    """Yield a function that creates multi-host jobs, and shut down their workers after the test."""
     made = []
 
     def make(founders, **options):
@@ -50,7 +50,7 @@ def hosts(request):
 
 
 def runs(members, seconds, pause_s=0.001):
-    """Let members exchange messages, and audit the mass meanwhile."""
+    """Make the workers exchange messages for `seconds`."""
     for seed, member in enumerate(members):
         member.begin("run", seed, seconds, None, pause_s)
 
@@ -89,7 +89,7 @@ def test_messages_arrive_in_order_and_all_push_sum_mass_is_accounted_for(hosts):
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [Hosts], ids=lambda kind: kind.kind, indirect=True)
 def test_leaving_worker_hands_push_sum_mass_to_peer_on_same_host(hosts):
-    """Otherwise all weights of a host would cross the network at the end of a job."""
+    """Handing over to a remote peer would send every worker's weights across the network at the end of a job."""
     _, near, leaving = members = hosts(3, where=[0, 1, 1]).found()
     assert leaving.ask("leave_once") is None
     assert near.ask("poll") == 1
@@ -117,7 +117,7 @@ def test_sender_reclaims_unread_messages_when_remote_host_reports_receiver_dead(
     job = hosts(3)
     _, there, beside = job.found()
     before = there.ask("mass")
-    job.members[0].signal(signal.SIGSTOP)  # it cannot have read what is sent now
+    job.members[0].signal(signal.SIGSTOP)  # so that it cannot read the next message
     assert there.ask("push", 0)
     job.kill(0)
     until(lambda: there.ask("remove_dead"))
