@@ -6,6 +6,7 @@ module needs a forwarding file or an alias of its own.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -16,7 +17,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 # Importing pathlib would take several times as long as reading the table.
-with open(__file__.removesuffix("_compat.py") + "moved_names.txt", encoding="utf-8") as _table:  # noqa: PTH123
+with open(os.path.dirname(__file__) + "/moved_names.txt", encoding="utf-8") as _table:  # noqa: PTH120, PTH123
     MOVED = dict(line.split() for line in _table if line.strip() and not line.startswith("#"))
 
 _PREFIX = "gosgd."
