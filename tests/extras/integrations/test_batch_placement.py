@@ -1,4 +1,4 @@
-"""With the callback, batches of transformers' Trainer reach the device as they do with Accelerate's loader."""
+"""With `GossipCallback`, transformers' Trainer moves batches to the device exactly as with Accelerate's DataLoader."""
 
 import pytest
 import torch
@@ -9,7 +9,7 @@ SAMPLES = [{"x": torch.ones(4), "labels": 0}] * 8
 
 
 class Graphs:
-    """A batch object with its own `to`, as in PyTorch Geometric. The Trainer itself moves only tensors."""
+    """A batch with its own `to` method, as in PyTorch Geometric. The Trainer itself moves only tensors."""
 
     def __init__(self, features, moves=()):
         self.features = features
@@ -51,7 +51,7 @@ def collate(samples):
     ids=["each", "total", "non-blocking", "stream"],
 )
 def test_a_batch_with_its_own_to_is_moved_once_as_by_accelerate(tmp_path, stop, dataset, accelerator):
-    from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
+    from transformers import Trainer, TrainingArguments  # imported here, because the import takes seconds
 
     from gosgd.extras.integrations.transformers import GossipCallback
 

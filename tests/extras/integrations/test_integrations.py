@@ -1,4 +1,4 @@
-"""Two workers run the scripts of the pages about transformers and Lightning, and the example for Accelerate."""
+"""Runs the Accelerate example and the scripts from the manual's transformers and Lightning pages with two workers."""
 
 import json
 import re
@@ -22,7 +22,7 @@ CHECKPOINTS = {
 
 
 def with_callback(example, page):
-    """Return an example after the change that a page shows for the callback."""
+    """Return an example script after applying the diff with which a page of the manual adds the callback."""
     script = (ROOT / "examples" / example).read_text()
     change = re.search(r"^```diff\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)[1]
     (before,), (imports, _, after) = (re.findall(rf"^[{sign}](.*)", change, re.M) for sign in "-+")
@@ -44,7 +44,7 @@ def test_the_callbacks_gossip_under_torchrun_and_all_workers_end_with_the_consen
     output = with_libraries(tmp_path, torchrun, [*one_after_another, *map(str, scripts), str(best)])
     reports = re.findall("consensus of 2 workers.*", output)
     assert len(reports) == 3
-    assert "after 150 steps" in reports[0]  # 100 batches in each of 3 epochs, divided among two workers
+    assert "after 150 steps" in reports[0]  # 3 epochs of 100 batches, split between two workers
     assert not list(root().glob("*gosgd-*"))
 
     for name, (checkpoints, last) in CHECKPOINTS.items():
@@ -65,7 +65,7 @@ def test_lightning_may_start_the_processes_and_average_weights(tmp_path, with_li
 
 
 def with_uneven_streams(folder, with_libraries, *arguments):
-    """Return what the two ranks have found."""
+    """Run support/uneven_lightning.py under torchrun, and return each rank's step count and final weights."""
     words = ["--standalone", "--nproc-per-node=2", "-m", "support.uneven_lightning", *arguments]
     with_libraries(folder, torchrun, words)
     return [json.loads((folder / f"found-{rank}.json").read_text()) for rank in range(2)]
@@ -86,7 +86,7 @@ def test_sigterm_ends_a_rank_of_lightning_at_its_next_step(tmp_path, with_librar
 
 
 def test_no_exchange_takes_place_between_the_steps_of_several_optimizers():
-    """A GAN's generator may still need the weights of its forward pass when the discriminator has made its step."""
+    """A GAN's generator may still need the weights of its forward pass after the discriminator's optimizer step."""
     training, model = IndependentTraining(rho=0.1), nn.Linear(2, 1)
     optimizers = [torch.optim.SGD([parameter]) for parameter in model.parameters()]
     training.join(model, optimizers, 0)
@@ -96,7 +96,7 @@ def test_no_exchange_takes_place_between_the_steps_of_several_optimizers():
 
 
 def test_a_training_after_an_interrupted_one_ends_its_exchange():
-    """As in a notebook, where the process continues after Ctrl-C."""
+    """This happens in a notebook, where the process survives Ctrl-C and training is started again."""
     training, model = IndependentTraining(rho=0.1), nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters())
     training.join(model, [optimizer], 0)

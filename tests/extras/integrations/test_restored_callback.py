@@ -1,4 +1,4 @@
-"""transformers' Trainer restores its callbacks from a checkpoint, which may be of a job that was started otherwise."""
+"""transformers' Trainer restores callbacks from a checkpoint, which may come from a job with different options."""
 
 import pytest
 import torch
@@ -8,8 +8,8 @@ SAMPLES = [{"x": torch.ones(4), "labels": 0}] * 8
 
 
 def train(steps, resume, **options):
-    """Return the callback that the Trainer has in the end."""
-    from transformers import Trainer, TrainingArguments  # seconds, which only one process of the tests should spend
+    """Train up to step `steps`, and return the Trainer's `GossipCallback` after training."""
+    from transformers import Trainer, TrainingArguments  # imported here, because the import takes seconds
 
     from gosgd.extras.integrations.transformers import GossipCallback
 

@@ -1,4 +1,4 @@
-"""Fixtures: runs of the scripts in forks of a process that has imported the large libraries."""
+"""Fixtures that run the test scripts in forks of a process that has preloaded the large libraries."""
 
 from urllib.parse import quote
 
@@ -16,7 +16,7 @@ def run(tmp_path, with_libraries):
 
 @pytest.fixture(scope="session")
 def with_ddp(tmp_path_factory, with_libraries):
-    """Returns the run of a case under torchrun, which is made when a test of any process first needs it."""
+    """Return a function that gives a case's reference run under torchrun. All test processes share one run per case."""
 
     def reference(name):
         case = CASES[CASES[name].twin or name]
@@ -33,7 +33,7 @@ def with_ddp(tmp_path_factory, with_libraries):
 
 @pytest.fixture(scope="session")
 def with_torchrun(tmp_path_factory, with_libraries):
-    """Returns the run of balanced/train.py with some traits under torchrun, without their faults and delays."""
+    """Return a function that gives the reference run of balanced/train.py under torchrun, without faults or delays."""
 
     def reference(traits, ranks):
         def train(folder):

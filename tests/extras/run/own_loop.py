@@ -1,4 +1,4 @@
-"""Starts balanced/train.py under `gosgd run` with its default method, and reads what it has left."""
+"""Runs balanced/train.py under `gosgd run` with the default method, and reads the files that it writes."""
 
 import json
 

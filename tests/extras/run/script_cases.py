@@ -11,11 +11,11 @@ class Case:
 
     Attributes:
         script: name of a file in cases/, without `.py`.
-        steps: the mode that `gosgd run` must choose.
+        steps: the `--steps` mode that `gosgd run` must choose.
         models: the files with the final models.
         best: the file with the best model.
-        starts: the arguments of each start; all starts share one folder.
-        trainings: how often a start trains.
+        starts: the arguments of each launch of the script; all launches share one folder.
+        trainings: how many training runs one launch contains.
         ends_inside_epoch: whether the last epoch is incomplete.
         meets_inside_epoch: whether the ranks evaluate together inside an epoch, so that none can run far ahead.
         twin: the DDP script to compare with, if this one uses gosgd itself.

@@ -1,4 +1,4 @@
-"""Starts a script under torchrun or `gosgd run`, and reads what it has left."""
+"""Runs a script under torchrun or `gosgd run`, and reads the files that it writes."""
 
 import collections
 import contextlib
@@ -16,11 +16,11 @@ from torch.nn.functional import cross_entropy
 SCRIPTS = Path(__file__).parent / "cases"
 RANKS = (0, 1)
 LOSS_TOLERANCE = 0.05
-"""Largest difference between a saved model's held-out loss and that with DDP."""
+"""The largest allowed difference between a saved model's held-out loss and the loss of the DDP reference."""
 
 
 class Run:
-    """The starts of one script in one working directory, `work`. Notes and run directories lie beside it."""
+    """One or more launches of a script in the working directory `work`, with notes and run directories next to it."""
 
     def __init__(self, folder, with_libraries):
         self.folder, self.work, self.notes_folder = folder, folder / "work", folder / "notes"
@@ -35,14 +35,14 @@ class Run:
         self._start(torchrun, [*options, str(SCRIPTS / f"{script}.py"), *arguments], 0, variables)
 
     def under_gosgd(self, script, arguments=(), code=0, options=(), method="gosgd", **variables):
-        """Start a script with two workers. With `method=None` it gets the default method of `gosgd run`."""
+        """Run a script with two workers. With `method=None`, it uses the default method of `gosgd run`."""
         chosen = [] if method is None else ["--exchange", f"method={method}"]
         options = ["run", "--workers", "2", "--run-dir", str(self.folder / f"run-{self._starts}"), *chosen, *options]
         self._start(gosgd, [*options, str(SCRIPTS / f"{script}.py"), *arguments], code, variables)
 
     def _start(self, program, words, code, variables):
         self._starts += 1
-        # A fork of torchrun does not add the script's folder to the import path, as a new interpreter does.
+        # Unlike a new interpreter, a forked torchrun worker does not add the script's folder to the import path.
         paths = os.pathsep.join([str(ROOT), str(SCRIPTS)])
         variables = {"NOTES": str(self.notes_folder), "PYTHONPATH": paths, "HF_HUB_OFFLINE": "1", **variables}
         self.output = self._with_libraries(self.work, program, words, code, variables)
@@ -56,7 +56,7 @@ class Run:
             raise AssertionError(message).with_traceback(error.__traceback__) from None
 
     def notes(self, kind, rank=None):
-        """Return the notes of one kind, from one rank or from all."""
+        """Return the notes (JSON records written by the script) of one kind, from one rank or from all ranks."""
         paths = sorted(self.notes_folder.glob(f"rank-{'*' if rank is None else rank}.jsonl"))
         notes = [json.loads(line) for path in paths for line in path.read_text().splitlines()]
         return [note for note in notes if note["kind"] == kind]
@@ -65,7 +65,7 @@ class Run:
         return [note for note in self.notes("batch", rank) if note["epoch"] == epoch]
 
     def samples(self):
-        """Return how often each row was trained on by any rank, for each epoch."""
+        """Return for each epoch how often each sample was trained on, summed over all ranks."""
         epochs = collections.defaultdict(collections.Counter)
         for note in self.notes("batch"):
             epochs[note["epoch"]].update(note["rows"])

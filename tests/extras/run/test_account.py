@@ -1,11 +1,14 @@
-"""The account with which a script's job ends."""
+"""Tests the timing summary (`JobStatistics`) that `gosgd run` prints at the end of a job."""
 
 from gosgd.extras.run.synchronous.balancing.account import JobStatistics
 from gosgd.extras.run.synchronous.step.reports import StepReport
 
 
 def add_steps(account, count, parts, link_s=0.0):
-    """Each rank has 32 samples, and needs 10 ms for any part and 1 or 5 ms for each row in it."""
+    """Add `count` steps in which each rank computes `parts[rank]` samples, instead of its own 32.
+
+    A rank takes 10 ms per step, plus 1 ms (rank 0) or 5 ms (rank 1) per sample.
+    """
     seconds = {rank: 0.01 + size * (0.001, 0.005)[rank] for rank, size in parts.items()}
     reports = {rank: StepReport(own, max(seconds.values()) + link_s, samples=32) for rank, own in seconds.items()}
     for _ in range(count):
@@ -40,7 +43,7 @@ def test_the_time_of_the_link_is_judged_only_after_a_while():
 
 
 def test_no_gain_is_claimed_if_no_row_has_moved():
-    """The steps of two ranks do not begin together, so the work of one can be longer than the step of the other."""
+    """Ranks do not start a step at the same time, so one rank's work can take longer than the other's whole step."""
     account = JobStatistics()
     early, late = StepReport(0.03, 0.03, samples=32), StepReport(0.02, 0.02, samples=32)
     for _ in range(100):

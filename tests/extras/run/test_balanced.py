@@ -1,4 +1,4 @@
-"""`gosgd run` with its default method gives torchrun's result, also after deaths and stops."""
+"""With its default method, `gosgd run` gives the same result as torchrun, also after worker failures and shutdowns."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from support.remote_objects import until
 
 WITHOUT_DDP = "../balanced/without_ddp"
 
-# ---- no fault
+# ---- without faults
 
 
 @pytest.mark.slow
@@ -25,7 +25,7 @@ def test_equal_parts_can_be_asked_for_and_keep_batch_normalization_as_it_is(run,
     assert set(sizes(run, 0)) == {16, 4}
 
 
-# ---- as under torchrun
+# ---- fallback to torchrun's behaviour
 
 
 @pytest.mark.slow
@@ -53,7 +53,7 @@ def test_a_death_ends_a_script_without_ddp(run):
     assert "worker 1 was killed by SIGKILL; fault tolerance is off" in run.output
 
 
-# ---- deaths and stops
+# ---- worker failures and graceful shutdowns
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_a_rank_that_is_not_waited_for_takes_the_whole_state_of_the_others(run, 
         assert re.search(r"^rank \d trains from step \d+ on", run.output, re.MULTILINE)
         assert re.search(r"^the job skipped \d+ samples of rank \d, in \d+ steps", run.output, re.MULTILINE)
         found = [result(run, f"result-{rank}.pt") for rank in (0, 1)]
-        for one in found:  # as in DDP, each rank has added its last batch to the statistics of rank 0
+        for one in found:  # as in DDP, each rank's BatchNorm statistics include its own last batch
             one["model"] = {name: value for name, value in one["model"].items() if "running" not in name}
         torch.testing.assert_close(*found, rtol=0, atol=0)
         ddp = with_torchrun(traits)
@@ -124,7 +124,7 @@ def test_nobody_waits_for_a_rank_without_a_restart_and_the_job_counts_its_sample
 
 @pytest.mark.slow
 def test_the_others_go_on_when_a_restart_takes_too_long(run):
-    """The line about the wait comes only when the new process runs, which takes seconds on a busy machine."""
+    """The wait is logged only once the new process is running, which takes seconds on a busy machine."""
     train(run, "die=1:5 stuck", ["--wait-for-restart", "10s"])
     assert "step 5 waits for the restart of rank 1" in run.output
     assert "from step 5 on the job lacks the samples of rank 1" in run.output
@@ -160,7 +160,7 @@ def test_rank_0_saves_the_final_model_although_it_has_missed_the_end(run):
 def test_the_losses_of_repeated_steps_are_those_of_matching_targets(run):
     train(run, "die=0:27 rows=320 logs gather")
     repeated = json.loads((run.work / "losses-0.json").read_text())[23:27]
-    assert max(repeated) < 0.8  # an untrained model has 1.1, and a trained one with other targets more
+    assert max(repeated) < 0.8  # an untrained model has a loss of 1.1, and mismatched targets give even more
 
 
 @pytest.mark.slow

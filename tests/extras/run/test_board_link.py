@@ -1,4 +1,4 @@
-"""Records of a script between the boards of several hosts, with real processes on the loopback interface."""
+"""`BoardLink` replicates board records between hosts. The tests use real processes on the loopback interface."""
 
 import contextlib
 import os
@@ -27,7 +27,7 @@ LARGE = 4 << 20
 
 
 class Process:
-    """A rank in a process of its own."""
+    """A rank with a `Board` and a `BoardLink`, which runs in its own process."""
 
     def __init__(self, port, rank, folder):
         self.board, self.hosts = Board(folder), hosts_of(port, CAPACITY, rank)
@@ -60,7 +60,7 @@ class Process:
 
 
 class NarrowLink(Link):
-    """A proxy that counts bytes. Each connection carries `allowed` bytes, and then only a trickle."""
+    """A TCP proxy that counts bytes, and throttles each connection after it has carried `allowed` bytes."""
 
     allowed, carried = float("inf"), 0
 
@@ -106,7 +106,7 @@ def job(tmp_path, monkeypatch):
 
 
 def deliver(process, name, *boards):
-    """Wait until the boards have all earlier changes of the process."""
+    """Wait until all of the process's changes so far have reached `boards`, by sending a marker record after them."""
     process.ask("change", ("put", name))
     until(lambda: all(board.has(name) for board in boards))
 
@@ -116,7 +116,7 @@ def in_order(board):
 
 
 def test_a_record_has_its_exact_time_as_soon_as_it_appears(tmp_path):
-    """A sender may list the board before the link hears of a change, and sorts what it finds by time."""
+    """A sender sorts records by timestamp, and may list the board before the link is notified of a change."""
     board, late = Board(tmp_path / "board"), []
     board.on_change = lambda name, change: late.append(board.time_of(name) >= before)
     for number in range(30):
@@ -144,7 +144,7 @@ RECENT, SEGMENT = "journal-0-recent-0", "journal-0-segment-0"
 
 @pytest.fixture
 def with_journal(job):
-    """Three connected hosts, of which the first has written a journal."""
+    """Return the processes of three connected hosts. The first one has written a journal."""
     processes = author, _, _ = job.start(0, job.a), job.start(1, job.b), job.start(2, job.c)
     deliver(author, "connected", job.b, job.c)
     deliver(processes[2], "connected-too", job.a, job.b)
@@ -208,7 +208,7 @@ def test_a_record_that_its_killed_author_has_not_sent_is_supplied_by_another_pro
     author, other, _ = job.start(0, job.a), job.start(1, job.a), job.start(2, job.b)
     deliver(author, "one", job.b)
     deliver(other, "two", job.b)
-    deliver(author, "three", job.b)  # the first comparison of `other` may have sent "one" before the author connected
+    deliver(author, "three", job.b)  # the initial sync of `other` may have delivered "one" before the author connected
     job.a.put("unsent", b"x")
     author.kill()
     assert until(lambda: job.b.get("unsent")) == b"x"
@@ -357,7 +357,7 @@ def test_one_address_in_a_relayed_store_connects_both_directions(job):
 
 @pytest.fixture
 def local(job):
-    """A link in this process, and a channel to it that has not been authenticated."""
+    """Return a `BoardLink` in this process and an unauthenticated channel to it."""
     link = BoardLink(job.a, Hosts(HashStore(), KEY, "job", (), ()), 0, 1, "a")
     job.stack.callback(link.close, 0)
     channel = SignedChannel(socket.create_connection(("127.0.0.1", link._worker_id.port)))

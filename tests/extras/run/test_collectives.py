@@ -1,4 +1,4 @@
-"""torch.distributed gives a script the results that it has under torchrun, or ends the job."""
+"""Under `gosgd run`, each torch.distributed operation gives the same result as under torchrun, or ends the job."""
 
 import functools
 import json
@@ -27,7 +27,7 @@ def results(run):
 
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory, with_libraries):
-    """Returns the results of each rank for all operations."""
+    """Return a function that gives each rank's results for all operations under torchrun, for a number of ranks."""
 
     @functools.cache
     def reference(ranks):
@@ -53,7 +53,7 @@ def test_every_operation_has_the_results_of_torchrun_to_the_bit(run, under_torch
 
 
 def in_threes(place, death, names):
-    """Divide the operations among jobs, because further restarts of a worker come after longer delays."""
+    """Split the operations into jobs of three, because the restart delay grows with each failure of a worker."""
     parts = [names[first : first + 3] for first in range(0, len(names), 3)]
     return [pytest.param(place, death, part, id="-".join([place, *part])) for part in parts]
 
@@ -77,7 +77,7 @@ def test_a_sum_in_a_step_goes_on_without_a_dead_rank_and_says_so(run):
     parts = [torch.randn(500, generator=torch.Generator().manual_seed(rank)) for rank in range(3)]
     first, second, third = (torch.tensor(found["all_reduce"]) for found in results(run))
     assert first.equal(second) and first.equal(third)
-    is_scaled = "all_reduce lacks the contribution of rank 1" in run.output  # unless the restart was faster
+    is_scaled = "all_reduce lacks the contribution of rank 1" in run.output  # false if the restart came in time
     torch.testing.assert_close(first, 1.5 * (parts[0] + parts[2]) if is_scaled else sum(parts))
 
 
@@ -124,7 +124,7 @@ def test_a_number_that_a_trainer_gathers_in_its_step_is_that_of_each_rank(run):
 
 
 def test_the_consensus_is_the_mean_and_keeps_constants_and_counters(run):
-    options = ["--workers", "3", "--steps", "equal", "--exchange", "rho=1e-9"]  # without messages the masses are equal
+    options = ["--workers", "3", "--steps", "equal", "--exchange", "rho=1e-9"]  # no messages, so the masses stay equal
     run.under_gosgd("../distributed/mixed_tensors", options=options)
     own, means = zip(*(torch.load(run.work / f"weights-{rank}.pt") for rank in range(3)), strict=True)
     for name, mean in means[0].items():
@@ -137,7 +137,7 @@ def test_the_consensus_is_the_mean_and_keeps_constants_and_counters(run):
 
 
 def test_a_rank_adds_its_weights_only_once_to_the_consensus_that_another_one_saves(run):
-    """It would otherwise connect again, and wait for ranks that are done."""
+    """Otherwise the rank would connect a second time, and wait for ranks that have already finished."""
     run.under_gosgd("../distributed/saves_on_rank_0", options=["--restarts", "0"], method="async_diloco")
     assert list(run.work.glob("connected-meeting-*-1"))
     assert (run.work / "model.pt").exists()

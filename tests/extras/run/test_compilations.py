@@ -1,4 +1,4 @@
-"""The graphs for parts of a batch leave those of the script as they are."""
+"""Compiling graphs for the partial batches of load balancing does not affect the script's own compiled graphs."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def graph_for():
-    """Returns a function that compiles a function whose result is the number of the graph that has run."""
+    """Return a factory of compiled functions. Each of them returns the index of the compiled graph that ran."""
 
     def backend(graph, inputs):
         graphs.append(graph)

@@ -1,4 +1,4 @@
-"""An unchanged script survives the death of any rank under `gosgd run`, and unsupported scripts are refused."""
+"""An unmodified script survives the failure of any rank under `gosgd run`, and unsupported scripts are rejected."""
 
 import json
 import re
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 NAMES = ["loop_epochs", "loop_fixed_range", "accelerate_epochs", "trainer_epochs", "lightning_epochs"]
 PLACES = {"inside_epoch": "2:3", "before_save": "end"}
 FEW_ROWS = 4 * BATCH
-"""Rows of an epoch that may be lost or repeated: those of an unfinished update, and those read in advance."""
+"""How many samples per epoch may be lost or repeated: those of an unfinished update, and those that were prefetched."""
 
 
 @pytest.mark.parametrize("place", ["inside_epoch", "before_save"])
@@ -37,7 +37,7 @@ def test_the_job_survives_a_death(name, rank, place, run, with_ddp):
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.in_ci("loop_epochs")
 def test_balanced_sync_ends_with_the_files_of_ddp_after_a_death_before_the_last_save(name, run, with_ddp):
-    """test_recovery.py has the deaths during the training."""
+    """Worker failures during training are covered by test_exact_recovery.py."""
     case, ddp = CASES[name], with_ddp(name)
     run.under_gosgd(case.script, method=None, DEATH="0:end")
 
@@ -47,7 +47,7 @@ def test_balanced_sync_ends_with_the_files_of_ddp_after_a_death_before_the_last_
         assert len({note["weights"] for note in run.notes("end")}) == 1
         for model in case.models:
             assert held_out_loss(run.work / model) == pytest.approx(held_out_loss(ddp.work / model), abs=0.02)
-        # After the last step a restart cannot know whether its predecessor has saved, and so saves again.
+        # After the last step, a restarted rank cannot know whether its previous process saved, so it saves again.
         last_log = "out/checkpoint-80/trainer_state.json"
         check_earlier_files(case, run, may_change={last_log})
         if last_log in files(run.work):
@@ -73,7 +73,7 @@ def test_gossip_refuses_an_unsupported_script_by_name_before_any_step(script, na
 
     with run.output_on_failure():
         assert not run.notes("batch")
-        # The indented lines of a traceback quote the script, and so contain the name in any case.
+        # Skip the indented lines of tracebacks: they quote the script, so they always contain the name.
         messages = [line for line in run.output.splitlines() if not line.startswith("  ")]
         assert any(re.search(name, line) for line in messages), f"no message names {name}"
 

@@ -1,6 +1,6 @@
-"""An unchanged script gives its user the same results under `gosgd run` as under torchrun.
+"""An unmodified script gives the same results under `gosgd run` as under torchrun.
 
-One case runs with `pytest tests/extras/run/test_differential.py -k loop_epochs`.
+To run a single case: `pytest tests/extras/run/test_differential.py -k loop_epochs`.
 """
 
 import json
@@ -17,7 +17,7 @@ LARGEST_STEP = 2 * BATCH
 CONVERGED = 0.8
 """Upper bound of a trained model's loss. An untrained one has about 1.1."""
 BASIC = ("loop_epochs", "trainer_epochs", "lightning_epochs")
-"""The cases that CI runs with both methods."""
+"""The basic case for a custom training loop, for transformers' Trainer and for Lightning."""
 DEPEND_ON_PARTS = {"loop_frozen_batch_norm"}
 NEED_EQUAL_PARTS = {"loop_gan"}
 
@@ -69,7 +69,7 @@ def test_same_models_as_ddp_with_balanced_sync(name, run, with_ddp):
             torch.testing.assert_close(found, expected, atol=1e-4, rtol=1e-4)
         assert ("batches: load balancing is off, because" in run.output) == (name in NEED_EQUAL_PARTS)
         assert " are divided into " in run.output or name in NEED_EQUAL_PARTS | DEPEND_ON_PARTS
-        if not name.startswith("trainer"):  # those scripts take their notes inside the model
+        if not name.startswith("trainer"):  # Trainer scripts record batches inside the model, after the split
             assert run.notes("batch") == ddp.notes("batch")
 
 
@@ -110,7 +110,7 @@ def check_fast_rank_makes_more_steps(run):
 def check_samples(case, run, ddp):
     found, expected = run.samples(), ddp.samples()
     assert list(found) == list(expected), "the epochs differ"
-    if case.ends_inside_epoch and case.steps == BY_SPEED:  # the speeds decide which rows come first
+    if case.ends_inside_epoch and case.steps == BY_SPEED:  # which samples are reached depends on the speeds
         last = max(expected)
         rows, expected_rows = found.pop(last), expected.pop(last)
         assert rows.total() == len(rows), "rows that the incomplete last epoch repeats"

@@ -1,4 +1,4 @@
-"""Kills and stops leave no trace in the weights and the logs of a script with equal parts."""
+"""With an even split, worker failures and shutdowns change neither a script's weights nor its logs."""
 
 import pytest
 from script_runs import Run
@@ -84,7 +84,7 @@ def test_a_checkpoint_from_before_the_update_of_a_moving_average_counts_it_once(
 @pytest.mark.parametrize("kind", ["own_batches", "trainer"])
 @pytest.mark.in_ci("own_batches")
 def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
-    """The weights of the best epoch are no longer kept, and the Trainer has loaded them into its model."""
+    """By then gosgd no longer has the best epoch's weights, which the Trainer has loaded into its model."""
     monkeypatch.setenv("EPOCHS", "6")
     train(run, kind, "")
     expected = results.read(run.work, run.output)

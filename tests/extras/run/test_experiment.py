@@ -1,4 +1,4 @@
-"""The experiment that decides whether rows may move, in one process."""
+"""Single-process tests of the sample-independence check, which decides whether load balancing is safe."""
 
 import random
 import threading
@@ -20,7 +20,7 @@ ROWS, TOKENS, VOCABULARY = 8, 10, 5000
 
 
 def call_of(finish):
-    """Return the call of a layer that computes logits, and then a function of them."""
+    """Return a `Computation` that applies a linear layer and then calls `finish` on the logits."""
     torch.manual_seed(0)
     layer = nn.Linear(4, VOCABULARY)
     model = SimpleNamespace(device=torch.device("cpu"), number=0, synchronized=list(layer.parameters()))

@@ -1,4 +1,4 @@
-"""A script ends with DDP's result after a kill, a stop or both at any event. See exploration/explorer.py."""
+"""A script ends with DDP's result after a kill, a shutdown or both at any event. See exploration/explorer.py."""
 
 import pytest
 from exploration.explorer import Fault, Scenario, Schedule, explore, run
@@ -74,7 +74,7 @@ def test_a_replay_may_end_while_another_rank_writes_its_summary():
 
 
 def restart_late(event, **options):
-    """Kill rank 1 in the last of ten steps, whose replay takes several times as long as the script's timeout."""
+    """Kill rank 1 at its last `event` in a ten-step job, so that its replay can far exceed the script's timeout."""
     scenario = Scenario(Script(steps=10, logs=True), timeout_s=200, round_s=5, may_deviate=True, **options)
     events = run(scenario, {}).events
     return run(scenario, {max(at for at, one in enumerate(events) if one == (1, event)): Fault.KILL})
@@ -93,7 +93,7 @@ def test_the_others_go_on_if_a_replay_stalls_or_exceeds_the_limit_of_the_user(op
 
 
 def test_a_stop_during_the_restart_of_a_rank_that_is_no_member_loses_no_sample():
-    """The rank dies while the ranks agree on the checkpoint, so that the first all-reduce loses no member."""
+    """The rank dies while the ranks agree on the checkpoint, so it is not in the group of the first all-reduce."""
     scenario = Scenario(LOGS)
     faults = {first_event(scenario, 1, "an all-reduce"): Fault.KILL}
     faults[first_event(scenario, 1, "a forward pass", faults)] = Fault.STOP
@@ -138,7 +138,7 @@ def test_two_faults_at_any_two_events_leave_no_trace(first, second):
     assert len(explore(Scenario(Script(steps=2, logs=True, swaps=True)), first, second)) > 1000
 
 
-# ---- the explorer finds defects that are planted in the state machine
+# ---- the explorer detects bugs that are deliberately injected into the state machine
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""If optional help fails, the job goes on without it, says so, and has the result of torchrun."""
+"""If diagnostics, the journal or load balancing fail, the job warns, continues without them, and matches torchrun."""
 
 import re
 

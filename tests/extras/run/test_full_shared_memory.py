@@ -1,4 +1,4 @@
-"""A job goes on if another program fills the shared memory, because its journals make room."""
+"""A job continues if another program fills the shared memory, because gosgd frees the space of its journals."""
 
 import pytest
 from own_loop import check_same_files, train

@@ -1,4 +1,4 @@
-"""The records of the journal, and their copy in a checkpoint."""
+"""Tests how the journal stores its records, and how a checkpoint saves and restores them."""
 
 import errno
 import itertools

@@ -1,4 +1,4 @@
-"""Rows move only when that pays. The division gets the reports of simulated steps."""
+"""Load balancing starts only when it pays off. The tests feed simulated step timings to `Division`."""
 
 import random
 import re
@@ -13,9 +13,10 @@ ROWS = 32
 
 
 def simulate(steps, computation, loading=lambda step, rank: 0.0, noise=0.0, seed=0, setup_s=0.3, moving_s=0.0):
-    """Return the steps in which rows have moved, the time of all steps, and the division.
+    """Simulate a job, and return its load-balanced steps, its total time and the `Division`.
 
-    `computation` returns the seconds of each rank for its own batch in a step. `moving_s` is added if rows move.
+    `computation(step)` returns each rank's time for its own whole batch. Each load-balanced step costs `moving_s`
+    extra.
     """
     ranks, draws, moved, total_s = range(len(computation(0))), random.Random(seed), [], 0.0
     division = Division(SimpleNamespace(rank=0, size=len(ranks), is_extra_worker=False), "auto", log=print)

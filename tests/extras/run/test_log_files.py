@@ -1,4 +1,4 @@
-"""A log has each line once, whatever its last process has left in it."""
+"""After a restart, a log file has each line exactly once, however much of it the previous process had written."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ from gosgd.extras.run.recovery.log_files import LogFiles
 
 
 class Script:
-    """Writes two lines with its own time in each step."""
+    """Imitates a script that logs two lines per step, with a timestamp (`minute`) that differs between processes."""
 
     def __init__(self, folder, rank, minute):
         self.path, self.rank, self.minute = folder / "train.log", rank, minute
@@ -32,7 +32,7 @@ class Script:
             self.file.writelines([self.line(step, "loss"), self.line(step, "norm")])
 
     def die_in(self, step, characters):
-        """Let only some characters of a step reach the file."""
+        """Simulate a kill after only the first `characters` characters of a step's lines have reached the file."""
         self.logs.begin_step(step)
         self.file.write((self.line(step, "loss") + self.line(step, "norm"))[:characters])
         self.file.flush()
@@ -43,7 +43,7 @@ class Script:
 
 
 class Printing(Script):
-    """Has its lines on the standard output, which is another file in each process."""
+    """A `Script` that logs to standard output, which goes to a different file in each process."""
 
     def __init__(self, folder, minute):
         os.dup2(os.open(folder / f"stdout-{minute}", os.O_WRONLY | os.O_CREAT), 1)

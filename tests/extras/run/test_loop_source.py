@@ -1,4 +1,4 @@
-"""What the source of a loop says about more steps for fast workers."""
+"""Tests the analysis of a training loop's source code, which decides whether fast workers may take more steps."""
 
 import runpy
 import sys

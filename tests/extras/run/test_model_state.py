@@ -1,4 +1,4 @@
-"""The copy of a script's own weights, which the model gets back after the consensus."""
+"""Tests the backup of a rank's local weights, which are restored after the model has held the consensus weights."""
 
 import pytest
 import torch

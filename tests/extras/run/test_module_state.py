@@ -1,4 +1,4 @@
-"""The rule by which a restarted rank gets the state of its modules, with all ranks in one process."""
+"""Tests how a restarted rank recovers the state of its modules. All ranks are simulated in one process."""
 
 import collections
 import gc
@@ -31,7 +31,7 @@ LARGE = OWN_BYTES // 4 + 1
 
 
 class Rank:
-    """Has a model with the attribute `value`, and a frozen teacher."""
+    """A simulated rank. It has a model with the extra attribute `value`, and a frozen teacher model."""
 
     def __init__(self, board, number, value):
         torch.manual_seed(0)
@@ -60,7 +60,10 @@ class Rank:
 
 @pytest.fixture
 def restart(tmp_path):
-    """Kills rank 1 in step 5 while rank 0 has made its pass. Returns it, its successor and the snapshot."""
+    """Return a function that simulates a failure of rank 1 in step 5, after rank 0 has finished that step's pass.
+
+    The function returns the failed `Rank`, its restarted replacement, and the snapshot that rank 0 sent.
+    """
 
     def train(make=lambda: None, in_pass=lambda *_: None, after_update=lambda *_: None, replay=lambda _: None):
         board = Board(tmp_path / "board")

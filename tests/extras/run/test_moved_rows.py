@@ -1,4 +1,4 @@
-"""Fast ranks compute rows of slow ones, and the script has torchrun's weights and logs whatever it does with them."""
+"""With load balancing, a script gets the same weights and logs as under torchrun, however it uses the outputs."""
 
 import json
 import re
@@ -20,7 +20,7 @@ DIVIDED = [
     *("unused_experts", "static_graph", "accumulation", "pass_on_one_rank_only", "large_output_that_is_read_late"),
 ]
 CHANGING = ["hinge_that_is_zero_at_first", "accumulation_that_differs_between_ranks", "rows_that_mix_later"]
-"""Their last step has an experiment, or a pass without a partner."""
+"""Kinds whose last step includes a sample-independence check, or a pass that the other rank does not make."""
 PARTLY_DIVIDED = {
     "auxiliary_loss_in_an_attribute": "changes balance in its forward pass",
     "features_from_a_hook": "keeps a result of its forward pass in features",
@@ -51,7 +51,7 @@ def both_runs(tmp_path_factory, with_libraries, script, words=(), options=THREE_
 
 
 def compare_kind(ddp, run, name):
-    """Check the weights and the logs of both ranks, and return the part of its rows that rank 1 has computed."""
+    """Compare both ranks' weights and logs with torchrun's. Return the fraction of its samples that rank 1 computed."""
     for rank in (0, 1):
         expected, found = (result(one, f"{name}-{rank}.pt") for one in (ddp, run))
         for key in ("weights", "logs"):
@@ -60,7 +60,7 @@ def compare_kind(ddp, run, name):
 
 
 def usual_size(run, rank):
-    """Return the rows of most passes. Those of experiments and of the last batches have others."""
+    """Return the most common batch size of a rank's passes. Sample-independence checks and last batches differ."""
     return statistics.mode(sizes(run, rank))
 
 
@@ -134,7 +134,7 @@ def test_rows_move_under_accelerate_the_trainer_and_lightning(tmp_path_factory, 
     assert "because" not in run.output
 
 
-# ---- an own loop with its whole state
+# ---- a custom training loop with optimizer, scheduler and EMA state
 
 
 @pytest.mark.parametrize("traits", ["accumulate=2 processes=2 sparse", slow("accumulate=3 always_sync view")])
@@ -185,7 +185,7 @@ def test_one_line_names_batch_normalization_and_dropout(run, with_torchrun):
     assert distance(result(run), result(ddp)) > 1e-6, "more than rounding"
 
 
-# ---- speeds
+# ---- workers with different speeds
 
 
 @pytest.mark.slow
@@ -222,7 +222,7 @@ def test_a_worker_that_joins_computes_rows_and_the_result_stays_that_of_torchrun
     torch.testing.assert_close(result(run), result(with_torchrun(traits)))
 
 
-# ---- deaths
+# ---- worker failures
 
 
 @pytest.mark.parametrize(
@@ -237,7 +237,7 @@ def test_a_worker_that_joins_computes_rows_and_the_result_stays_that_of_torchrun
 )
 @pytest.mark.in_ci("die=1:15")
 def test_no_gradient_is_lost_or_counted_twice_if_a_rank_dies_with_moved_rows(run, with_torchrun, death):
-    """The first of the two accumulated passes has moved its rows before. The whole batch never fits on rank 1."""
+    """The rank dies after the first of two micro-batches was load-balanced. A whole batch never fits on rank 1."""
     train(run, f"{death} accumulate=2 memory=16,8", THREE_TO_ONE)
     with run.output_on_failure():
         assert "waits for the restart" in run.output and not re.search("start again|restarting all", run.output)

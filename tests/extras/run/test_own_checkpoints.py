@@ -1,4 +1,4 @@
-"""A script's own checkpoints do not keep it from being restarted or resumed."""
+"""A script that writes its own checkpoints can still be restarted and resumed."""
 
 import pytest
 import torch
@@ -42,4 +42,4 @@ def test_a_library_that_names_its_checkpoints_itself_is_resumed(run, tmp_path_fa
         assert not (run.work / "model-0.pt").exists()
         run.under_gosgd(SCRIPT, [library, "stop"], options=options, method=None)
     torch.testing.assert_close(torch.load(run.work / "model-0.pt"), torch.load(ddp.work / "model-0.pt"))
-    assert library == "lightning" or files(run.work) == files(ddp.work)  # its logger has begun another folder
+    assert library == "lightning" or files(run.work) == files(ddp.work)  # Lightning's logger starts a new folder

@@ -1,4 +1,4 @@
-"""A patch of another library fails loudly if the library has renamed or removed the attribute."""
+"""Patching another library fails loudly if the library has renamed or removed the patched attribute."""
 
 import importlib
 import inspect
@@ -27,7 +27,7 @@ def memory_of(optimizer):
 
 
 def test_the_question_of_adam_to_the_gpu_is_also_replaced_under_its_name_in_torch_2_10(monkeypatch):
-    """The name is that of torch/optim/optimizer.py in torch 2.10.0, which `Adam.step` calls."""
+    """In torch 2.10.0, `Adam.step` calls the CUDA graph health check under this name (torch/optim/optimizer.py)."""
     asked = []
     monkeypatch.delattr(Optimizer, HEALTH_CHECK, raising=False)
     monkeypatch.setattr(Optimizer, HEALTH_CHECK_OF_TORCH_2_10, lambda self: asked.append(self), raising=False)

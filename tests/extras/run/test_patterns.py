@@ -1,4 +1,4 @@
-"""After a recovery, a script has the bits of torchrun and no deviation, or a deviation that names the reason."""
+"""After a recovery, the result is bitwise identical to torchrun's, or gosgd reports a deviation and its cause."""
 
 import json
 
@@ -43,7 +43,7 @@ REASONS = {
     ("noise_in_thread", "kill"): "draws from a global random generator",
     ("noise_in_thread", "stop"): "draws from a global random generator",
 }
-"""Of the runs that have a deviation."""
+"""The expected deviation message for each pair of pattern and fault that cannot be recovered exactly."""
 
 
 def results(run):
@@ -55,7 +55,7 @@ def results(run):
 )
 def test_a_pattern_has_the_bits_of_torchrun_or_a_deviation(run, tmp_path_factory, with_libraries, pattern, fault):
     options = ["--steps", "equal", "--run-dir", str(run.folder / "run"), "--resume", "auto"]
-    for _ in range(2):  # the second start follows a stop
+    for _ in range(2):  # the second launch resumes the job if the fault shut it down
         if not (run.work / "result-1.pt").exists():
             run.under_gosgd(SCRIPT, [pattern, fault], options=options, method=None)
     entries = json.loads((run.folder / "run/final/summary.json").read_text())["deviations"]
@@ -70,7 +70,7 @@ def test_a_pattern_has_the_bits_of_torchrun_or_a_deviation(run, tmp_path_factory
             )
             torch.testing.assert_close(results(run), results(Run(ddp, with_libraries)), rtol=0, atol=0)
             assert not entries
-        if pattern == "large_perturbation":  # the ranks do not stay apart
+        if pattern == "large_perturbation":  # despite the deviation, the ranks end with identical weights
             torch.testing.assert_close(*results(run), rtol=0, atol=0)
         if pattern == "noise_in_thread":
             assert (

@@ -16,6 +16,6 @@ def test_files_terminal_and_tensorboard_have_every_step(run, module, has_periodi
     run.under_gosgd("../balanced/preempted", [module], options=options, method=None)
     steps = [str(step) for step in range(16)]
     assert (run.work / "log.txt").read_text().split() == steps
-    assert re.findall(r"<(\d+)>", run.output) == steps  # of both jobs
+    assert re.findall(r"<(\d+)>", run.output) == steps  # the output includes both jobs
     events = EventAccumulator(str(run.work / "events-0")).Reload().Scalars("step")
     assert sorted(event.value for event in events) == list(range(16))

@@ -1,4 +1,4 @@
-"""A restarted script repeats its steps without their work, sees true values, and names those that it lacks."""
+"""A restarted script replays its steps without computing them and sees the original values, or gosgd logs a warning."""
 
 import json
 import re
@@ -92,7 +92,7 @@ def test_a_warning_names_weights_that_a_script_has_changed_for_an_evaluation_wit
 
 
 def test_a_rank_has_the_losses_of_a_peer_for_the_steps_that_it_has_missed(run):
-    train(run, "die=30", ["--restarts", "0"])  # rank 0 is started once more at the end
+    train(run, "die=30", ["--restarts", "0"])  # rank 0 is still restarted once at the end, to save the model
     assert numbers(run, 0)[33:43] == numbers(run, 1)[33:43] and numbers(run, 0)[:20] != numbers(run, 1)[:20]
     assert "rank 0 has missed some steps, and reports the losses of rank 1" in run.output, run.output
 
@@ -110,5 +110,6 @@ def test_wandb_and_mlflow_continue_their_runs_with_each_step_once(run):
         assert [int(line.split()[2]) for line in metric.read_text().splitlines()] == expected
     first, second = sorted(run.work.glob("wandb/offline-run-*/*.wandb"))
     assert first.name == second.name
-    stored = [path for path in (first, second) if path.stat().st_size > 7]  # a killed service may leave only a header
+    # Skip files with only a 7-byte header, which a killed wandb service may leave.
+    stored = [path for path in (first, second) if path.stat().st_size > 7]
     assert [row["number"] for path in stored for row in wandb_records(path)["history"]] == expected

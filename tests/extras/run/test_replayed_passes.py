@@ -1,4 +1,4 @@
-"""A forward pass that is replayed has the effects that it had when it was computed."""
+"""A replayed forward pass has the same effects as the original pass."""
 
 from types import SimpleNamespace
 

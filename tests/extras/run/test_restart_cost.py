@@ -1,4 +1,4 @@
-"""A restart reads and writes no large file of the run directory, which may be on a slow network disk."""
+"""A restart neither reads nor writes large files in the run directory, which may be on a slow network file system."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""`--steps`, `--exchange` and `--group-size` of `gosgd run`, with unchanged scripts."""
+"""Tests the `--steps`, `--exchange` and `--group-size` options of `gosgd run` with unmodified scripts."""
 
 import json
 
@@ -28,7 +28,7 @@ def test_the_first_lines_name_the_obstacle_and_the_user_may_insist(run, with_ddp
     run.under_gosgd("loop_mean_over_loader")
     assert "divides a sum over the loop by `len(loader)`, not by the number of batches" in run.output
     assert "count the batches in the loop" in run.output
-    assert "by-speed" not in run.output and "Adam" not in run.output  # the script has SGD
+    assert "by-speed" not in run.output and "Adam" not in run.output  # the script uses SGD, not Adam
     assert "learning rate: each update uses the batch of one worker" in run.output
     run.under_gosgd("loop_mean_over_loader", options=["--steps", "by-speed"])
     assert "steps: by speed, as asked" in run.output

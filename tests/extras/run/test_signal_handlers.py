@@ -1,4 +1,4 @@
-"""A script's own handlers of stop signals are called, as under torchrun."""
+"""A script's own handlers for shutdown signals are called, as under torchrun."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""The failure detector tells the states of a script's processes apart."""
+"""The failure detector distinguishes between running, suspended, unresponsive and dead processes."""
 
 import os
 import pickle

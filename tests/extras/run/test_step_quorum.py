@@ -1,4 +1,4 @@
-"""The majority that a rank needs to go on without another one."""
+"""Tests the quorum that the remaining ranks need to continue without a missing rank."""
 
 from types import SimpleNamespace
 
@@ -12,7 +12,7 @@ from gosgd.gossip.communication.membership.failure_detector import Liveness
 
 @pytest.mark.parametrize("liveness", Liveness)
 def test_rank_1_goes_on_alone_only_if_rank_0_cannot_be_training(tmp_path, liveness):
-    """When a split network is mended, a heartbeat may arrive just after the roll call has found its rank silent."""
+    """When a network partition heals, a heartbeat may arrive just after its rank was declared unresponsive."""
     ranks = SimpleNamespace(
         board=Board(tmp_path / "board"),
         status=lambda rank: Status(0, rank, f"host-{rank}"),

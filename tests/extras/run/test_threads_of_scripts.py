@@ -1,4 +1,4 @@
-"""The other threads of a script are not disturbed when gosgd looks at the process."""
+"""gosgd's scan of the objects in a process does not disturb the script's other threads."""
 
 import sys
 import threading

@@ -1,4 +1,4 @@
-"""What DDP allows beside the plain case stays right under `gosgd run`."""
+"""Unusual but valid uses of DDP still work under `gosgd run`."""
 
 import pytest
 from safetensors.torch import load_file
@@ -13,7 +13,7 @@ def test_regional_compilation_trains_one_model_and_ddp_has_no_copy_of_the_weight
     run.under_gosgd(SCRIPT, ["regions"])
     first, second = results(run)
     assert first["weights"] == second["weights"]
-    assert first["in buckets"] == 8  # one bias
+    assert first["in buckets"] == 8  # DDP's buckets hold only one bias vector
 
 
 def test_a_captured_address_keeps_the_present_weights(run):

@@ -1,4 +1,4 @@
-"""A replay logs exactly the rows that a run of Weights & Biases lacks."""
+"""A replay logs exactly the history rows that are missing from a Weights & Biases run."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""A Trainer whose batches cannot be cut gives whole ones to fast workers, and ends with torchrun's model and log."""
+"""If a Trainer's micro-batches cannot be split, fast workers take whole ones. The model and log match torchrun's."""
 
 import collections
 import os
@@ -54,7 +54,8 @@ def test_whole_batches_move_in_the_ratio_of_the_split(run, check_result, traits)
 @pytest.mark.in_ci("moved")
 def test_the_mean_loss_of_the_training_does_not_grow_with_the_part_of_rank_0(run, check_result, traits):
     train(run, traits, ["--exchange", "split=[3,1]"])
-    assert result(run)["mean"] == pytest.approx(check_result(traits, ["model"])["mean"], rel=0.1)  # that is rank 0's
+    # Only approximately equal, because the Trainer reports rank 0's mean loss.
+    assert result(run)["mean"] == pytest.approx(check_result(traits, ["model"])["mean"], rel=0.1)
 
 
 @pytest.mark.nightly
@@ -68,7 +69,7 @@ def test_a_fast_worker_gets_batches_of_one_sample_from_a_slow_one(run, check_res
 
 def test_batches_stay_with_their_ranks_once_the_model_calls_a_collective_operation(run, check_result):
     train(run, "reduce=5", TWO_TO_ONE)
-    check_result("reduce=5", ["model"])  # the job has started again
+    check_result("reduce=5", ["model"])  # the logs are not compared, because all ranks were restarted
     assert (batches_of_steps(run, 1)[3], batches_of_steps(run, 1)[10]) == (4, 6), run.output
     assert "batches: load balancing is off, because the loss calls torch.distributed.all_reduce" in run.output
 

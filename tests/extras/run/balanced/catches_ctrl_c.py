@@ -1,4 +1,4 @@
-"""Sends its launcher SIGINT, and evaluates and saves after the `KeyboardInterrupt`. With `plain` it has no DDP."""
+"""Sends SIGINT to its launcher, then evaluates and saves after the `KeyboardInterrupt`. With `plain` it omits DDP."""
 
 import itertools
 import os

@@ -1,7 +1,7 @@
-"""A trainer with one process, which uses no DDP. The first word names the library, and the others are traits.
+"""A single-process trainer without DDP. The first argument names the library, and the others enable these options:
 
-stop, die   the process gets SIGTERM or SIGKILL in its tenth pass, once
-wait        from then on the steps are slow until a worker has joined
+stop, die   the process gets SIGTERM or SIGKILL once, in its tenth forward pass
+wait        after the tenth pass, steps are slow until another worker has joined
 """
 
 import json
@@ -55,7 +55,7 @@ if library == "lightning":
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
     lightning.Trainer(max_epochs=2, accelerator="cpu", **quiet).fit(Module(), DataLoader(rows, 8, shuffle=True))
 else:
-    os.environ["ACCELERATE_USE_CPU"] = "false"  # as with a GPU, where Accelerate leaves DDP out
+    os.environ["ACCELERATE_USE_CPU"] = "false"  # as on a single GPU, where Accelerate does not use DDP
     from transformers import Trainer, TrainingArguments
 
     arguments = TrainingArguments("out", num_train_epochs=2, learning_rate=0.05, save_strategy="no", report_to=[])

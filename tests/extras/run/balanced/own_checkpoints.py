@@ -1,7 +1,7 @@
-"""Scripts that keep checkpoints of their own, in six epochs. The words are the library, and `stop` or `die`.
+"""Scripts that train for six epochs and write their own checkpoints. Arguments: the library, then `stop` or `die`.
 
-stop   all ranks get SIGTERM in their fourth epoch, once
-die    rank 0 is killed while it writes its third checkpoint, or with NumPy after it, once
+stop   all ranks get SIGTERM once, in their fourth epoch
+die    rank 0 is killed once while it writes its third checkpoint, or just after it in the NumPy variant
 """
 
 import os
@@ -62,7 +62,7 @@ def own_loop():
 
 
 def with_numpy():
-    """Its checkpoint is in a format that gosgd does not see, and has nothing but the weights."""
+    """Checkpoint only the weights and the epoch, with NumPy, whose files gosgd does not recognize as checkpoints."""
     dist.init_process_group()
     last = Path("last.npy")
     first, *weights = np.load(last) if last.exists() else (0, *parameters_to_vector(net.parameters()).tolist())
@@ -130,7 +130,7 @@ def with_lightning():
             return self.net(**batch)["loss"]
 
         def validation_step(self, batch):
-            self.log("distance", (self.net(**batch)["loss"] - 0.45).abs(), sync_dist=True)  # is smallest early
+            self.log("distance", (self.net(**batch)["loss"] - 0.45).abs(), sync_dist=True)  # lowest in an early epoch
 
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), 0.3)

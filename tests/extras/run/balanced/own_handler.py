@@ -1,4 +1,4 @@
-"""Sends its launcher the signal that the first word names, and handles it. With `saves` it then ends by itself."""
+"""Sends its launcher the signal named by the first argument, and handles it. With `saves`, it exits after saving."""
 
 import itertools
 import os
@@ -19,7 +19,7 @@ for step in itertools.count():
     model(torch.randn(8, 4)).square().mean().backward()
     optimizer.step()
     if step == 2:
-        dist.barrier()  # with local steps, the other rank may not have begun
+        dist.barrier()  # with local steps, the other rank may not have started training yet
     if step == 3 and dist.get_rank() == 0:
         os.kill(int(os.environ["GOSGD_SUPERVISOR"]), number)
     while step == 3 and not received:

@@ -1,7 +1,7 @@
-"""Ways to keep state beside the weights. The arguments are a pattern and optionally a fault, which happens in step 20.
+"""Training patterns with state besides the weights. Arguments: a pattern, and optionally a fault for step 20.
 
-A pattern builds its modules, and returns a function that makes one step. Its docstring names a public repository that
-trains in this way. `LAUNCHER_SIGNALS` has the faults, with their ranks and moments.
+Each pattern builds its modules and returns a function that takes one training step. If its docstring names a public
+repository, that repository trains this way. `SIGNALS` maps each fault, rank and point in the step to a signal.
 """
 
 import collections
@@ -83,11 +83,11 @@ def rows_of_batch():
     return torch.arange(BATCH) + step % 4 * BATCH
 
 
-# ---- from public repositories
+# ---- patterns from public repositories
 
 
 def momentum_contrast(keys=96):
-    """facebookresearch/moco: the forward pass updates a second encoder and a queue."""
+    """MoCo (facebookresearch/moco): the forward pass updates a momentum encoder and a queue of keys."""
 
     class Contrast(nn.Module):
         def __init__(self):
@@ -110,12 +110,12 @@ def momentum_contrast(keys=96):
 
 
 def large_queue():
-    """facebookresearch/moco, with its 65,536 keys."""
+    """MoCo (facebookresearch/moco) with its full queue of 65,536 keys."""
     return momentum_contrast(2**16)
 
 
 def sharpness_aware():
-    """davda54/sam: both passes have an all-reduce, and the perturbation is subtracted again."""
+    """SAM (davda54/sam): both backward passes all-reduce, and the weight perturbation is undone by subtraction."""
     model, optimizer = prepare(network())
 
     def train(x, y):
@@ -134,7 +134,7 @@ def sharpness_aware():
 
 
 def image_pool():
-    """junyanz/pytorch-CycleGAN-and-pix2pix: the discriminator sees earlier outputs from a list outside any module."""
+    """junyanz/pytorch-CycleGAN-and-pix2pix: the discriminator sees earlier fakes, kept in a list outside any module."""
     (generator, of_generator), (critic, of_critic), pool = prepare(network()), prepare(network()), []
 
     def train(x, y):
@@ -148,7 +148,7 @@ def image_pool():
 
 
 def center_loss():
-    """KaiyangZhou/pytorch-center-loss: the loss has parameters outside DDP, with an optimizer of their own."""
+    """KaiyangZhou/pytorch-center-loss: the loss has parameters outside DDP, with their own optimizer."""
     (model, optimizer), centers = prepare(network()), kept(nn.Embedding(WIDTH, WIDTH))
     of_centers = torch.optim.Adam(centers.parameters(), 0.05)
 
@@ -176,7 +176,7 @@ def learned_loss_weights():
 
 
 def average_in_buffers():
-    """CompVis/latent-diffusion: a module of another class has the moving average in its buffers."""
+    """CompVis/latent-diffusion: a separate module of another class keeps the EMA of the weights in its buffers."""
     descent, average = usual(net := network()), kept(nn.Module())
     for number, parameter in enumerate(net.parameters()):
         average.register_buffer(f"mean_{number}", parameter.detach().clone())
@@ -192,7 +192,7 @@ def average_in_buffers():
 
 
 def memory_bank():
-    """zhirongw/lemniscate.pytorch: the backward pass writes the features to a bank outside DDP."""
+    """zhirongw/lemniscate.pytorch: the backward pass writes the features to a memory bank outside DDP."""
     bank = kept(nn.Module())
     bank.register_buffer("features", torch.randn(4 * BATCH, WIDTH))
 
@@ -212,7 +212,7 @@ def memory_bank():
 
 
 def gradient_filter():
-    """ironjr/grokfast: a dictionary outside any module has a running mean of the gradients."""
+    """ironjr/grokfast: a dictionary outside any module holds a moving average of the gradients."""
     (model, optimizer), means = prepare(network()), collections.defaultdict(float)
 
     def train(x, y):
@@ -226,7 +226,7 @@ def gradient_filter():
 
 
 def codebook():
-    """rosinality/vq-vae-2-pytorch: the forward pass updates buffers through `data`, after an all-reduce."""
+    """rosinality/vq-vae-2-pytorch: the forward pass all-reduces an update and applies it to a buffer via `.data`."""
 
     class Quantizer(nn.Module):
         def __init__(self):
@@ -244,7 +244,7 @@ def codebook():
 
 
 def annealed_margin():
-    """clcarwin/sphereface_pytorch: the loss counts its calls."""
+    """clcarwin/sphereface_pytorch: the loss module counts its calls to anneal the margin."""
 
     class Margin(nn.Module):
         calls = 0
@@ -257,7 +257,7 @@ def annealed_margin():
 
 
 def loss_aware_sampler():
-    """openai/improved-diffusion: the gathered losses, in a NumPy array, decide which noise is drawn."""
+    """openai/improved-diffusion: a NumPy array of all-gathered losses determines which noise levels are sampled."""
     (model, optimizer), history = prepare(network()), np.ones(10)
 
     def train(x, y):
@@ -272,7 +272,7 @@ def loss_aware_sampler():
 
 
 def temporal_targets():
-    """shengliu66/ELR: an attribute of the loss has a running prediction for each sample."""
+    """shengliu66/ELR: the loss module keeps a moving average of each sample's predictions in an attribute."""
 
     class Regularized(nn.Module):
         def __init__(self):
@@ -288,7 +288,7 @@ def temporal_targets():
 
 
 def two_averages():
-    """pytorch/pytorch, torch.optim.swa_utils: a moving average, and a plain one that begins late."""
+    """pytorch/pytorch, torch.optim.swa_utils: an EMA of the weights, and an SWA average that starts late."""
     descent, utilities = usual(net := network()), torch.optim.swa_utils
     moving = kept(utilities.AveragedModel(net, multi_avg_fn=utilities.get_ema_multi_avg_fn(0.9)))
     late = kept(utilities.AveragedModel(net))
@@ -302,11 +302,11 @@ def two_averages():
 
 
 def spectral_norm():
-    """pytorch/pytorch, torch.nn.utils.spectral_norm: a hook iterates buffers, and puts the weight into an attribute."""
+    """pytorch/pytorch, torch.nn.utils.spectral_norm: a hook runs a power iteration on buffers and sets `weight`."""
     return usual(nn.Sequential(network(), nn.utils.spectral_norm(nn.Linear(WIDTH, WIDTH))))
 
 
-# ---- further ones
+# ---- other patterns
 
 
 def plain():
@@ -314,7 +314,7 @@ def plain():
 
 
 def recomputed_activations():
-    """The backward pass updates the statistics again, after the all-reduce of the first bucket has begun."""
+    """Activation checkpointing updates the BatchNorm statistics again, after the first bucket's all-reduce began."""
 
     class Recomputing(nn.Sequential):
         def forward(self, x):
@@ -324,7 +324,7 @@ def recomputed_activations():
 
 
 def adapters_and_metric():
-    """Modules of libraries: a frozen Llama with adapters, and a metric."""
+    """Third-party modules: a frozen Llama with LoRA adapters, and a torchmetrics metric."""
     import peft
     import torchmetrics
     import transformers
@@ -400,7 +400,7 @@ def large_perturbation():
 
 
 def counter_in_hook():
-    """No rule finds this state, so only the check of the loss can."""
+    """gosgd cannot find state in a hook's closure. Only comparing the recomputed loss with the original reveals it."""
     net, calls = network(), []
     net.register_forward_hook(lambda _, inputs, output: calls.append(0) or output / len(calls))
     return usual(net)

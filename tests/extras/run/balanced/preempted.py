@@ -1,4 +1,4 @@
-"""Is preempted in step 5, saves its own checkpoint with the module that the first word names, and resumes from it."""
+"""Is preempted in step 5 and resumes from its own checkpoint. The argument selects `torch` or `pickle` to save it."""
 
 import os
 import pickle

@@ -1,8 +1,7 @@
-"""An own loop whose traits make its repetition harder. Rank 0 is killed once in step `die`, by default in step 52.
+"""A custom training loop whose arguments ("traits") enable features that make a replay after a restart harder.
 
-With `stop`, rank 1 gets a stop signal there.
-
-It logs to `numbers-RANK.json`, and notes each sample that it loads and each pass that it computes.
+Rank 0 is killed once, in the step given by `die=STEP` (default 52). With `stop`, rank 1 gets SIGTERM in that step. The
+script logs to `numbers-RANK.json`, and the restarted process records each batch load and each forward pass.
 """
 
 import copy
@@ -66,7 +65,7 @@ class Net(nn.Module):
 
 
 class Wrapper(nn.Linear):
-    """Has weights, and calls a DDP that is not among its children."""
+    """A module with its own weights that calls a DDP model which is not one of its submodules."""
 
     def __init__(self, ddp):
         super().__init__(1, 1)
@@ -156,12 +155,12 @@ for epoch in range(EPOCHS):
     if "predictions" in traits:
         log(torch.cat(predictions).std().item())
     net.eval()
-    if "swap" in traits:  # as for the evaluation of a moving average
+    if "swap" in traits:  # swap in other weights, as a script does to evaluate an EMA
         trained, net.first.bias.data = net.first.bias.data, net.first.bias.data + 1
         fail_once("evaluation")
         dist.barrier()
         net.first.bias.data = trained
-    if "shift" in traits:  # as a schedule-free optimizer does, without a copy
+    if "shift" in traits:  # change the weights in place without keeping a copy, as a schedule-free optimizer does
         with torch.no_grad():
             net.first.bias.add_(1)
             fail_once("evaluation")

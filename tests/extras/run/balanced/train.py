@@ -1,13 +1,13 @@
-"""An own loop in float64, whose traits are the words of its command line. `KEY=VALUE` gives a trait a value.
+"""A custom training loop in float64. Its arguments ("traits"), `KEY` or `KEY=VALUE`, enable features and faults.
 
-memory=N,M      more rows in a pass raise an out-of-memory error, on rank 0 and on rank 1
-slow=S          rank 1 needs S seconds for a sample, and rank 0 a fifth of that
+memory=N,M      a pass with more than N samples on rank 0, or M on rank 1, raises an out-of-memory error
+slow=S          rank 1 takes S seconds per sample, and rank 0 a fifth of that
 die=RANK:STEP   that rank is killed once, before its forward pass; `late` kills it after its backward pass,
                 and `in=forward` or `in=backward` inside its model
-stuck           the restarted rank does not get to its training; with `stuck=stops` it stops the job
+stuck           the restarted rank never reaches its training loop; with `stuck=stops` it shuts the job down
 fail=KIND:A,B   gosgd's methods A and B, such as journal.store.Store.write, raise that kind of error from step 5 on
 fill=STEP       rank 0 fills the shared memory before this step
-wait=STEP       from this step on the steps are slow until the job has all its ranks again
+wait=STEP       from this step on, steps are slow until all ranks are back
 """
 
 import contextlib
@@ -114,7 +114,7 @@ def fail_if_asked(step, moment):
 
 
 def stop_behind_rank_0(step):
-    """Stop the job from rank 1 before a step, when rank 0 has begun it."""
+    """With `behind=STEP`, let rank 1 shut the job down before that step, after rank 0 has already started it."""
     if (rank, str(step)) == (1, traits.get("behind")):
         while not (notes / "has-begun").exists():
             time.sleep(0.05)
@@ -123,7 +123,7 @@ def stop_behind_rank_0(step):
 
 
 def wait_for_others(step):
-    """Leave time for a restart, however slow the machine is. The sizes of its batches tell a rank who is there."""
+    """With `wait=STEP`, slow down from that step until the missing rank is back, however slow the machine is."""
     deadline = time.monotonic() + 1.5
     while step >= int(traits.get("wait", 10**6)) and not (notes / "back").exists() and time.monotonic() < deadline:
         if restarted or any("trains from step" in log.read_text() for log in notes.parent.glob("run-*/logs/**/*.*")):
@@ -173,7 +173,7 @@ if restarted and "stuck" in traits:
 (notes / f"pid-{rank}").write_text(str(os.getpid()))
 if traits.get("graph") == "compiled":
     torch.compile(Net(), mode="reduce-overhead")
-torch.manual_seed(rank)  # DDP gives all ranks the weights of the first
+torch.manual_seed(rank)  # DDP broadcasts rank 0's weights, so the seeds may differ
 options = {"find_unused_parameters": "unused" in traits, "static_graph": "static" in traits}
 model = DistributedDataParallel(Net(), gradient_as_bucket_view="view" in traits, **options)
 second = DistributedDataParallel(nn.Linear(3, 3)) if {"two_models", "two_updates"} & {*traits} else nn.Identity()
@@ -199,7 +199,8 @@ with model.join() if "join" in traits else contextlib.nullcontext():
         for x, y in batches():
             fail_if_asked(step, "")
             if step == 3 and traits.get("graph") == "captured":
-                with contextlib.suppress(TypeError, AttributeError):  # without CUDA only the call itself can be made
+                # Without CUDA, the call fails after gosgd has seen it.
+                with contextlib.suppress(TypeError, AttributeError):
                     torch.cuda.CUDAGraph.capture_begin(object())
             stop_behind_rank_0(step)
             wait_for_others(step)

@@ -1,4 +1,4 @@
-"""transformers' Trainer accumulates six batches of texts with unequal lengths. Its traits are as in train.py."""
+"""transformers' Trainer with 6 micro-batches per step, on texts of varying length. It takes traits like train.py."""
 
 import collections
 import json
@@ -34,7 +34,7 @@ woke_at, pass_s, passes = {}, [], collections.Counter()
 
 
 def slow_down(step):
-    """Rank 1 sleeps for a multiple of the time that a pass takes, so it is the slow one on a busy machine too."""
+    """Sleep for a multiple of the measured time per pass, so that rank 1 is the straggler even on a busy machine."""
     if step in woke_at:
         pass_s.append(time.monotonic() - woke_at[step])
     time.sleep(float(traits["slow"]) + 5 * sum(pass_s) / max(1, len(pass_s)))

@@ -1,4 +1,4 @@
-"""Trains without DDP, in the way that its argument names."""
+"""Trains without DDP. The argument selects the alternative, such as `spawn`."""
 
 import os
 import signal

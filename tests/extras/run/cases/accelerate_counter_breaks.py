@@ -1,4 +1,4 @@
-"""Accelerate with a counter of updates that ends the training inside an epoch."""
+"""Accelerate with a step counter that ends training in the middle of an epoch."""
 
 import torch
 from accelerate import Accelerator

@@ -1,4 +1,4 @@
-"""Accelerate with accumulation, a checkpoint after each epoch, and gather_for_metrics on an uneven last batch."""
+"""Accelerate with gradient accumulation, a checkpoint per epoch, and gather_for_metrics on an uneven last batch."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""Lightning with use_distributed_sampler=False and a batch sampler that divides the batches itself."""
+"""Lightning with use_distributed_sampler=False and a batch sampler that splits the batches across ranks itself."""
 
 import lightning
 from shared import notes

@@ -1,4 +1,4 @@
-"""Lightning with a loader process and a data set that changes with the epoch."""
+"""Lightning with a DataLoader worker and a data set that changes every epoch."""
 
 import lightning
 from shared import notes
@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 class Curriculum(Classifier):
     def on_train_epoch_end(self):
-        data.epoch = self.current_epoch + 1  # the loader process of an epoch starts before on_train_epoch_start
+        data.epoch = self.current_epoch + 1  # an epoch's DataLoader worker starts before on_train_epoch_start
 
 
 lightning.seed_everything(0)

@@ -1,4 +1,4 @@
-"""Lightning with a checkpoint after each epoch, a best model, and predictions in one file for each rank."""
+"""Lightning with a checkpoint per epoch, a best-model checkpoint, and one prediction file per rank."""
 
 import lightning
 import torch

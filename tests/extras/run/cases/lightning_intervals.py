@@ -1,4 +1,4 @@
-"""Lightning with accumulation and validations inside the epochs, at one of which it stops early."""
+"""Lightning with gradient accumulation and mid-epoch validations, one of which triggers early stopping."""
 
 import lightning
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 lightning.seed_everything(0)
 module = Classifier()
 checkpoints = ModelCheckpoint("checkpoints", monitor="val_loss", save_top_k=-1)
-stopping = EarlyStopping("val_loss", min_delta=10.0, patience=8)  # no interval gains so much
+stopping = EarlyStopping("val_loss", min_delta=10.0, patience=8)  # the loss never improves by this much
 trainer = new_trainer(
     max_epochs=8,
     val_check_interval=10,

@@ -1,4 +1,4 @@
-"""Tuner.lr_find trains for some steps and restores the weights, before the real training."""
+"""Lightning with Tuner.lr_find, which trains for a few steps and restores the weights before the real training."""
 
 import lightning
 import torch
@@ -25,7 +25,7 @@ class Tuned(Classifier):
 lightning.seed_everything(0)
 module, loader = Tuned(), DataLoader(TRAIN, BATCH, shuffle=True)
 trainer = new_trainer(limit_val_batches=0)
-# The suggestion depends on the order of the steps, so the training does not use it.
+# The suggested learning rate depends on the order of the steps, so training does not use it.
 search = Tuner(trainer).lr_find(module, loader, min_lr=1e-3, max_lr=1, num_training=30, update_attr=False)
 notes.same("a rate is suggested", search.suggestion() is not None)
 notes.same("weights after the search", notes.digest(module))

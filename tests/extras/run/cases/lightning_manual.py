@@ -1,4 +1,4 @@
-"""Lightning's manual optimization.
+"""Lightning with manual optimization.
 
 One optimizer steps in every batch and another in every fifth; max_steps counts the steps of both. With `--accumulate`,
 one optimizer steps in every second batch.

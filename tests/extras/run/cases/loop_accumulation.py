@@ -1,4 +1,4 @@
-"""Gradients are accumulated by the script's own counter, with no_sync."""
+"""Gradient accumulation with no_sync, controlled by the script's own batch counter."""
 
 import contextlib
 

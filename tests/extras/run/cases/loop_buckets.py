@@ -1,4 +1,4 @@
-"""A batch sampler that groups rows by length and divides the batches itself."""
+"""A batch sampler that groups samples by length and splits the batches across ranks itself."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""All collectives before, between and after the epochs, in the default group and in new groups."""
+"""Calls collectives of every kind before, between and after the epochs, in the default group and in new groups."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 
 def communicate(when, number):
-    """The values differ between calls, so that a result of an earlier call is noticed."""
+    """Run the collectives and record their results. `number` varies the inputs, so that stale results are detected."""
     rank, ranks = dist.get_rank(), dist.get_world_size()
 
     def mine():

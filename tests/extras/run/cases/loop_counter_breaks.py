@@ -1,4 +1,4 @@
-"""A counter ends the training inside an epoch."""
+"""A step counter ends training in the middle of an epoch."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""A counter starts evaluations and checkpoints inside the epochs."""
+"""A step counter triggers evaluations and checkpoints in the middle of epochs."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""Epochs with a checkpoint after each, a best model, and predictions in one file for each rank."""
+"""A training loop with a checkpoint per epoch, a best-model checkpoint, and one prediction file per rank."""
 
 import math
 

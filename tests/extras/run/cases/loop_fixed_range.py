@@ -1,4 +1,4 @@
-"""A fixed range of steps with random batches. Only rank 0 evaluates and saves, while the others go on."""
+"""A fixed number of steps on random batches. Only rank 0 evaluates and saves, while the other ranks continue."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""Two folds of a cross-validation, each with a new model, optimizer and loader."""
+"""Two folds of a cross-validation, each with a new model, optimizer and DataLoader."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""Each rank builds its model with another seed. A layer is frozen, and a BatchNorm has buffers."""
+"""Each rank builds its model with a different seed. The model has a frozen layer and BatchNorm buffers."""
 
 import torch
 import torch.distributed as dist

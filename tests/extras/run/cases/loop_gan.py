@@ -1,4 +1,4 @@
-"""A GAN with two models and two optimizers. Its critic also classifies the real rows."""
+"""A GAN with two models and two optimizers. Its critic also classifies the real samples."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""Each step gathers the rows of all ranks, as contrastive losses do."""
+"""Each step all-gathers the sample indices of all ranks, like the all-gather in a contrastive loss."""
 
 import torch
 import torch.distributed as dist

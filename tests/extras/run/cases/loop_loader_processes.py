@@ -1,4 +1,4 @@
-"""A data set that changes with the epoch, read by loader processes. Persistent ones never learn of the change."""
+"""DataLoader workers read a data set that changes every epoch. With `--persistent`, they never see the change."""
 
 import sys
 

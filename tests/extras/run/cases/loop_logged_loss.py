@@ -1,4 +1,4 @@
-"""The loss of each step is summed over the ranks for the log."""
+"""Each step all-reduces its loss for logging."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""Sums over an epoch are divided by len(loader), which is only right if a rank makes that many steps."""
+"""Divides per-epoch sums by len(loader), which is only correct if each rank takes exactly that many steps."""
 
 import torch
 import torch.distributed as dist

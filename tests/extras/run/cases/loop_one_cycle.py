@@ -1,4 +1,4 @@
-"""OneCycleLR, which raises an error after its last step."""
+"""Uses OneCycleLR, which raises an error if it is stepped more than `total_steps` times."""
 
 import torch
 import torch.distributed as dist

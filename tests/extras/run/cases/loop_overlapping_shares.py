@@ -1,4 +1,4 @@
-"""Each rank draws its rows with replacement, so the shares are neither disjoint nor complete."""
+"""Each rank samples with replacement, so the ranks' samples overlap and do not cover the data set."""
 
 import torch
 import torch.distributed as dist

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader, DistributedSampler
 
-PROGRESS = 10.0  # no epoch improves the loss by so much, so the decisions do not depend on the order of the steps
+PROGRESS = 10.0  # no epoch improves the loss by this much, so the decisions do not depend on the step order
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)

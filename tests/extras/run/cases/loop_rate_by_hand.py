@@ -1,4 +1,4 @@
-"""The script computes the learning rate from its own counter."""
+"""The script computes the learning rate from its own step counter."""
 
 import math
 

@@ -1,4 +1,4 @@
-"""A second start continues from the script's own snapshot. The argument is the epoch before which a start ends."""
+"""Resumes from its own snapshot when it is run again. The argument is the total number of epochs to train up to."""
 
 import sys
 from pathlib import Path

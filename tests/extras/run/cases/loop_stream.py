@@ -1,4 +1,4 @@
-"""A stream without a length, which asks torch.distributed for its share."""
+"""An IterableDataset without a length, which shards itself using the rank and world size from torch.distributed."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""SequentialLR with a warmup, two parameter groups, a GradScaler and clipped gradients."""
+"""SequentialLR with a warmup, two parameter groups, a GradScaler and gradient clipping."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""loop_one_cycle.py as it was written for release 825c959, with attach and JobSampler."""
+"""loop_one_cycle.py written for the API of release 825c959, with `attach` and `JobSampler`."""
 
 import torch
 import torch.distributed as dist

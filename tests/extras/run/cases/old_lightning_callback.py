@@ -1,4 +1,4 @@
-"""lightning_epochs.py as it was written for release 825c959, with a callback."""
+"""lightning_epochs.py written for the API of release 825c959, with `GossipCallback`."""
 
 import lightning
 import torch

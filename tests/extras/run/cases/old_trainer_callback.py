@@ -1,4 +1,4 @@
-"""trainer_epochs.py as it was written for release 825c959, with a callback."""
+"""trainer_epochs.py written for the API of release 825c959, with `GossipCallback`."""
 
 import torch
 from shared import notes

@@ -1,4 +1,4 @@
-"""The second version of FSDP shards the model across the ranks."""
+"""Shards the model across the ranks with FSDP2 (`fully_shard`)."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""The script starts its ranks itself, and is meant for plain `python`."""
+"""Spawns its own ranks, so it is meant to be started with `python` instead of a launcher."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The first version of FSDP shards the model across the ranks."""
+"""Shards the model across the ranks with FSDP1 (`FullyShardedDataParallel`)."""
 
 import torch
 import torch.distributed as dist

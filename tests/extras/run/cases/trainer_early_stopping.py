@@ -1,4 +1,4 @@
-"""Trainer stops early and loads its best model."""
+"""transformers' Trainer with early stopping, which loads the best model at the end."""
 
 from shared import notes
 from shared.for_trainer import TEST, TRAIN, Classifier, Progress, arguments, record_checkpoints
@@ -12,7 +12,7 @@ settings = arguments(
     load_best_model_at_end=True,
     metric_for_best_model="loss",
 )
-stopping = EarlyStoppingCallback(early_stopping_patience=3, early_stopping_threshold=10.0)  # no epoch gains so much
+stopping = EarlyStoppingCallback(early_stopping_patience=3, early_stopping_threshold=10.0)  # never reached
 trainer = Trainer(Classifier(), settings, train_dataset=TRAIN, eval_dataset=TEST, callbacks=[Progress(), stopping])
 trainer.train()
 record_checkpoints(trainer)

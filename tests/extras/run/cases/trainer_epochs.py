@@ -1,4 +1,4 @@
-"""Trainer with an evaluation and a checkpoint after each epoch, the best model at the end, and predictions."""
+"""transformers' Trainer that evaluates and saves every epoch, loads the best model at the end, and predicts."""
 
 import torch
 from shared import notes

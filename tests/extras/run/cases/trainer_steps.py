@@ -1,4 +1,4 @@
-"""A subclass of Trainer with accumulation. It evaluates and saves by steps, and max_steps lies inside an epoch."""
+"""A Trainer subclass with gradient accumulation. It evaluates and saves every 7 steps, and ends in mid-epoch."""
 
 from shared import notes
 from shared.for_trainer import TEST, TRAIN, Classifier, Progress, arguments, record_checkpoints

@@ -1,8 +1,8 @@
-"""Calls every function of torch.distributed that gloo supports, and writes what each rank gets to `results-RANK.json`.
+"""Calls every torch.distributed function that gloo supports, and writes each rank's results to `results-RANK.json`.
 
-Arguments: `step` or `epoch`, for calls inside a step or after an epoch; then the names of the operations, or none for
-all. With `DEATH=RANK:before` this rank is killed once before each operation, and with `DEATH=RANK:during` while it
-waits in it.
+The first argument, `step` or `epoch`, makes the calls inside a training step or after the epoch. The other arguments
+name the operations (default: all). `DEATH=RANK:before` kills that rank once before each operation, and
+`DEATH=RANK:during` kills it while it waits in the operation.
 """
 
 import json
@@ -35,7 +35,7 @@ def operation(function):
 
 
 def mine(length=6):
-    """Return values whose sum depends on the order of its terms."""
+    """Return this rank's input: random floats, whose sum depends on the order of summation."""
     return torch.randn(length, generator=torch.Generator().manual_seed(rank))
 
 
@@ -139,7 +139,7 @@ def gather():
 
 @operation
 def gather_single():
-    """torch has this function from 2.14 on, but not for gloo. gosgd's group always has the method that it calls."""
+    """Cover `gather_single`, which torch has since 2.14 but not for gloo. gosgd's process group always provides it."""
     whole, options = torch.zeros(6 * size if rank == last else 0), dist.GatherOptions()
     options.rootRank = last
     if "GOSGD_JOB" not in os.environ:
@@ -183,7 +183,7 @@ def reduce_scatter_tensor():
 
 @operation
 def all_to_all():
-    if torch.__version__ < "2.11":  # its gloo has only all_to_all_single
+    if torch.__version__ < "2.11":  # gloo in these versions only has all_to_all_single
         return None
     dist.all_to_all(values := empty(), [mine() + part for part in range(size)])
     return values
@@ -309,7 +309,7 @@ def communicate():
     for name in sys.argv[2:] or OPERATIONS:
         timer = die_once(name)
         results[name] = OPERATIONS[name]()
-        if timer is not None:  # this rank has no part in the operation
+        if timer is not None:  # the operation did not block this rank, so wait here to be killed
             timer.join()
 
 
@@ -320,8 +320,8 @@ rows = torch.ones(6 * size, 1)
 for step, x in enumerate(DataLoader(rows, sampler=DistributedSampler(rows))):
     model(x).sum().backward()
     if sys.argv[1] == "step":
-        dist.all_gather(empty(), mine())  # so the steps are equal
-        dist.all_reduce(large := torch.full((2**20,), float(step)))  # a later one uses the memory of this one
+        dist.all_gather(empty(), mine())  # an all-gather in the step forces all ranks to take equal steps
+        dist.all_reduce(large := torch.full((2**20,), float(step)))  # later all-reduces reuse this one's buffer
         assert large.eq(step * size).all() or os.environ.get("DEATH")
         if step == 3:
             communicate()

@@ -1,6 +1,6 @@
-"""Saves with torch.distributed.checkpoint every ten steps, and continues from the newest complete checkpoint.
+"""Saves with torch.distributed.checkpoint every ten steps, and resumes from the newest complete checkpoint.
 
-With `DEATH=RANK:STEP` this rank is killed once, just before the checkpoint of that step.
+`DEATH=RANK:STEP` kills that rank once, after that step and before any checkpoint of it.
 """
 
 import os

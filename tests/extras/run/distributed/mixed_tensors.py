@@ -1,4 +1,4 @@
-"""Each rank trains a model with tensors of many kinds on its own, and saves it before and after the end of its loop."""
+"""Trains a model with tensors of many dtypes and layouts. Each rank saves its local weights and the final consensus."""
 
 import torch
 import torch.distributed as dist
@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 class Mixed(nn.Module):
     def __init__(self):
         super().__init__()
-        self.large = nn.Parameter(torch.randn(7, 1_000_003))  # it fills several buckets
+        self.large = nn.Parameter(torch.randn(7, 1_000_003))  # large enough to span several buckets
         self.narrow = nn.Parameter(torch.randn(5, 3).bfloat16().T)
         self.norm = nn.BatchNorm1d(3)
         self.register_buffer("mask", torch.full((3, 3), -torch.inf).triu(1) + torch.randn(3, 3))

@@ -1,4 +1,7 @@
-"""Rank 0 saves after its last step, while the other rank has left the loop. It records the consensus slowly."""
+"""Rank 0 saves the model after its last step, while the other rank has already left the training loop.
+
+gosgd is patched to write the consensus slowly, and to fail if a rank connects to the same process group twice.
+"""
 
 import os
 import time

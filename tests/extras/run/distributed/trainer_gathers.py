@@ -1,4 +1,4 @@
-"""A Trainer whose loss gathers one number of each rank."""
+"""A Trainer whose `compute_loss` all-gathers one scalar per rank."""
 
 import json
 from pathlib import Path

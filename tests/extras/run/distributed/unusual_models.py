@@ -1,4 +1,4 @@
-"""Models that work with DDP in ways that are easy to miss. The argument names one; each rank prints what it finds."""
+"""Unusual but valid uses of DDP. The argument selects one, and each rank writes its findings to `results-RANK.json`."""
 
 import json
 import sys
@@ -16,7 +16,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 x = torch.randn(512, 8)
 net = nn.Sequential(*(nn.Linear(8, 8) for _ in range(2)))
-address = net[0].weight.detach().numpy() if kind == "captured" else None  # like a CUDA graph, it reads an address
+address = net[0].weight.detach().numpy() if kind == "captured" else None  # a fixed address, as in a CUDA graph
 model = DistributedDataParallel(net)
 found = {"in buckets": model._get_ddp_logging_data()["total_parameter_size_bytes"] // 4, "hook calls": 0}
 if kind == "regions":

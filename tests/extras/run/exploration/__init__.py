@@ -1,1 +1,1 @@
-"""Runs the real recovery of scripts in one process, with a fault at every event. Start with explorer.py."""
+"""Runs the real recovery code of `gosgd run` in one process, with a fault at every event. Start with explorer.py."""

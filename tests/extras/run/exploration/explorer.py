@@ -1,9 +1,9 @@
 """Runs a script once for each event at which a fault can happen, and compares each result with DDP's.
 
-The state machine, the code that carries out its decisions, the roll call, the commits and the journal are the real
-ones. The model, the launcher and the host are simulated. The search is complete in the moments of the faults. Unlike
-the explorers of tests/gossip it does not try all interleavings, but those of a `Schedule`: the real code blocks, so
-its state cannot be copied.
+The state machine, the code that carries out its decisions, the membership agreement, the commits and the journal are
+production code. The model, the launcher and the host are simulated. The search covers every possible moment of a fault.
+Unlike the model checkers in tests/gossip, it tries only the interleavings that a `Schedule` produces, because the
+production code blocks, so its state cannot be copied.
 """
 
 import math
@@ -30,12 +30,12 @@ class Fault(Enum):
 
 
 class Schedule(NamedTuple):
-    """The order of the processes. In each round they get a turn, which lasts until they have to wait.
+    """How the simulated processes are scheduled. In each round, each process runs until it has to wait.
 
     Attributes:
-        slow: a rank whose turn ends at its next event, and comes only in every fourth round. Data that a process has
-            sent just before its death does not reach this rank.
-        restart_rounds: from a death to the restart.
+        slow: a rank that runs only in every fourth round, and only until its next event. It does not receive data that
+            another process sent just before it was killed.
+        restart_rounds: number of rounds between a worker failure and the restart.
     """
 
     slow: int | None = None
@@ -46,10 +46,10 @@ class Schedule(NamedTuple):
 
 
 class Scenario(NamedTuple):
-    """A job.
+    """The configuration of a simulated job.
 
     Attributes:
-        may_deviate: whether a result may differ from DDP's if `deviations` has an entry. Otherwise none may have one.
+        may_deviate: whether the job may report a deviation, in which case its result may differ from DDP's.
     """
 
     script: Script = Script()
@@ -66,7 +66,7 @@ class Scenario(NamedTuple):
 
 @dataclass
 class Disk:
-    """All that outlives a job."""
+    """Everything that outlives a job: the checkpoint, the script's files, the logs and the list of events."""
 
     checkpoint: Any = None
     evaluated: dict = field(default_factory=dict)
@@ -79,7 +79,7 @@ class Disk:
 
 
 class Job:
-    """One start of all ranks, with the rules of `ScriptSupervisor`."""
+    """One launch of all ranks. It restarts and shuts down processes by the same rules as `ScriptSupervisor`."""
 
     def __init__(self, scenario, faults, disk):
         self.scenario, self._faults, self.disk = scenario, faults, disk
@@ -94,7 +94,7 @@ class Job:
         return Process(self, rank, lambda process: Worker(process).run())
 
     def on_event(self, process, name):
-        """Inject the fault of an event, and return whether the turn of its process ends."""
+        """Inject the fault planned for this event, if any. Return whether the process must yield to the others."""
         fault = self._faults.get(len(self.disk.events))
         self.disk.events.append((process.rank, name))
         if fault is Fault.STOP:
@@ -102,7 +102,7 @@ class Job:
         elif fault is not None:
             self._stops_at_restart |= fault is Fault.KILL_AND_STOP
             self.restarts_all |= fault is Fault.KILL_ALL
-            self._may_lose_checkpoint |= self._stops  # the launcher reports a death in a stop as a failure
+            self._may_lose_checkpoint |= self._stops  # the launcher reports a kill during shutdown as a failure
             raise Killed
         return process.rank == self.schedule.slow
 
@@ -113,7 +113,7 @@ class Job:
             process.has_signal = True
 
     def run(self):
-        """Return the results of the ranks, or None if another job has to resume the run."""
+        """Return each rank's result, or None if the job ended early and a new job must resume the run."""
         try:
             for number in range(MOST_ROUNDS):
                 self._round(number)
@@ -151,13 +151,14 @@ class Job:
         if not self._stops:
             return {process.rank: process.result for process in self._processes if process.result}
         saved = self.disk.checkpoint.at.updates if self.disk.checkpoint else 0
-        # After a death one survivor may lack the last commit. If that one saves, the resume computes the step again.
+        # After a worker failure, one survivor may have missed the last commit. If that rank saves the checkpoint, the
+        # resumed job computes the step again.
         assert self._may_lose_checkpoint or saved >= min(self.stopped_after, default=0), "a stop has lost training"
         return None
 
 
 def run(scenario, faults, disk=None):
-    """Train to the end with faults at some numbers of events, resume after each stop, and check the result."""
+    """Train to the end, resuming after each shutdown, and check the result. `faults` maps event numbers to faults."""
     disk = disk or Disk()
     try:
         while (results := Job(scenario, faults, disk).run()) is None:
@@ -184,10 +185,10 @@ def check(scenario, results, disk):
 
 
 def explore(scenario, *kinds, faults=None):
-    """Try a fault of the first kind at every event, with one of the second kind at every later event, and so on.
+    """Inject `kinds[0]` at every event, combined with `kinds[1]` at every later event, and so on.
 
     Returns:
-        The disks of all runs.
+        The `Disk` of every run.
     """
     faults = faults or {}
     disks = [run(scenario, faults)]

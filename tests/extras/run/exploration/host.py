@@ -1,4 +1,4 @@
-"""What a host gives its ranks, simulated so that a job is deterministic: processes, a clock, a board, and gloo."""
+"""A deterministic simulation of what a host provides to its ranks: processes, a clock, the board, and gloo."""
 
 import contextlib
 import sys
@@ -21,7 +21,7 @@ current = threading.current_thread
 
 
 class Killed(BaseException):
-    """Unwinds the thread of a process that has got SIGKILL."""
+    """Raised to unwind the thread of a simulated process that received SIGKILL."""
 
 
 def default_handler(number, frame):
@@ -29,7 +29,7 @@ def default_handler(number, frame):
 
 
 class Process(threading.Thread):
-    """A thread that runs only during its `turn`, until it sleeps or its schedule interrupts it."""
+    """A simulated process: a thread that runs only during `turn()`, until it sleeps or the schedule preempts it."""
 
     def __init__(self, job, rank, main):
         super().__init__(daemon=True)
@@ -61,7 +61,7 @@ class Process(threading.Thread):
             self.turn()
 
     def event(self, name):
-        """Mark a place at which a fault may happen, and at which another process may get its turn."""
+        """Mark a point at which a fault may be injected and the scheduler may switch to another process."""
         self._has_slept = False
         if self.job.on_event(self, name):
             self._pause()
@@ -86,7 +86,7 @@ class Process(threading.Thread):
 
 
 class MemoryBoard:
-    """A `Board` in a dictionary."""
+    """A `Board` that keeps its records in a dictionary instead of shared memory."""
 
     folder = Path()
 
@@ -118,7 +118,7 @@ class MemoryBoard:
 
 
 class SimulatedRanks(ranks.Ranks):
-    """Asks the job which processes live, instead of testing their locks."""
+    """`Ranks` that asks the simulated job which processes are alive, instead of testing their file locks."""
 
     def __init__(self, job, rank):
         self._announced = job.announced
@@ -134,7 +134,10 @@ class SimulatedRanks(ranks.Ranks):
 
 
 class SimulatedGloo:
-    """An operation ends on a member when all have sent their parts. After a death it may fail on some members only."""
+    """A simulated gloo group. An operation completes on a rank once all ranks have sent their inputs.
+
+    After a worker failure, an operation may fail on some ranks and succeed on others.
+    """
 
     nccl = None
 
@@ -176,7 +179,7 @@ class SimulatedGloo:
 
 @contextlib.contextmanager
 def simulated_host():
-    """Let the script layer use the simulation in a block."""
+    """Patch gosgd.extras.run to use the simulated clock, board, locks and gloo inside the `with` block."""
     clock = SimpleNamespace(**vars(time))
     clock.monotonic = clock.perf_counter = lambda: current().job.now
     clock.sleep = lambda seconds: current().sleep()

@@ -1,6 +1,6 @@
-"""Training scripts whose state is three numbers, and their results under DDP.
+"""Training scripts whose state is three integers, and their reference results under DDP.
 
-Each change hashes the old value, so a change that is lost, doubled or made out of order shows in the result.
+Each update hashes the old value, so an update that is lost, repeated or reordered changes the result.
 """
 
 from dataclasses import dataclass
@@ -19,13 +19,13 @@ class Model:
 
 
 class Script(NamedTuple):
-    """A loop with a scheduler and a moving average. It evaluates and saves after its second step, and saves at its end.
+    """A training loop with a scheduler and an EMA. It evaluates and saves after its second step, and saves at the end.
 
     Attributes:
         logs: whether it all-reduces the loss between the optimizer step and the update of the moving average.
         swaps: whether it copies the average into the model for the evaluation, and the trained weights back after it.
-        batches: backward passes, each with an all-reduce, for one optimizer step.
-        updates: optimizer steps after one first forward pass, as in a GAN.
+        batches: backward passes per optimizer step, each with a gradient all-reduce.
+        updates: optimizer steps per iteration of the loop, as in a GAN.
     """
 
     steps: int = 3
@@ -35,7 +35,7 @@ class Script(NamedTuple):
     updates: int = 1
 
     def run(self, worker):
-        """Return the final model and all numbers that the script has seen."""
+        """Return the final model and all losses and evaluation results that the script has seen."""
         model, seen = worker.model, []
         for step in range(self.steps):
             worker.begin_step()
@@ -66,7 +66,7 @@ class Script(NamedTuple):
 
 
 class UnderDDP:
-    """The oracle: a worker without gosgd and without faults, which computes the parts of all ranks itself."""
+    """The oracle: a worker without gosgd or faults, which computes the contributions of all ranks itself."""
 
     def __init__(self, rank, size):
         self.model, self.files = Model(), {}

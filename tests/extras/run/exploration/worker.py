@@ -1,4 +1,4 @@
-"""Connects a script of scripts.py to a `ScriptMember`, as strategy.py and passes.py connect one that uses torch."""
+"""Connects a script from scripts.py to a `ScriptMember`, as strategy.py and passes.py do for real torch scripts."""
 
 import dataclasses
 import sys
@@ -32,7 +32,7 @@ def nothing(*arguments, **options):
 
 
 class NumberModels(list):
-    """`Models` and `ScriptState` for a `Model`."""
+    """Implements the interfaces of `Models` and `ScriptState` for the three integers of a `Model`."""
 
     are_warm = False
     difference = prepare_state = nothing
@@ -54,7 +54,7 @@ class NumberModels(list):
 
 
 class NumberReplay:
-    """A `StepReplay` with the real journal, but without modules and loaders."""
+    """Replaces `StepReplay`. It uses the real journal, but has no modules or DataLoaders."""
 
     batches = SimpleNamespace(lead=4)
     follow_saved_buffers = nothing
@@ -119,7 +119,7 @@ class MemoryStore:
 
 
 class MemoryRecords:
-    """`RunRecords` for the simulated launcher."""
+    """Replaces `RunRecords`, and reports to the simulated launcher."""
 
     can_start_all_again = True
     earlier_deaths = dict
@@ -150,7 +150,7 @@ class MemoryRecords:
 
 
 class MemoryLogs:
-    """Of `LogFiles`, the position at which the script has ended."""
+    """Replaces `LogFiles`, and only remembers the position at which the script ended."""
 
     ended_at = stopped_with = None
     note_own_stop = prepare_training = begin_training = begin_step = nothing
@@ -160,7 +160,7 @@ class MemoryLogs:
 
 
 class Worker:
-    """One process under `gosgd run`."""
+    """One simulated worker process under `gosgd run`."""
 
     def __init__(self, process):
         self._process, self._job = process, process.job
@@ -185,7 +185,7 @@ class Worker:
         ranks.while_waiting = self._member.while_waiting
 
     def run(self):
-        """Return the result of the script, or None after a stop."""
+        """Return the script's result, or None after a graceful shutdown."""
         self._member.joining.prepare_training()
         try:
             result = self._job.scenario.script.run(self)
@@ -266,7 +266,7 @@ class Worker:
             self._member.weights.before_use(reads=True)
 
     def save(self, name):
-        """Write a file on rank 0. As with `FileProtection`, a replay overwrites none."""
+        """Write a file on rank 0. As with `FileProtection`, a replay never overwrites an existing file."""
         self._process.event("a save")
         self.use_model(reads=self._ranks.rank == 0)
         files = self._job.disk.files

@@ -1,4 +1,4 @@
-"""A script without a fault on two hosts."""
+"""Runs scripts on two hosts without any injected fault."""
 
 import pytest
 from support.commands import Command
@@ -26,7 +26,7 @@ assert ranks == 3
 
 @pytest.fixture
 def on_two_hosts(job, host, address):
-    """Returns a function that runs a script with a shared run directory, and returns the output of both hosts."""
+    """Return a function that runs a script on two hosts with a shared run directory and returns their output."""
 
     def start(node, options):
         nodes = [
@@ -40,7 +40,7 @@ def on_two_hosts(job, host, address):
 
     def run(script, *options):
         (job / "train.py").write_text(script)
-        options = ("--exchange=method=balanced_sync", *options)  # a script that imports gosgd would get local steps
+        options = ("--exchange=method=balanced_sync", *options)  # scripts that import gosgd default to local steps
         with start(0, options) as first, start(1, options) as second:
             codes = [first.wait(), second.wait()]
             output = "".join(one.output(stream) for one in (first, second) for stream in (0, 1))

@@ -1,4 +1,4 @@
-"""Which method `gosgd run` gives to a script, as its workers read it from the run directory."""
+"""Tests which exchange method `gosgd run` chooses for a script and stores in the run directory for the workers."""
 
 import shutil
 import sys
@@ -84,7 +84,7 @@ def test_the_command_chooses_the_method(options, expected):
 def test_a_script_that_imports_gosgd_keeps_gossip(files, expected, monkeypatch):
     write(files)
     monkeypatch.syspath_prepend(Path("src").absolute())
-    for name in ("gossip", "regularizers", "trainers", "configs"):  # a launcher has not imported them
+    for name in ("gossip", "regularizers", "trainers", "configs"):  # a real launcher has not imported these yet
         monkeypatch.delitem(sys.modules, name, raising=False)
     assert exchange_of("train.py") == expected
 

@@ -1,4 +1,4 @@
-"""A command of torchrun runs with `gosgd run` as its first words."""
+"""A torchrun command line still works when `torchrun` is replaced by `gosgd run`."""
 
 import json
 import os
@@ -53,7 +53,7 @@ def script(job):
 
 
 def with_forks_of_torchrun(arguments):
-    """Run `gosgd` in this process. If it starts torchrun, its children are forks, which need not import torch."""
+    """Run `gosgd` in this process. If it starts torchrun, torchrun forks its workers, which saves importing torch."""
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
     subprocess_handler.Popen = Fork

@@ -1,4 +1,4 @@
-"""`gosgd run` with training loops of users."""
+"""`gosgd run` with custom training loops that use gosgd's API."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""`gosgd run` under torchrun and on hosts that join."""
+"""`gosgd run` under torchrun, on several hosts, and with hosts that join a running job."""
 
 import json
 import subprocess
@@ -46,7 +46,7 @@ def events(run):
 
 
 def start_node(folder, room, address, node, *words, program=torchrun, **variables):
-    """Start one of two nodes under torchrun, with its own shared memory."""
+    """Start one of two nodes under torchrun, with `room` as its private shared-memory directory."""
     port = address.split(":")[1]
     options = ["--nnodes=2", f"--node-rank={node}", "--master-addr=127.0.0.1", f"--master-port={port}"]
     variables |= {"GOSGD_SHM_DIR": str(room), "UCX_TLS": "tcp"}
@@ -185,7 +185,7 @@ def test_hosts_of_a_script_under_torchrun_that_do_not_fit_together_refuse_to_sta
 
 
 def torchrun_without_the_other_node(arguments):
-    """Run torchrun in this process, which sees nothing in the folder of node a."""
+    """Run torchrun in this process, with node a's folder hidden behind an empty mount."""
     unshare_mounts()
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "../a"], check=True)
     return torchrun(arguments)
@@ -307,7 +307,7 @@ def test_of_a_split_network_only_the_side_with_rank_0_trains_on(host):
 @pytest.mark.nightly
 @needs_nixl
 def test_three_hosts_resume_with_the_losses_of_all_ranks(tmp_path, host, address):
-    """Each journal has one backup host. So the host that writes the checkpoint has to fetch one."""
+    """Each journal is backed up on only one other host, so the host that writes the checkpoint must fetch one."""
     hosts, port = [host(f"node-{node}") for node in range(3)], address.split(":")[1]
     nodes = ["--nnodes=3", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}", "--resume=auto"]
 
@@ -361,7 +361,7 @@ assert value.item() == 3 * 7
 @pytest.mark.slow
 @needs_nixl
 def test_a_broadcast_completes_if_one_receiver_has_finished_before_another_hears_of_it(host, address):
-    """The late rank must not take the early one's result from the board, because the source would wait for it."""
+    """The late receiver must not take the early receiver's result from the board, or the source would wait forever."""
     hosts, port = [host(f"node-{node}") for node in range(3)], address.split(":")[1]
     nodes = ["--nnodes=3", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}"]
     for node, one in enumerate(hosts):

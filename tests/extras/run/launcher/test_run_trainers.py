@@ -1,4 +1,4 @@
-"""The trainers of transformers and Lightning, and Accelerate, follow the job under `gosgd run`."""
+"""transformers' Trainer, Lightning and Accelerate with gosgd's integrations under `gosgd run`."""
 
 import json
 
@@ -21,7 +21,7 @@ TRAINERS = ["transformers", "lightning"]
 
 @pytest.fixture
 def launch(job, with_libraries):
-    """Runs a script with two workers in the folder `job`, and returns the output."""
+    """Return a function that runs a script with two workers in the folder `job` and returns the output."""
 
     def run(launcher, *script):
         program, options = LAUNCHERS[launcher]

@@ -1,4 +1,4 @@
-"""An unchanged script with signals, workers and hosts that join, errors, and code that is unusual but legal."""
+"""Unmodified DDP scripts with gossip: signals, joining workers and hosts, errors, and unusual but valid code."""
 
 import json
 import os
@@ -114,7 +114,8 @@ def test_without_restarts_the_survivor_takes_all_samples_and_rank_0_saves_in_the
     assert "so the other workers continue without it" in error
     assert "all_reduce in epoch 2 lacks the contribution of rank 0" in error
     assert set(rows_of(job, 2)) == set(rows_of(job, 3)) == set(range(200))
-    assert {tuple(note["sum"]) for note in notes(job, "ended") if note["ended"] == 3} == {(2, 2)}  # scaled up
+    # The survivor's contribution is doubled to make up for the missing rank.
+    assert {tuple(note["sum"]) for note in notes(job, "ended") if note["ended"] == 3} == {(2, 2)}
     check_saved_consensus(job, job)
 
 
@@ -148,10 +149,10 @@ def test_a_job_continues_after_a_signal_where_it_was(job):
     (job / "again").touch()
     with start(job, "--resume", "auto") as process:
         assert process.wait() == 0, process.output(1)
-    assert len(rows_of(job, 0) + rows_of(job, 1)) <= 16  # one batch of each rank, whose update is dropped
+    assert len(rows_of(job, 0) + rows_of(job, 1)) <= 16  # one batch per rank and epoch, whose update is dropped
     assert len(rows_of(job, 2)) < 200
     assert sorted(rows_of(job, 3)) == list(range(200))
-    assert notes(job, "ended")[0]["weight"] > 2  # the weights of the checkpoint
+    assert notes(job, "ended")[0]["weight"] > 2  # training resumed from the checkpoint's weights
     assert min(note["rate"] for note in notes(job, "rows")) < 0.02
     check_saved_consensus(job, job)
 
@@ -220,7 +221,7 @@ def test_two_hosts_under_torchrun_share_samples_collectives_and_the_consensus(jo
 
 @pytest.mark.slow
 def test_the_run_directory_has_the_consensus_although_the_script_converts_and_exports_its_model(job):
-    """A message in every step and a low rate make it likelier that a late one has other weights."""
+    """With rho=1 and a low learning rate, a late message is more likely to carry weights that differ."""
     export = "torch.jit.script(model.module)\n" if hasattr(torch.jit, "script") else ""  # torch 2.16 has no TorchScript
     before, after = "optimizer.param_groups[0]['lr'] = 0.01", f"{export}model.module.double()"
     run(job, "--exchange", "rho=1", before=before, after=after)
@@ -230,7 +231,7 @@ def test_the_run_directory_has_the_consensus_although_the_script_converts_and_ex
 
 @pytest.mark.slow
 def test_weights_that_the_script_loads_between_epochs_stay(job):
-    """It loads often, because a message with the old weights is only sometimes on its way."""
+    """The script loads weights 40 times, because a message with the old weights is only sometimes in flight."""
     after = """
 optimizer.param_groups[0]["lr"] = 0.0
 for weight in range(40):
@@ -341,7 +342,8 @@ def test_a_restarted_script_can_repeat_its_links_and_copies_and_continues_its_lo
     first, second = dict.fromkeys(str(note["pid"]) for note in notes(job, "rows") if note["rank"] == 0)
     assert [(job / f"copy-{epoch}").read_text() for epoch in (0, 1, 3)] == [first, first, second]
     for name in ("log", "table"):
-        assert (job / name).read_text().split() == ["0", "1", "2", "2", "3"]  # both processes train in epoch 2
+        # Epoch 2 runs before and after the restart.
+        assert (job / name).read_text().split() == ["0", "1", "2", "2", "3"]
 
 
 @pytest.mark.slow
@@ -391,7 +393,7 @@ note(added=first.module.weight.item())
 def test_the_error_of_a_worker_that_is_restarted_reaches_the_terminal(job):
     error = run(job, during="if rank == 1 and epoch == 1 and once('raised'):\n    raise KeyError('of the user')")
     assert error.count("KeyError: 'of the user'") == error.count("restart 1 of") == 1
-    assert "mass" not in error and "samples/s" not in error  # the job does not know them
+    assert "mass" not in error and "samples/s" not in error  # the job has no values for these metrics
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A model under `torch.compile`, inside or outside DDP. It saves its weights, and the rows that have run compiled."""
+"""Applies `torch.compile` inside or outside DDP. Saves the weights, and how many samples the compiled graphs saw."""
 
 import sys
 
@@ -45,6 +45,6 @@ for step in range(10):
     optimizer.zero_grad()
     (loss + criterion(logits) if step == 6 else loss).backward()
     optimizer.step()
-sizes = [size for size in rows if size != 12]  # the first weight has seven columns too
+sizes = [size for size in rows if size != 12]  # exclude the first layer's weight, whose shape is [12, 7]
 torch.save({"weights": net.state_dict(), "rows": sum(sizes), "graphs": len(graphs)}, f"result-{dist.get_rank()}.pt")
 dist.destroy_process_group()

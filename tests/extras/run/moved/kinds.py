@@ -1,7 +1,7 @@
-"""Kinds of training in float64, one after another. The words name them; by default all run.
+"""Runs many kinds of training in float64, one after another. The arguments select kinds by name (default: all).
 
-Each saves its weights, all that it has logged, and the rows that its model has computed in the last step. With the
-variable SLOW, rank 1 needs five times as long for a row as the others.
+Each kind saves its weights, its logged values, and the number of samples that its model computed in the last step. If
+the environment variable SLOW is set, rank 1 takes five times as long per sample as the other ranks.
 """
 
 import collections
@@ -35,7 +35,7 @@ def kind(train):
 
 
 class Work(nn.Linear):
-    """The first layer of each model, which counts its rows."""
+    """The first layer of each model. It counts the samples that this rank computes, and sleeps for each one."""
 
     def __init__(self, inputs=6, outputs=12, dim=0):
         super().__init__(inputs, outputs)
@@ -48,7 +48,7 @@ class Work(nn.Linear):
 
 
 class Net(nn.Module):
-    """Two layers, between which a function decides what happens."""
+    """A model with the layers `first` and `last`, whose forward pass is the given function `compute`."""
 
     def __init__(self, compute=lambda net, x: net.last(net.first(x)), dim=0, **modules):
         super().__init__()
@@ -67,7 +67,7 @@ def steps():
 
 
 def train(net, loss_of, others=(), **options):
-    """`loss_of` gets the model in DDP, the step, and a batch of inputs and labels."""
+    """Train `net` with DDP on `loss_of(ddp_model, step, inputs, labels)`, and return the weights and losses."""
     model = DistributedDataParallel(net, **options)
     optimizer = torch.optim.SGD([*net.parameters(), *(one for other in others for one in other.parameters())], 0.1, 0.9)
     logs = []
@@ -89,7 +89,7 @@ def its_own_loss(model, step, x, y):
     return model(x, y)
 
 
-# ---- whatever the script does with whole outputs
+# ---- the script computes the loss from the outputs of the whole batch
 
 
 @kind
@@ -118,7 +118,7 @@ def normalized_advantages():
 
 @kind
 def clip():
-    """Its loss gathers the features of all ranks, also in the backward pass."""
+    """A CLIP loss, which all-gathers the features of all ranks and also communicates in the backward pass."""
     from torch.distributed.nn import all_gather
 
     def compute(net, left, right):
@@ -239,7 +239,7 @@ def hinge_that_is_zero_at_first():
     return train(Net(compute), loss_of)
 
 
-# ---- graphs
+# ---- unusual autograd graphs
 
 
 @kind
@@ -362,7 +362,7 @@ def large_output_that_is_read_late():
 
     def loss_of(model, step, x, y):
         if step == 5:
-            seen.append(last[0].square().mean().item())  # the weights have changed since
+            seen.append(last[0].square().mean().item())  # read an output that was computed with older weights
         if step == 4:
             torch.save(getattr(last[0], "_missing", None) is not None, f"has-missing-rows-{RANK}.pt")
         last[0], loss = model(x, y)
@@ -375,7 +375,7 @@ def large_output_that_is_read_late():
     return weights, [*logs, *seen, float(kept[0].detach().numpy().sum())]
 
 
-# ---- something leaves the pass, so only smaller modules are divided
+# ---- the forward pass has side effects or mixes samples, so only submodules are load-balanced
 
 
 @kind
@@ -414,7 +414,7 @@ def hook_that_records_later():
 
 @kind
 def hooks_that_the_first_pass_installs():
-    """They collect outputs in a context variable, as in Mixtral and LLaVA of transformers."""
+    """The hooks collect outputs in a context variable, as in transformers' Mixtral and LLaVA."""
 
     def compute(net, x):
         if not hasattr(net, "has_hooks"):
@@ -510,7 +510,7 @@ def setting_of_each_rank():
     return train(Net(lambda net, x: net.last(net.factor * net.first(x))), loss_of)
 
 
-# ---- nothing can move
+# ---- load balancing is impossible
 
 
 @kind
@@ -583,7 +583,7 @@ ENDS = [
 
 
 def random_model(seed):
-    """A model with an odd seed has one operation that mixes rows."""
+    """Train a randomly composed model. If the seed is odd, one of its operations mixes the samples of a batch."""
     choices = random.Random(seed)
     layers = choices.choices(APART, k=choices.randint(1, 3)) + choices.choices(TOGETHER, k=seed % 2)
     choices.shuffle(layers)

@@ -19,7 +19,7 @@ last_rows = {}
 
 
 def counted(name, layer):
-    """Return a layer that notes the rows of its last call."""
+    """Return `layer` with a hook that stores the batch size of its latest call in `last_rows[name]`."""
     layer.register_forward_pre_hook(lambda module, inputs: last_rows.update({name: len(inputs[0])}))
     return layer
 

@@ -1,4 +1,4 @@
-"""The problem in the form that Lightning expects."""
+"""The classification problem of problem.py as a LightningModule."""
 
 import lightning
 import torch

@@ -1,4 +1,4 @@
-"""The problem in the form that transformers' Trainer expects."""
+"""The classification problem of problem.py in the form that transformers' Trainer expects."""
 
 from shared import notes, problem
 from torch import nn
@@ -24,7 +24,7 @@ class Classifier(nn.Module):
 
 
 class Progress(TrainerCallback):
-    """Tells the model the epoch, and records the step of each evaluation."""
+    """Sets the model's `epoch` attribute, and records the step and the loss of each evaluation."""
 
     def on_epoch_begin(self, args, state, control, model, **_):
         model.epoch += 1
@@ -51,7 +51,7 @@ def arguments(**changes):
 
 
 def record_checkpoints(trainer):
-    """Record the loss that the trainer has logged for each checkpoint."""
+    """Record the evaluation loss that the Trainer logged for each checkpoint."""
     for entry in trainer.state.log_history:
         if "eval_loss" in entry:
             notes.metric(f"out/checkpoint-{entry['step']}/model.safetensors", entry["eval_loss"])

@@ -1,8 +1,8 @@
-"""Records what a script observes, and delays or kills its process where a test asks for it.
+"""Records what a script observes, and delays or kills its process when a test requests it.
 
 Environment variables:
-    NOTES: folder of the records. Those of a restarted script are discarded while it repeats its epochs.
-    LEAD: `EPOCH:COUNT`. Rank 1 stays in its first batch of this epoch until rank 0 has begun COUNT batches of it.
+    NOTES: folder for the records. A restarted script's records are discarded while it replays earlier epochs.
+    LEAD: `EPOCH:COUNT`. Rank 1 waits in its first batch of this epoch until rank 0 has started COUNT batches.
     DEATH: `RANK:EPOCH:BATCH` or `RANK:end`. This rank is killed once, in that batch or before the final save.
 """
 
@@ -20,7 +20,7 @@ _begun = collections.Counter()
 
 
 def batch(epoch, rows, optimizer=None):
-    """Record a batch before it is trained on. Rank 1 is the slower one."""
+    """Record a batch before training on it, inject the requested fault or delay, and make rank 1 the straggler."""
     _die_if_asked(f"{epoch}:{_begun[epoch]}")
     _begun[epoch] += 1
     _append("batch", epoch=epoch, rows=rows.tolist(), rates=_rates(optimizer))
@@ -31,22 +31,22 @@ def batch(epoch, rows, optimizer=None):
 
 
 def same(name, value):
-    """Record a value that this rank must also get with DDP."""
+    """Record a value that must equal the one that this rank gets with DDP under torchrun."""
     _append("same", name=name, value=value)
 
 
 def agreed(name, value):
-    """Record a value that depends on the order of the steps, but is equal on all ranks."""
+    """Record a value that must be equal on all ranks, but depends on the step order and so may differ from DDP's."""
     _append("agreed", name=name, value=value)
 
 
 def metric(path, loss):
-    """Record the loss on the test set that the script reports for the model in a file."""
+    """Record the test loss that the script reports for the model saved at `path`."""
     _append("metric", path=str(path), loss=float(loss))
 
 
 def end(model, *optimizers):
-    """Record the weights and learning rates after a training, just before the script saves its model."""
+    """Record a hash of the weights and the learning rates after training, just before the script saves its model."""
     _die_if_asked("end")
     _append("end", weights=digest(model), rates=[rate for optimizer in optimizers for rate in _rates(optimizer)])
 
@@ -89,11 +89,14 @@ def _give_lead(epoch, chosen_epoch, count):
 
 
 def _die_if_asked(place):
-    """Both ranks stop at the place, so that a fast survivor cannot take the batch in which the other should die."""
+    """Kill the rank that DEATH names if it has reached the given point.
+
+    Both ranks wait at that point, so that a fast survivor cannot take the batch in which the other rank should die.
+    """
     victim, _, chosen_place = os.environ.get("DEATH", "").partition(":")
     if place != chosen_place or (_folder() / "died").exists():
         return
-    if _rank() == 0:  # it writes the checkpoints, so none is half written now
+    if _rank() == 0:  # only rank 0 writes checkpoints, so none is half-written during this copy
         shutil.copytree(".", _folder() / "before_death")
         (_folder() / "copied").touch()
     if _rank() == int(victim):

@@ -1,4 +1,4 @@
-"""The data and the model of all scripts.
+"""The data and the model that all scripts in cases/ share.
 
 The problem is convex and its labels are noisy, so any order of the steps ends at nearly the same held-out loss.
 """
@@ -16,7 +16,7 @@ FEATURES, CLASSES, BATCH, EPOCHS = 4, 3, 16, 4
 
 
 def _rows(count, seed):
-    """Return a data set of row numbers, features and labels."""
+    """Return a data set of (sample index, features, label)."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(count, FEATURES, generator=generator)
     y = torch.multinomial((1.5 * x[:, :CLASSES]).softmax(1), 1, generator=generator).flatten()
@@ -27,7 +27,7 @@ TRAIN, TEST = _rows(640, seed=0), _rows(200, seed=1)
 
 
 class Net(nn.Module):
-    """A linear classifier; with `backbone` it follows a frozen random rotation and a BatchNorm."""
+    """A linear classifier. With `backbone`, a frozen random rotation and a BatchNorm come before it."""
 
     def __init__(self, backbone=False):
         super().__init__()
@@ -52,7 +52,7 @@ def share_of_test_set():
 
 @torch.no_grad()
 def evaluate(model):
-    """Return the loss on the test set, of which each rank evaluates its share."""
+    """Return the mean test loss. Each rank evaluates its shard of the test set, and the sums are all-reduced."""
     model.eval()
     total = torch.zeros(())
     for _, x, y in share_of_test_set():

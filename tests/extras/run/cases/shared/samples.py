@@ -1,11 +1,11 @@
-"""A batch sampler and a data set that own loops and Lightning both use."""
+"""A batch sampler and a data set that both the custom training loops and the Lightning scripts use."""
 
 from shared.problem import BATCH, TRAIN
 from torch.utils.data import Dataset, DistributedSampler
 
 
 class ByLength(DistributedSampler):
-    """Batches of rows with similar lengths. Each rank picks its batches when the sampler is built."""
+    """Yields batches of samples with similar (simulated) lengths. Each rank selects its batches in the constructor."""
 
     def __init__(self):
         super().__init__(TRAIN)
@@ -21,12 +21,12 @@ class ByLength(DistributedSampler):
 
 
 class ChangingRows(Dataset):
-    """The thousands of a row's number are the epoch that the data set knew when it was read."""
+    """Adds 1000 * `epoch` to each sample index, which shows the value of `epoch` at the time the sample was loaded."""
 
     epoch = 0
 
     def __len__(self):
-        return len(TRAIN) - 9  # the sampler repeats a row, and the last batch is short
+        return len(TRAIN) - 9  # so that the sampler pads with a repeated sample, and the last batch is incomplete
 
     def __getitem__(self, index):
         row, x, y = TRAIN[index]
