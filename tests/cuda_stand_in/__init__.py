@@ -1,11 +1,11 @@
-"""A stand-in for CUDA: it gives the CPU build of torch devices of the type `cuda`, and a backend `nccl`.
+"""The CUDA emulator, which adds `cuda` devices and an `nccl` backend to the CPU build of torch.
 
-The memory is the host's and the kernels are the CPU's. docs/reference/gpus.md lists what it can test.
+It uses host memory and CPU kernels. docs/reference/gpus.md lists what it can test.
 site/sitecustomize.py installs it while torch is imported. These environment variables configure it:
 
     STANDIN_GPUS            number of emulated GPUs, up to 8; the emulator is off without it
-    STANDIN_MIB             memory; like the next two, one value for all GPUs or a list such as 160,80
-    STANDIN_NAMES           name
+    STANDIN_MIB             GPU memory; this and the next two take one value for all GPUs or a list such as 160,80
+    STANDIN_NAMES           device name
     STANDIN_CAPABILITY      compute capability; 7.0 avoids bfloat16, which is slow on many CPUs
     STANDIN_LOG             file that logs each sync, race, oom, context, communicator, nccl and hang with its caller
     STANDIN_KERNEL_US       duration of a kernel, 1 µs by default; torch.cuda._sleep(n) adds n nanoseconds

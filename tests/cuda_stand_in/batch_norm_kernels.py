@@ -1,4 +1,4 @@
-"""The kernels of SyncBatchNorm, which torch has only for GPUs."""
+"""Emulated SyncBatchNorm kernels, which torch implements only for GPUs."""
 
 import torch
 

@@ -1,4 +1,4 @@
-"""ProcessGroupNCCL over gloo. It connects in its first operation, keeps their order, and hangs if a peer dies."""
+"""Emulates ProcessGroupNCCL over gloo: it connects lazily, runs operations in order, and hangs if a peer dies."""
 
 import atexit
 import ctypes
@@ -22,7 +22,7 @@ _MOST_GPUS = 8
 _UNSUPPORTED_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
 _IN_PLACE = ("broadcast", "allreduce", "allreduce_coalesced", "reduce", "recv")
 _CAN_BE_POLLED = ("allreduce", "broadcast", "allgather")
-"""gloo completes the others only inside `wait`."""
+"""Operations that gloo completes in the background. It completes all others only inside `wait`."""
 _ABORTED = "NCCL communicator was aborted after a previous error"
 
 
@@ -37,7 +37,8 @@ class ProcessGroupNCCL(native.NcclBackend):
         super().__init__(rank, size)
         if not torch.cuda.is_available():
             raise ValueError("ProcessGroupNCCL is only supported with GPUs, no GPUs found!")
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # torch keeps only the part in C++
+        # Keep the Python object alive; torch only references its C++ part.
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
         self._store = store
         self._options = options or self.Options()
         self._blocks_host = os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1"
@@ -52,7 +53,7 @@ class ProcessGroupNCCL(native.NcclBackend):
         self._options._timeout = timeout
 
     def _begin(self, name, options, *arguments):
-        """Launch an operation. Its first argument has the results."""
+        """Launch a collective operation, whose output tensors are in `arguments[0]`."""
         if is_barrier := name == "barrier":
             name, options, arguments = "allreduce", c10d.AllreduceOptions(), ([self._tensor_for_barrier(options)],)
         tensors = _tensors_in(arguments)
@@ -68,7 +69,7 @@ class ProcessGroupNCCL(native.NcclBackend):
         if is_async:
             return work
         work.wait()
-        return None  # as torch does for an operation on the current stream
+        return None  # torch also returns no work object for an operation on the current stream
 
     def _end(self, aborts):
         if aborts:
@@ -100,7 +101,7 @@ class ProcessGroupNCCL(native.NcclBackend):
 
 
 class _Communicator:
-    """The connection of one rank, with a thread that runs its operations."""
+    """An emulated NCCL communicator: one rank's connection, with a thread that runs its operations."""
 
     def __init__(self, backend, device):
         self.device, self.stream = device, torch.Stream(device)
@@ -137,16 +138,17 @@ class _Communicator:
 
     def launch(self, work, name, options, views):
         with self._lock:
-            if self._has_ended:  # another thread has aborted it meanwhile
+            if self._has_ended:  # another thread has aborted the communicator in the meantime
                 work.finish_with(_ABORTED)
             else:
                 self._operations.put((work, name, options, views))
-        # A future's callback runs in the serving thread, and may wait for its own operation, as PowerSGD's does.
+        # A future's callback runs in this communicator's thread. It may launch an operation and wait for it, as
+        # PowerSGD's callback does, so run that operation now to avoid a deadlock.
         if threading.current_thread() is self._thread and not self._has_ended:
             self._serve(until=work)
 
     def end(self):
-        """Wait until all operations have ended."""
+        """Shut down the communicator, and wait until its pending operations have finished."""
         with self._lock:
             if not self._has_ended:
                 self._has_ended = True
@@ -156,17 +158,17 @@ class _Communicator:
 
     def _serve(self, until=None):
         while operation := self._operations.get():
-            with torch.inference_mode():  # a kernel writes to inference tensors as to any others
+            with torch.inference_mode():  # real kernels can write to inference tensors too
                 work, error = operation[0], self._run(*operation)
-            del operation  # the caller may free the tensors as soon as the work has ended
+            del operation  # drop the references, so the caller can free the tensors once the work finishes
             work.finish_with(error)
             if work is until:
                 return
             del work
-        self._operations.put(None)  # for an enclosing call
+        self._operations.put(None)  # put the shutdown marker back, in case this is a nested call of `_serve`
 
     def _run(self, work, name, options, views):
-        """Run an operation on copies of its tensors, and return its error or an empty text."""
+        """Run an operation on copies of its tensors. Return the error message, or an empty string on success."""
         has_results = name != "send" and (name != "reduce" or options.rootRank == self._gloo.rank())
         results = _tensors_in(views[0]) if has_results else []
         if self._aborted.wait(max(0, work.begins_at - time.monotonic())):
@@ -177,7 +179,7 @@ class _Communicator:
         is_integer_mean = (
             name == "allreduce" and options.reduceOp.op.name == "AVG" and not results[0].is_floating_point()
         )
-        try:  # gloo cannot average integers
+        try:  # gloo cannot average integers, so sum them here and divide below
             running = getattr(self._gloo, name)(*copies, c10d.AllreduceOptions() if is_integer_mean else options)
         except Exception as error:
             return f"the stand-in for CUDA cannot run {name}: {error}"
@@ -186,7 +188,7 @@ class _Communicator:
                 return _spoil(results)
         try:
             running.wait()
-        except RuntimeError as error:  # a kernel of NCCL does not notice that its peer has died
+        except RuntimeError as error:  # a real NCCL kernel does not notice a dead peer, so emulate the hang
             native.log_event("hang", self.device.index, str(error).partition("\n")[0])
             self._aborted.wait(self._options._timeout.total_seconds())
             return _spoil(results)
@@ -196,14 +198,14 @@ class _Communicator:
 
 
 def _spoil(results):
-    """An aborted kernel leaves any values."""
+    """Fill the outputs with garbage, as an aborted kernel may do, and return the error message."""
     for result in results:
         result.fill_(float("nan") if result.is_floating_point() else 1)
     return _ABORTED
 
 
 def _error(kind, cause):
-    """Return an error in NCCL's form, which has the cause in its last line."""
+    """Return an exception formatted like NCCL's, with the cause in the last line."""
     hint = "(run with NCCL_DEBUG=INFO for details)"
     return torch.distributed.DistBackendError(f"NCCL error: {kind} {hint}\nLast error:\n{cause}")
 

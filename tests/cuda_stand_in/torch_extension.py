@@ -1,4 +1,4 @@
-"""Adds to `torch._C` what a build for CUDA has, so that the package `torch.cuda` runs unchanged."""
+"""Adds the attributes of a CUDA build to `torch._C`, so that the `torch.cuda` package works unmodified."""
 
 import os
 import sys
@@ -31,7 +31,7 @@ def _functions(extension):
         "getDevice": extension._accelerator_getDeviceIndex,
         "setDevice": extension._accelerator_setDeviceIndex,
         "exchangeDevice": exchange_device,
-        "maybeExchangeDevice": lambda index: exchange_device(index),  # dynamo needs two different functions
+        "maybeExchangeDevice": lambda index: exchange_device(index),  # Dynamo needs a distinct function object
         "canDeviceAccessPeer": lambda one, other: one != other and "STANDIN_NO_PEERS" not in os.environ,
         "getArchFlags": lambda: "sm_70 sm_80 sm_90 sm_120 compute_120",
         "getCompiledVersion": lambda: 12080,
@@ -104,7 +104,7 @@ def _nothing(*arguments):
 
 
 def _callers():
-    """Return the innermost lines outside of torch, for the log."""
+    """Return the innermost call sites outside torch and the emulator, for the log."""
     frame, places = sys._getframe().f_back, []
     while frame and len(places) < _CALLERS:
         path = frame.f_code.co_filename

@@ -1,4 +1,4 @@
-"""Completes the package `torch` after its import: the properties of the GPUs, and their storages."""
+"""Patches the `torch` package after its import to provide GPU properties and GPU storages."""
 
 import os
 from types import SimpleNamespace
@@ -41,7 +41,7 @@ def _entry_of(variable, default, gpu):
 
 
 def _patch_storages(torch):
-    """A build for the CPU refuses to make or resize a storage on a GPU, which FSDP and `torch.load` do."""
+    """Allow creating and resizing GPU storages. FSDP and `torch.load` need this, and a CPU build rejects it."""
     resize, new = torch.UntypedStorage.resize_, torch.UntypedStorage.__new__
 
     def resize_storage(storage, size):
@@ -59,7 +59,10 @@ def _patch_storages(torch):
 
 
 def _patch_batches(dist):
-    """NCCL runs a batch of messages at once. The stand-in runs them in turn, so all ranks must agree on their order."""
+    """Sort the operations of `batch_isend_irecv` into an order that is the same on all ranks.
+
+    NCCL runs them concurrently, but the emulator runs them one by one, so different orders would deadlock.
+    """
     run = dist.batch_isend_irecv
 
     def sender_and_receiver(operation):

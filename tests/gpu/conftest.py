@@ -1,4 +1,4 @@
-"""Fixtures: jobs of scripts on GPUs, and their references under torchrun."""
+"""Fixtures that run scripts on GPUs, and provide reference runs under torchrun."""
 
 import functools
 
@@ -13,5 +13,5 @@ def job(tmp_path):
 
 @pytest.fixture(scope="session")
 def with_torchrun(tmp_path_factory):
-    """Returns the job of a script and its arguments under torchrun, which is made when a test first needs it."""
+    """Return a function that runs a script's command line under torchrun and caches the resulting `Job`."""
     return functools.cache(lambda words: Job(tmp_path_factory.mktemp("torchrun")).under_torchrun(words))

@@ -1,4 +1,4 @@
-"""Starts the scripts of the folder `scripts` on GPUs, under torchrun or `gosgd run`."""
+"""Runs the scripts in the folder `scripts` on GPUs, under torchrun or `gosgd run`."""
 
 import os
 from pathlib import Path
@@ -12,10 +12,10 @@ SCRIPTS = Path(__file__).parent / "scripts"
 
 
 class Job:
-    """One start of a script, in a folder of its own.
+    """One launch of a script, in its own folder.
 
     Args:
-        start: runs a program, as the fixture `with_libraries` does.
+        start: a function that runs a program, with the same signature as the fixture `with_libraries`.
     """
 
     def __init__(self, folder, start=None):
@@ -32,11 +32,11 @@ class Job:
 
     def _run(self, program, options, words, code, variables):
         script, *arguments = words.split()
-        # A fork of torchrun does not add the script's folder to the import path, as a new interpreter does.
+        # Unlike a new interpreter, a forked torchrun worker does not add the script's folder to the import path.
         paths = os.pathsep.join([environment()["PYTHONPATH"], str(SCRIPTS)])
         variables = {"PYTHONPATH": paths, "STANDIN_LOG": str(self.log.path), "HF_HUB_OFFLINE": "1", **variables}
         self.output = self._start(self.folder, program, [*options, str(SCRIPTS / script), *arguments], code, variables)
-        print(self.output)  # pytest shows it with a failure
+        print(self.output)  # pytest shows this if the test fails
         return self
 
     def result(self, rank=0):

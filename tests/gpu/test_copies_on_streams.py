@@ -1,4 +1,4 @@
-"""The order of copy, event, announcement, merge and acknowledgement, on streams whose completion the test controls."""
+"""Tests the order in which GPU messages are copied, announced, merged and acknowledged, by blocking CUDA streams."""
 
 import threading
 import time
@@ -24,12 +24,12 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 pytestmark = pytest.mark.gpu(devices=2, only="stand-in")
 
-D = 16  # elements of a weight matrix of 4 x 4
+D = 16  # number of elements in the 4 x 4 weight matrix
 GPU = torch.device("cuda", 0)
 
 
 class Worker:
-    """A queue of a small model on the GPU of its rank, with slots in pinned host memory."""
+    """A message queue for a small model on the rank's GPU, with message buffers in pinned host memory."""
 
     def __init__(self, meeting, rank, overlap=False):
         self.device = torch.device("cuda", rank)
@@ -50,14 +50,14 @@ class Worker:
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge)
 
     def busy(self):
-        """Return a context in which the GPU completes nothing."""
+        """Return a context manager inside which no work on this worker's current stream completes."""
         return blocked(torch.accelerator.current_stream(self.device))
 
     def push(self):
         return self.queue.push(self.queue.peers[0], self.queue.mass // 2, 1)
 
     def send(self):
-        """Push, and announce the message."""
+        """Push a message, and poll so that it is announced to the receiver."""
         assert self.push()
         self.poll()
 
@@ -95,7 +95,7 @@ def pair(**options):
 
 
 def gossip_while_busy(overlap, rounds=3):
-    """Let two workers push, update and merge. The host launches each operation before the last one is complete."""
+    """Let two workers push, update and merge, launching each operation before the previous one has completed."""
     _, here, there = pair(overlap=overlap)
     for _ in range(rounds):
         for one in (here, there):
@@ -197,7 +197,7 @@ def test_cpu_waits_for_previous_gpu_step_and_weight_copy_but_not_current_step():
 
 
 def test_model_buffers_are_copied_before_next_forward_modifies_them(stand_in_log):
-    """Running averages of batch normalization change before the optimizer runs; only the weights wait for it."""
+    """BatchNorm statistics change in the forward pass, whereas only the optimizer step waits for the weight copy."""
     slot, vector = torch.zeros(D, pin_memory=True), torch.ones(D, device=GPU)
     event = GpuBackend(Streams(GPU)).snapshot(slot, vector, 12)
     vector[12:].fill_(7)
@@ -212,7 +212,7 @@ def test_uploads_run_during_the_backward_pass_as_far_as_the_staging_memory_goes(
     monkeypatch.setattr(copy_backends, "_STAGING_BYTES", room * 4 * D)
     streams, total = Streams(GPU), torch.zeros(D, device=GPU)
     backend, slots = GpuBackend(streams), [torch.full((D,), float(value), pin_memory=True) for value in range(8)]
-    for _ in range(2):  # the first step allocates
+    for _ in range(2):  # measure the second iteration, because the first allocates the staging buffers
         torch.cuda.synchronize(GPU)
         with blocked(torch.accelerator.current_stream(GPU)):
             uploads = []
@@ -269,7 +269,7 @@ def test_writing_message_directly_to_gpu_buffer_allocates_no_staging_memory():
 
 
 def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_push_sum_mass(stand_in_log):
-    """A message that is being copied is announced first, then taken back like any other."""
+    """A message that is still being copied is first announced, and then reclaimed like any other unread message."""
     meeting, here, there = pair()
     stand_in_log.clear()
     busy = here.busy()
@@ -306,11 +306,11 @@ def test_consensus_error_estimate_on_gpu_matches_cpu():
     assert on_gpu.error(3) == pytest.approx(on_cpu.error(3), rel=0.01)
 
 
-# ---- page locks
+# ---- pinned memory
 
 
 def is_locked(address):
-    """Return whether memory is page-locked, and leave it as it is."""
+    """Return whether the memory at `address` is pinned, without changing its state."""
     driver = Driver(GPU)
     if was_free := driver.lock(address, 1):
         driver.unlock(address)
@@ -318,7 +318,7 @@ def is_locked(address):
 
 
 def test_memory_is_pinned_in_background_and_unpinned_on_release(monkeypatch):
-    """Waiting would delay a step by a second per gigabyte. Other memory may be mapped at the same address later."""
+    """Pinning blocks for a second per gigabyte. Freed memory must be unpinned, because its address may be reused."""
     may_lock, lock = threading.Event(), Driver.lock
     monkeypatch.setattr(Driver, "lock", lambda *arguments: may_lock.wait() and lock(*arguments))
     locks, slot = MemoryPinner(GPU), torch.zeros(D)
@@ -353,7 +353,7 @@ def test_pinning_failure_is_logged_once(monkeypatch, caplog):
     assert len(caplog.records) == 1
 
 
-# ---- the stand-in finds defects that are planted in gosgd
+# ---- the CUDA emulator detects bugs that are deliberately injected into gosgd
 
 
 def test_buffer_deliberately_allocated_on_wrong_device_raises(monkeypatch):

@@ -1,4 +1,4 @@
-"""Calls of the CUDA driver."""
+"""Tests gosgd's direct calls to the CUDA driver API."""
 
 import ctypes
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +14,7 @@ from gosgd.gossip.communication.transports.remote.nixl import Agent
 pytestmark = pytest.mark.gpu
 
 GPU = torch.device("cuda", 0)
-ELEMENTS = (1 << 31) + 3  # more than 32 bits can count
+ELEMENTS = (1 << 31) + 3  # overflows a signed 32-bit integer
 
 
 def free_memory():
@@ -22,7 +22,7 @@ def free_memory():
 
 
 def device_of_context(driver):
-    """Return the GPU of the calling thread's context, or None."""
+    """Return the GPU index of the calling thread's CUDA context, or None if it has no context."""
     device = ctypes.c_int()
     return None if driver.library.cuCtxGetDevice(ctypes.byref(device)) else device.value
 

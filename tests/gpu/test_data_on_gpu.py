@@ -1,4 +1,4 @@
-"""Data sets on the GPU, their augmentation, and the time spent waiting for them."""
+"""Tests data sets on the GPU, augmentation on the GPU, and the measurement of data loading stalls."""
 
 import shutil
 import time

@@ -1,4 +1,4 @@
-"""`fully_sync` with `compress` on GPUs."""
+"""Tests gradient compression (`compress`) of `fully_sync` on GPUs."""
 
 from pathlib import Path
 

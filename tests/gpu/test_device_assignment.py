@@ -1,4 +1,4 @@
-"""Which GPUs the workers get, on machines with other GPUs and drivers."""
+"""Tests which GPUs are assigned to the workers, on emulated machines with various GPUs and drivers."""
 
 import contextlib
 import json
@@ -30,7 +30,7 @@ MESSAGES = {
     NO_FABRIC_MANAGER: "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before calling"
     f" NumCudaDevices() that might have already set an error? {NO_FABRIC_MANAGER}",
 }
-"""Error messages of torch, by their relevant part."""
+"""Maps the part of an error that gosgd should report to torch's full error message."""
 
 
 def variables_of(gpus, error=""):
@@ -51,7 +51,7 @@ def jobs_of(workers):
 
 
 class Machine:
-    """A process of its own, because the driver looks for its GPUs only once."""
+    """An emulated machine. It runs in its own process, because the CUDA driver enumerates GPUs only once."""
 
     def accelerators(self):
         return find_accelerators()
@@ -67,7 +67,8 @@ class Machine:
 
     def backends(self):
         chosen = []
-        torch.distributed.init_process_group = lambda name, **options: chosen.append(name)  # a process has only one
+        # Only record the backend, because one process cannot initialize two default groups.
+        torch.distributed.init_process_group = lambda name, **options: chosen.append(name)
         with jobs_of(2) as jobs, ThreadPoolExecutor(2) as pool:
             list(pool.map(lambda job: job.process_group(job.device()), jobs))
         return chosen
@@ -83,7 +84,7 @@ class Machine:
 
 @pytest.fixture
 def machine():
-    """Returns the function that calls a method of a `Machine` with some GPUs."""
+    """Return a function that starts a `Machine` with the given GPUs and returns a caller for its methods."""
     with reaped([]) as handles:
 
         def start(*gpus, error=""):

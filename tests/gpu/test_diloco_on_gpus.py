@@ -21,7 +21,8 @@ def train(name, given):
     with Command(Path.cwd(), ["train", *given, "--workers=2", f"run.dir={name}"], variables, gosgd_with_forks) as job:
         output = "".join(job.communicate())
     assert job.returncode == 0, output
-    of_fsdp = {"freed without record_stream during add_"} if SHARDED in given else set()  # also with a single worker
+    # FSDP causes this race even with a single worker.
+    of_fsdp = {"freed without record_stream during add_"} if SHARDED in given else set()
     assert {event.detail for event in log.events("race")} <= of_fsdp
     if name in ("parts", "undisturbed"):  # NCCL can deadlock unless peers launch on all communicators in one order
         calls = [[], [], [], []]

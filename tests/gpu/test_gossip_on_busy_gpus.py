@@ -1,4 +1,4 @@
-"""Asynchronous methods on GPUs that lag one step behind their hosts. The tests decide when kernels complete."""
+"""Asynchronous methods when each GPU lags one step behind its host. The tests control when kernels complete."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ SIZE = 8 * 4096
 
 
 class BusyWorker:
-    """Has a gradient of -1 and a learning rate of 1, so with DDP every step would add 1 to each weight."""
+    """A worker with a gradient of -1 and a learning rate of 1, so under DDP each step would add 1 to each weight."""
 
     def __init__(self, method, rank, options):
         torch.cuda.set_device(rank % 3)
@@ -31,7 +31,7 @@ class BusyWorker:
         self.model[0].grad = -torch.ones_like(self.model[0])
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1.0)
         self.exchange = gosgd.attach(self.model, self.optimizer, method=method, **options)
-        self.exchange.publish_regularly(False)  # a publication waits for the GPU and examines the weights
+        self.exchange.publish_regularly(False)  # publishing would wait for the GPU and inspect the weights
         self.exchange.start()
         self.stream = torch.accelerator.current_stream()
         self.backward_pass = contextlib.ExitStack()
@@ -45,7 +45,7 @@ class BusyWorker:
         assert not self.stream.query(), "the host has waited for the current step, which leaves the GPU idle"
 
     def run_ahead(self, steps, kernels_s):
-        """Take steps as fast as the exchange allows. Return the largest number of steps that were incomplete."""
+        """Take steps as fast as the exchange allows. Return the largest number of steps pending on the GPU at once."""
         events, incomplete = [], []
         for _ in range(steps):
             torch.cuda._sleep(int(1e9 * kernels_s))
@@ -90,7 +90,7 @@ def start():
 
 
 class LargeWorker:
-    """Has 16 MiB of weights, and four message buffers of 2 MiB. With Adam and `activations` MiB, it trains."""
+    """A worker with 16 MiB of weights and four 2 MiB message buffers. It uses Adam and `activations` MiB per step."""
 
     def __init__(self, method, rank, options, activations):
         torch.cuda.set_device(rank)

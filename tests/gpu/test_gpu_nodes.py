@@ -1,4 +1,4 @@
-"""GoSGD on two hosts with two GPUs each, which lag one step behind their hosts."""
+"""GoSGD on two hosts with two GPUs each, where each GPU lags one step behind its host."""
 
 import contextlib
 from collections import Counter
@@ -25,7 +25,7 @@ RANKS, BLOCKS, RHO = ((0, 1), (2, 3)), 29, 0.8
 
 
 class NodeWorker:
-    """Has the blocks, buffers and tuned rate of a model with 124M parameters, on a link that is no limit."""
+    """A worker with the blocks, message buffers and tuned rho of a 124M-parameter model, and unlimited bandwidth."""
 
     def __init__(self, rank, directory, store):
         options._LARGE_MODEL_NUMEL = 1
@@ -39,7 +39,7 @@ class NodeWorker:
         self.exchange = gosgd.build("gosgd", self.model, job=job, rho="auto", blocks=BLOCKS)
         self.exchange.overlap(self.optimizer)
         self.exchange.publish_regularly(False)
-        self.exchange._copier.timer = None  # its measurements wait for the GPU
+        self.exchange._copier.timer = None  # timing the copies would wait for the GPU
         self.exchange._rate_tuner._link_rate_limit = lambda *_: 1
         self.exchange._rate_tuner.pacer.allowed = list
         self.exchange.start()
@@ -62,7 +62,7 @@ class NodeWorker:
         return self.merge(slot, weight, step, message)
 
     def step(self):
-        """Take a step during which the network catches up, and return its merges."""
+        """Take a step, wait for the network to catch up, and return the step's merge counts by origin and device."""
         self.merges.clear()
         self.backward_pass.close()
         torch.cuda.synchronize()

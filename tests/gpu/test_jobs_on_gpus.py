@@ -16,7 +16,7 @@ BALANCED = ["digits", "exchange={method: balanced_sync}", "train={steps: 12}", "
 
 
 def train(folder, words, code=0, program=gosgd_with_forks, **variables):
-    """Return the output of a job with two workers, whose run directory is `run`."""
+    """Run a two-worker job with the run directory `run`, check that it had no data races, and return its output."""
     folder.mkdir(exist_ok=True)
     log = Log(folder / "stand-in.log")
     variables = environment() | {"STANDIN_LOG": str(log.path), **variables}
@@ -28,9 +28,9 @@ def train(folder, words, code=0, program=gosgd_with_forks, **variables):
 
 
 def test_gpt_recipe_learns_real_text(tmp_path):
-    """The text is Python's standard library. The workers are new interpreters, as on every machine with GPUs."""
+    """The text is Python's standard library. The workers start as new interpreters, as they always do with GPUs."""
     small = ["model={name: gpt, layers: 2, heads: 2, width: 32}", "train.steps=60", "optimizer.schedule.warmup=5"]
-    # With this capability Muon does without bfloat16, which is very slow on many processors.
+    # With compute capability 7.0, Muon avoids bfloat16, which is very slow on many CPUs.
     output = train(tmp_path, ["gpt", *small, "run.eval_every=60"], program=gosgd, STANDIN_CAPABILITY="7.0")
     assert "messages in GPU memory (verified)" in output or "messages in host memory" in output
     summary = json.loads((tmp_path / "run/final/summary.json").read_text())

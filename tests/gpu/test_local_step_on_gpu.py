@@ -87,7 +87,7 @@ def test_step_with_regularizers_needs_no_host_device_sync(tmp_path):
         local.step(step)
     torch.cuda.set_sync_debug_mode("error")
     try:
-        for step in range(2, 6):  # within the first of the epochs, whose order is copied at its start
+        for step in range(2, 6):  # stay in the first epoch, because each new epoch copies its sample order to the GPU
             local.step(step)
     finally:
         torch.cuda.set_sync_debug_mode("default")
@@ -98,7 +98,7 @@ def test_regularizer_padding_mask_needs_no_host_device_sync():
     x, mask = torch.randn(4, 6, 4).to("cuda:0"), torch.ones(4, 6).tril(2).to("cuda:0")
     regularizers = [kind(model, example_inputs=x) for kind in (Shade, MeanSquare, VarianceConstancy)]
     try:
-        for mode in ("default", "error"):  # the first pass checks that the losses are finite
+        for mode in ("default", "error"):  # the first pass synchronizes to check that the losses are finite
             torch.cuda.set_sync_debug_mode(mode)
             for regularizer in regularizers:
                 regularizer.set_mask(mask)

@@ -1,4 +1,4 @@
-"""Loops with epochs, `eval_data` and CUDA graphs on GPUs."""
+"""Custom training loops with epochs, `eval_data` and CUDA graphs on GPUs."""
 
 import json
 

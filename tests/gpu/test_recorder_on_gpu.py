@@ -1,4 +1,4 @@
-"""The time breakdown follows the device, and never waits for it."""
+"""The time breakdown measures time on the GPU, and never synchronizes with it."""
 
 import time
 

@@ -80,7 +80,7 @@ def test_new_batch_size_needs_no_host_device_sync(kind):
     model, x, targets = model.cuda(), x.cuda(), torch.zeros(6, dtype=torch.long, device="cuda")
     regularizer = kind(model, example_inputs=x)
     model(x)
-    regularizer(targets).backward()  # the first loss is checked
+    regularizer(targets).backward()  # warm-up: the first call synchronizes to check that the loss is finite
     with blocked(torch.accelerator.current_stream()):
         pending = torch.cuda.current_stream().record_event()
         model(x[:5])

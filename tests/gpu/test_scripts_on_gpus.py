@@ -17,7 +17,7 @@ EQUAL = "--steps equal"
 
 @pytest.fixture
 def full(with_torchrun):
-    """Returns the words of train.py with some traits and a limit of 1.03 times their peak under torchrun."""
+    """Return a function that builds a train.py command whose memory limit is 1.03 times its peak under torchrun."""
 
     def words(traits=""):
         script = f"train.py {traits}".strip()
@@ -36,11 +36,11 @@ def without_last_rank(ranks):
     return lambda step: range(ranks - (step >= FAULT_STEP))
 
 
-# ---- no fault
+# ---- without faults
 
 
 def test_typical_ddp_script_is_bitwise_identical_to_torchrun(job, with_torchrun):
-    """Its workers are new interpreters, as on every machine with GPUs."""
+    """The workers start as new interpreters instead of forks, as they always do on machines with GPUs."""
     found, expected = job.under_gosgd("usual.py", program=gosgd).result(), with_torchrun("usual.py").result()
     assert (found["device"], found["loss"]) == ("cuda:0", expected["loss"])
     torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=0)
@@ -48,7 +48,7 @@ def test_typical_ddp_script_is_bitwise_identical_to_torchrun(job, with_torchrun)
 
 
 def test_accelerate_script_in_fresh_interpreter_matches_single_process(job):
-    """There the worker's own module is on the stack as `__main__`, like a script."""
+    """In a new interpreter, gosgd's worker module is on the stack as `__main__`, so it looks like a user's script."""
     job.under_gosgd("with_accelerate.py", program=gosgd)
     check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
 
@@ -64,7 +64,7 @@ def test_third_party_trainer_weights_match_torchrun(tmp_path_factory, with_libra
 @pytest.mark.parametrize("method", ["balanced_sync", "async_diloco", "gosgd"])
 def test_a_script_may_make_its_gpu_the_default_device(job, method):
     job.under_gosgd("usual.py default_device", f"--restarts 0 --exchange method={method}")
-    assert job.result()["loss"] < 0.7  # an untrained model has 1.4
+    assert job.result()["loss"] < 0.7  # an untrained model has a loss of 1.4
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
@@ -100,14 +100,14 @@ def test_oom_in_backward_frees_gradient_backups_and_restarts_step(job, full):
 
 @pytest.mark.gpu(devices=2, only="stand-in")
 def test_gossip_buffers_leave_gpu_memory_for_adam_state_and_move_to_cpu_on_cuda_error(job):
-    """Four slots would fit beside the weights and the gradients."""
+    """Four message buffers would fit next to the weights and gradients, but would leave no room for Adam's state."""
     job.under_gosgd("train.py fails=1", "--exchange method=gosgd", STANDIN_MIB="26")
     first, *_, last = (one.detail for one in job.log.events("script") if one.device == "1" and "slots" in one.detail)
     assert (first, last) == ("2 slots in GPU memory (verified)", "4 slots in host memory")
     assert "restart 1 of 3, with messages in host memory after a CUDA error" in job.output
 
 
-# ---- moved rows
+# ---- load balancing
 
 
 def rows_of_last_step(job, rank):
@@ -128,7 +128,7 @@ def test_load_balancing_matches_torchrun_weights_even_when_faster_gpu_has_no_fre
 
 
 def test_oom_during_load_balancing_restarts_once_and_matches_torchrun(job, with_torchrun, full):
-    """The first steps have left room for the activations of further rows."""
+    """The first steps suggest that there is room for more samples, but a memory spike in step 8 causes an OOM."""
     script = f"rows=256 spike={3 * WEIGHT_BYTES}"
     job.under_gosgd(full(script), "--restarts 0 --exchange split=[3,1]")
     assert re.findall(r"all ranks start again from step (\d+)", job.output) == ["8"]
@@ -141,7 +141,7 @@ def test_rank_failure_during_load_balancing_still_gives_same_weights_as_torchrun
     check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
 
 
-# ---- deaths
+# ---- worker failures
 
 
 @pytest.mark.gpu(devices=3)
@@ -190,12 +190,12 @@ def test_restart_and_resume_are_bitwise_identical_without_extra_memory(job, with
     assert (job.folder / "killed-1").exists() and not job.log.events("race")
 
 
-# ---- NCCL's connection
+# ---- NCCL initialization
 
 
 @pytest.mark.gpu(devices=3, only="stand-in")
 def test_nccl_connects_in_ddp_constructor_and_reconnects_when_allocator_cache_fills_gpu(job, with_torchrun):
-    """The communicator needs memory outside torch's cache. By the time of the death, the cache has taken it."""
+    """A new communicator needs memory outside the caching allocator, which has filled the GPU when the rank fails."""
     capacity = with_torchrun("train.py").result()["peak"] + 3 * WEIGHT_BYTES
     memory = {"STANDIN_MIB": str(capacity >> 20), "STANDIN_NCCL_MIB": "4"}
     job.under_gosgd("train.py die=2", f"--restarts 0 {EQUAL}", ranks=3, **memory)

@@ -1,4 +1,4 @@
-"""`gosgd sweep` gives each run GPUs of its own."""
+"""`gosgd sweep` gives each run its own GPUs."""
 
 import pytest
 from support.commands import Command, environment

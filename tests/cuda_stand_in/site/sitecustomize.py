@@ -1,4 +1,4 @@
-"""Installs the stand-in for CUDA when a process with the variable STANDIN_GPUS imports torch."""
+"""Installs the CUDA emulator when a process imports torch, if STANDIN_GPUS is set."""
 
 import importlib
 import os
@@ -6,9 +6,9 @@ import sys
 from importlib.machinery import PathFinder
 
 _PREPARATIONS = {"torch._C": "_cuda_stand_in", "torch.distributed.distributed_c10d": "cuda_stand_in.nccl"}
-"""For some modules of torch, the module to import before them."""
+"""Maps a torch module to the emulator module that must be imported before it."""
 _COMPLETIONS = {"torch._C": "cuda_stand_in.torch_extension", "torch": "cuda_stand_in.torch_package"}
-"""For some modules of torch, the module whose function `install` completes them."""
+"""Maps a torch module to the emulator module whose `install` function patches it after the import."""
 
 
 class _Finder:

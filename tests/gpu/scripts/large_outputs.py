@@ -1,6 +1,7 @@
-"""A DDP script whose memory is mostly its logits, with dropout, a loader process and a learning rate on the GPU.
+"""A DDP script whose logits dominate its memory. It uses dropout, a DataLoader worker and a learning rate on the GPU.
 
-With the word `faults`, rank 1 is killed once, and later all ranks are stopped once. A number limits the memory.
+With the argument `faults`, rank 1 is killed once, and later all ranks get SIGTERM once. A numeric argument limits the
+GPU memory to that many bytes.
 """
 
 import os

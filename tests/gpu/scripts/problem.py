@@ -1,4 +1,4 @@
-"""The model and the batches of train.py, and its training in one process."""
+"""The model and the batches of train.py, and a single-process reference implementation of its training."""
 
 import torch
 from torch import nn
@@ -8,7 +8,7 @@ STEPS, BATCH, WIDTH = 12, 4, 256
 
 
 class Net(nn.Module):
-    """Nearly all its memory is for weights, gradients and Adam's state. Some weights have strides of their own."""
+    """A model whose memory is nearly all weights, gradients and Adam state. The convolution is channels-last."""
 
     def __init__(self):
         super().__init__()
@@ -19,7 +19,7 @@ class Net(nn.Module):
 
     def forward(self, x, skips_layer=False, in_backward=None):
         x = self.first(self.convolution(x).flatten(1))
-        if in_backward is not None:  # most gradients are complete by then
+        if in_backward is not None:  # the hook runs late in the backward pass, when most gradients are ready
             x.register_hook(lambda gradient: in_backward())
         for layer in self.hidden[skips_layer:]:
             x = x + layer(x).tanh()
@@ -42,7 +42,7 @@ def loss_of(model, device, step, rank, part=0, rows=BATCH, **options):
 
 
 def in_one_process(ranks_of_step, parts=1, skips_layer=lambda step, rank: False):
-    """Return the weights after steps on the mean gradient of some ranks' batches."""
+    """Return the reference weights from one process, which averages the gradients of `ranks_of_step(step)`."""
     model = new_model("cpu")
     optimizer = new_optimizer(model)
     for step in range(STEPS):

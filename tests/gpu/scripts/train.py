@@ -1,13 +1,13 @@
-"""A DDP script for GPUs, whose traits are the words of its command line. `KEY=VALUE` gives a trait a value.
+"""A DDP script for GPUs. Its arguments ("traits"), `KEY` or `KEY=VALUE`, enable features and faults.
 
 view, unused, accumulate, hook   options of DDP and of the loop
-rows=N                           a batch whose activations take much of the memory, and no hook on a gradient
-limit=BYTES                      the memory that torch may take
+rows=N                           batch size, so that activations take much of the memory; omits the gradient hook
+limit=BYTES                      GPU memory limit for torch's allocator
 die=RANK, stop=RANK              that rank gets SIGKILL in a backward pass, or SIGTERM, once
 frees                            each backward pass waits for the device, as cudaFree does
 spike=BYTES                      a late backward pass needs this much more memory
-logs                             each step reduces its loss
-fails=RANK                       that rank raises an error of CUDA once; with gossip, all note their slots
+logs                             each step all-reduces its loss
+fails=RANK                       that rank raises a CUDA error once; all ranks log their gossip message buffers
 gathers=BYTES                    a step gathers and reduces tensors of this size
 """
 
@@ -36,7 +36,7 @@ if "limit" in traits:
 
 
 def mark(text):
-    """Write a line into the stand-in's log."""
+    """Write a marker line to the CUDA emulator's log."""
     if "STANDIN_LOG" in os.environ:
         with Path(os.environ["STANDIN_LOG"]).open("a") as log:
             print(os.getpid(), "script", device.index, text, "", sep="\t", file=log)
@@ -62,7 +62,7 @@ def note_slots_and_fail_once():
     if step == FAULT_STEP and traits["fails"] == str(rank) and not Path("failed").exists():
         Path("failed").touch()
         raise RuntimeError("CUDA out of memory. Tried to allocate 2.00 GiB")
-    dist.broadcast(torch.zeros(1, device=device), int(traits["fails"]))  # the others wait for its restart
+    dist.broadcast(torch.zeros(1, device=device), int(traits["fails"]))  # makes the others wait for that rank's restart
 
 
 def gather_and_reduce(length):
@@ -71,7 +71,7 @@ def gather_and_reduce(length):
     dist.all_reduce(own)
     dist.reduce(whole, 0)
     parts = list(own[: size * 2].view(size, 2)) if rank == 0 else None
-    time.sleep(0.1 * (rank == 0))  # the others wait, although they get no result
+    time.sleep(0.1 * (rank == 0))  # makes the other ranks wait in a gather that gives them no output
     dist.gather(torch.full((2,), -rank, dtype=own.dtype, device=device), parts)
     return [own[: 2 * size + 1].tolist(), whole[::length].tolist()]
 

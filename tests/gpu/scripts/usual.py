@@ -1,6 +1,6 @@
-"""A script as it is written for GPUs: pinned batches, mixed precision, clipping, checkpoints and a reduced loss.
+"""A typical GPU script: pinned memory, mixed precision, gradient clipping, checkpoints and an all-reduced loss.
 
-With the argument `default_device`, all new tensors are on the GPU.
+With the argument `default_device`, it makes the GPU torch's default device.
 """
 
 import os
@@ -18,7 +18,7 @@ torch.manual_seed(0)
 x = torch.randn(512, 20)
 data = TensorDataset(x, x[:, :4].argmax(1))
 has_default_device = "default_device" in sys.argv
-sampler = DistributedSampler(data, shuffle=not has_default_device)  # torch's own shuffling fails with it
+sampler = DistributedSampler(data, shuffle=not has_default_device)  # torch's shuffling fails on a default GPU
 loader = DataLoader(data, 16, sampler=sampler, pin_memory=True)
 if has_default_device:
     torch.set_default_device("cuda")

@@ -1,4 +1,4 @@
-"""The training of train.py with Accelerate."""
+"""The same training as train.py, written with Accelerate."""
 
 import problem
 import torch
