@@ -1,6 +1,6 @@
-"""Settings of all tests: import paths, threads, shared memory of their own, and a check that it is empty afterwards.
+"""Settings for all tests: import paths, thread counts, and a private shared-memory directory that is checked for leaks.
 
-Property tests use the same examples in every run and have no time limit of their own.
+Hypothesis tests use the same examples in every run and have no deadline.
 """
 
 import compileall
@@ -26,18 +26,18 @@ settings.register_profile("tests", derandomize=True, deadline=None)
 settings.load_profile("tests")
 
 os.environ.setdefault("GOSGD_SECRET", "of these tests and no others")
-# Set before torch is imported, and inherited by all processes: threads beyond the number of cores wait for each other.
+# Set before torch is imported, and inherited by all subprocesses: more threads than cores would slow the tests down.
 os.environ |= {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
-# Also inherited: a waking thread, such as gloo's, does not preempt the thread that has woken it.
+# With SCHED_BATCH, which subprocesses inherit, a waking thread (such as gloo's) does not preempt the running thread.
 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 ON_GPUS = "GOSGD_TEST_GPU" in os.environ
-"""Whether only the tests with the marker `gpu` run, or only the others, which expect workers on the CPU."""
+"""If true, only the tests marked `gpu` run. Otherwise only the other tests run, which expect CPU workers."""
 if not ON_GPUS:
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
-else:  # torchrun and the libraries would start the driver, after which their forks could not use it
+else:  # otherwise torchrun and the libraries would initialize CUDA, and their forked children could not use it
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
-# A background job of a shell ignores Ctrl-C, and so would all processes of these tests.
+# A shell's background job ignores SIGINT (and SIGHUP under nohup). Do not let the test processes inherit that.
 for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, handler)
@@ -60,13 +60,13 @@ LONGEST_FIRST = (
     "gossip",
     "configs",
 )
-"""The folders of the tests, by the duration of their longest files. The first match counts; other files come before."""
+"""Test folders, ordered by the duration of their slowest file. The first match applies; unlisted files run first."""
 
 
 def pytest_configure(config):
-    """Make a folder for temporary files that processes leave, as torchrun does, and compile all modules once.
+    """Precompile all modules, and create a folder for the temporary files that programs like torchrun leave behind.
 
-    With PYTHONDONTWRITEBYTECODE, as in many containers, every process would compile them for itself.
+    Many containers set PYTHONDONTWRITEBYTECODE, so every subprocess would otherwise compile the modules again.
     """
     for folder in MODULES:
         compileall.compile_dir(HERE.parent / folder, quiet=1, workers=2)
@@ -77,31 +77,31 @@ def pytest_configure(config):
 
 
 def pytest_sessionstart(session):
-    """Start the fork server of all test processes. It imports torch while the tests are collected."""
+    """Start the fork server that creates all test subprocesses, so that it imports torch during test collection."""
     if session.config.option.collectonly:
         return
-    importlib.import_module("support.remote_objects")  # lists what the server imports
+    importlib.import_module("support.remote_objects")  # this import sets the modules that the server preloads
     capture = session.config.pluginmanager.getplugin("capturemanager")
-    capture.resume_global_capture()  # gosgd's own pools use the server too, and would inherit the terminal
+    capture.resume_global_capture()  # gosgd's process pools also use the server; keep their output off the terminal
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join([str(HERE.parent), str(HERE)]), prepend=os.pathsep)
         forkserver.ensure_running()
     capture.suspend_global_capture()
-    # Later calls would use waitpid, which fails in a fork of this process.
+    # Later calls of `ensure_running` would use waitpid on the server, which fails in a fork of this process.
     forkserver.ensure_running = forkserver._forkserver.ensure_running = lambda: None
 
 
 def pytest_sessionfinish(session, exitstatus):
-    """pytest prints what the fork server's pools have written, which is of interest only after a failure."""
+    """Discard the captured output of the fork server's process pools if all tests passed, or pytest would print it."""
     if exitstatus == pytest.ExitCode.OK:
         session.config.pluginmanager.getplugin("capturemanager").read_global_capture()
 
 
 def pytest_collection_finish(session):
-    """Import what the jobs of the tests need, before `--processes` forks this process."""
+    """Import the modules that training jobs need before `--processes` forks this process."""
     if session.config.option.collectonly:
         return
-    importlib.import_module("torch._dynamo")  # the first step of an optimizer does, and until then each fork
+    importlib.import_module("torch._dynamo")  # otherwise every fork would import it at its first optimizer step
     importlib.import_module("support.preloaded")
     if any("with_libraries" in item.fixturenames for item in session.items):
         _preloaded_libraries(session.config)
@@ -118,15 +118,15 @@ def _preloaded_libraries(config):
 
 @pytest.fixture(scope="session")
 def with_libraries(request):
-    """Runs programs in forks of a process that has imported transformers, Lightning and other large libraries."""
+    """Return a function that runs a program in a fork of a process with transformers, Lightning etc. preloaded."""
     return _preloaded_libraries(request.config)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Collect no garbage meanwhile: the imports make millions of objects that stay, and little else.
+    """Disable garbage collection during test collection, because the imports create millions of long-lived objects.
 
-    pytest also keeps the test modules whose assertions it has rewritten, even with PYTHONDONTWRITEBYTECODE.
+    Also let pytest cache the test modules whose assertions it has rewritten, even with PYTHONDONTWRITEBYTECODE.
     """
     gc.disable()
     try:
@@ -140,7 +140,7 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem(name):
-    """Mark the slow cases of a test as `nightly` unless its marker `in_ci` names them."""
+    """If a test has an `in_ci` marker, mark its slow cases as `nightly` unless they match one of its patterns."""
     cases = yield
     if isinstance(cases, list) and cases and (marker := cases[0].get_closest_marker("in_ci")):
         for pattern in marker.args:
@@ -152,13 +152,13 @@ def pytest_pycollect_makeitem(name):
 
 
 def pytest_itemcollected(item):
-    """Keep out of `make test` the users of `with_libraries`, whose imports are slow, and the benchmark tools."""
+    """Mark the benchmark tests and the users of `with_libraries` (slow imports) as slow, so `make test` skips them."""
     if "with_libraries" in item.fixturenames or item.nodeid.startswith("tests/benchmarks/"):
         item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(config, items):
-    """Keep the tests for this kind of device, and begin with the longest files, so that all processes end together."""
+    """Select the CPU or the GPU tests, and run the slowest files first, so that parallel processes finish together."""
     config.hook.pytest_deselected(items=[item for item in items if not _fits_devices(item)])
     items[:] = sorted(filter(_fits_devices, items), key=lambda item: _position(item.path.parent))
 
@@ -185,7 +185,7 @@ def pytest_runtest_setup(item):
 
 @pytest.fixture
 def few_plots(monkeypatch):
-    """Reports of this process draw two charts. All take many seconds, and have their own tests."""
+    """Limit the reports in this process to two charts. Drawing all charts is slow, and other tests cover them."""
     from gosgd.launch.report import charts, group_charts
 
     panels = group_charts.single_panels
@@ -195,7 +195,7 @@ def few_plots(monkeypatch):
 
 @pytest.fixture
 def stand_in_log(tmp_path, monkeypatch):
-    """The log of the stand-in for CUDA, for this process and those that it starts."""
+    """Return the CUDA emulator's log, to which this process and its subprocesses write."""
     from support.gpus import Log
 
     log = Log(tmp_path / "stand-in.log")
@@ -205,7 +205,7 @@ def stand_in_log(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="session", autouse=True)
 def shared_memory_of_these_tests():
-    """A directory for the jobs of the tests, separate from other jobs on this machine."""
+    """Give the test jobs their own shared-memory directory, separate from other jobs on this machine."""
     if not Path("/dev/shm").is_dir():
         yield
         return
@@ -222,9 +222,10 @@ def shared_memory_of_these_tests():
 
 @pytest.fixture(autouse=True)
 def environment_of_one_test():
-    """Undo changes of the environment, such as gloo's network interface, which later processes would inherit.
+    """Restore the environment variables and the signal handlers after each test.
 
-    A worker that has trained in this process would also keep its signals, and Ctrl-C would not end the tests.
+    Later subprocesses would inherit changed variables, such as gloo's network interface. A worker that trains in this
+    process installs signal handlers, which would prevent Ctrl-C from ending the tests.
     """
     before, handlers = dict(os.environ), {number: signal.getsignal(number) for number in signal.valid_signals()}
     yield
@@ -237,7 +238,7 @@ def environment_of_one_test():
 
 @pytest.fixture(autouse=True)
 def import_path_of_one_test(tmp_path_factory):
-    """`gosgd` adds its working directory to the path, where the files of one test would hide modules from the next."""
+    """Remove the working directories that `gosgd` adds to `sys.path`, or their files could shadow modules later."""
     before, temporary = set(sys.path), tmp_path_factory.getbasetemp()
     yield
     sys.path[:] = [path for path in sys.path if path in before or not Path(path).is_relative_to(temporary)]

@@ -51,7 +51,7 @@ FACTORIES = {
 
 @pytest.mark.slow
 def test_code_in_the_process_of_a_script_names_the_device_of_every_new_tensor() -> None:
-    """The script may have called `torch.set_default_device`."""
+    """The user's script may have changed the default device with `torch.set_default_device`."""
     folders = ("gossip", "regularizers", "gosgd/extras/integrations", "gosgd/extras/run")
     unnamed = [
         f"{path.relative_to(ROOT)}:{node.lineno}"
@@ -80,7 +80,7 @@ def test_no_class_of_the_script_layer_shares_its_name_with_another_one() -> None
 def test_the_oldest_versions_that_are_tested_are_the_lower_bounds() -> None:
     lines = (ROOT / "constraints-oldest.txt").read_text().splitlines()
     oldest = dict(line.split("==") for line in lines if not line.startswith("#"))
-    del oldest["pytorch-lightning"]  # lightning requires it, in any version
+    del oldest["pytorch-lightning"]  # only a dependency of lightning, so it has no lower bound of its own
     for name, version in oldest.items():
         bounds = re.findall(rf'"{name}>=([\d.]+)', (ROOT / "pyproject.toml").read_text())
         assert {Version(bound) for bound in bounds} == {Version(version)}, name
@@ -108,7 +108,7 @@ def test_a_copy_without_symbolic_links_is_not_installed(tmp_path) -> None:
 
 @pytest.mark.slow
 def test_a_module_that_has_been_deleted_is_not_installed_again(tmp_path) -> None:
-    """The folder build/lib of a checkout still contains it after `pip install .`."""
+    """After an earlier `pip install .`, the checkout's build/lib folder still contains the deleted module."""
     (tmp_path / "src").symlink_to(ROOT / "src")
     shutil.copy(ROOT / "setup.py", tmp_path)
     methods = tmp_path / "build/lib/gosgd/gossip/methods"

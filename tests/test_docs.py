@@ -1,4 +1,4 @@
-"""README and docs: commands run, scaled down or dry; links lead somewhere; what is generated or listed is current."""
+"""Checks the README and the manual: commands run (scaled down or dry), links resolve, generated parts are current."""
 
 import argparse
 import ast
@@ -36,12 +36,12 @@ PAGES = [
     *sorted((ROOT / "benchmarks").rglob("README.md")),
     *sorted(page for page in DOCS.rglob("*.md") if page not in RESULTS),
 ]
-"""Results are written by the benchmarks, whose tests run their commands."""
+"""The pages whose commands run here. Result pages are left out, because the benchmarks' tests run their commands."""
 REALLY_RUN = [*(DOCS / "extending").glob("*.md"), *(DOCS / "regularizers").glob("*.md")]
-"""Pages on which `gosgd train` takes code of the reader's own, or losses that only a step shows to work."""
+"""Pages whose `gosgd train` commands really train, because a dry run would not test their custom code or losses."""
 
 REPEATED = [DOCS / "guide/reports.md"]
-"""Pages whose slow commands the tutorial has too."""
+"""Pages whose slow commands also appear in the tutorial, so they are only tested nightly."""
 
 NOT_HERE = {
     r"make ": "builds an environment of its own; CI runs make test with the slow tests",
@@ -64,7 +64,7 @@ NOT_HERE = {
     r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/cluster/test_launch_scripts.py",
     r"gosgd status [\d.]+:": "needs a running job; see tests/launch/tools/test_status_command.py",
 }
-"""Commands that are not run by this module, with the reason."""
+"""Patterns of commands that this module does not run, each with the reason or the test that covers it."""
 
 SCALED = {
     r"gosgd train .*--hosts": [],
@@ -74,9 +74,9 @@ SCALED = {
     r"gosgd analyze": ["--samples", "50", "--steps", "5"],
     r"python -m docs.generate": ["--check"],
 }
-"""What is added to commands; the first that fits counts."""
+"""Arguments that scale a command down, by pattern. The first matching pattern applies."""
 FEW_STEPS = ["train.steps=20", "train.epochs=null", "--workers", "2"]
-"""What `gosgd train` gets on pages of REALLY_RUN, in place of what SCALED says."""
+"""Arguments added to `gosgd train` on the pages in `REALLY_RUN`, instead of those in `SCALED`."""
 
 
 def blocks(page, *languages):
@@ -85,7 +85,7 @@ def blocks(page, *languages):
 
 
 def commands(page):
-    """Lines of the page's shell blocks, continued ones joined."""
+    """Yield the commands in the page's shell blocks, with continuation lines joined."""
     for block in blocks(page, "", "sh"):
         for line in re.sub(r"\\\n\s*", "", block).splitlines():
             if line.strip() and not line.lstrip().startswith("#"):
@@ -98,7 +98,7 @@ def prose(page):
 
 @pytest.fixture(scope="module")
 def place(tmp_path_factory):
-    """A folder as a reader has it: the finished run `runs/digits`, copies under the names pages use, files of pages."""
+    """Return a folder like a reader's: a finished run `runs/digits`, copies of it, and the pages' example files."""
     folder = tmp_path_factory.mktemp("reader")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
@@ -122,7 +122,7 @@ def place(tmp_path_factory):
 
 @pytest.fixture
 def here(place, tmp_path, monkeypatch):
-    """A copy of `place` as the working directory, so that no page depends on the commands of another."""
+    """Change to a fresh copy of `place`, so that no page depends on the commands of another page."""
     shutil.copytree(place, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -147,9 +147,9 @@ def runnable(page):
 )
 @pytest.mark.usefixtures("few_plots")
 def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
-    """They run in their order, because one may use the files of another; a failure does not end the test."""
+    """The commands run in order, because one may use another's files. After a failure, the rest still run."""
     monkeypatch.setattr(plots, "HERE", here / "plots")
-    monkeypatch.setattr(plots, "REPEATS", 2)  # of simulations whose figures nobody reads here
+    monkeypatch.setattr(plots, "REPEATS", 2)  # fewer simulation repeats, because the results are not checked here
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
     for number, line in enumerate(runnable(page)):
         words = shlex.split(line, comments=True)
@@ -160,7 +160,7 @@ def test_the_commands_of_a_page_run(page, here, subtests, monkeypatch):
         with subtests.test(line):
             try:
                 code = run(words)
-            except SystemExit as end:  # argparse
+            except SystemExit as end:  # argparse exits instead of returning a code
                 code = end.code
             assert code == 0
             if really:
@@ -176,15 +176,16 @@ def test_the_job_of_the_readme_trains_under_torchrun_and_then_starts_on_slurm(tm
     with Command(tmp_path, ["--standalone", *start[1:]], environment(), torchrun) as process:
         assert process.wait() == 0, process.communicate()
     model = gosgd.open_run("runs/first").load_model(model=nn.Linear(20, 1))
-    assert model.weight[0].tolist() == pytest.approx([1] * 20, abs=1e-3)  # the loop learns the sum of its inputs
+    assert model.weight[0].tolist() == pytest.approx([1] * 20, abs=1e-3)  # the model learns to sum its inputs
     assert main.main(launch[1:]) == 0
     assert Path(submit[1]).exists()
 
 
 def run(words):
-    """The exit code of a command; our own modules run in this process, and trainings in forks of the fork server."""
+    """Run a command and return its exit code. Training runs in forks, and other gosgd commands run in this process."""
     match words:
-        case ["gosgd", "train", "cifar10" | "mnist" | "fashion_mnist" as recipe, *rest]:  # whose data are not here
+        # No data here, so only validate.
+        case ["gosgd", "train", "cifar10" | "mnist" | "fashion_mnist" as recipe, *rest]:
             return main.main(["validate", recipe, *(word for word in rest if "=" in word)])
         case ["gosgd", "train", *rest] if "--dry-run" not in rest:
             return forked(["train", *rest])
@@ -214,13 +215,13 @@ def run(words):
                     given = environment() | given | {"MASTER_PORT": str(port)}
                     workers.append(stack.enter_context(Command(Path.cwd(), [loop[2]], given, python)))
                 told = [worker.communicate() for worker in workers]
-            assert sum("consensus of 2 workers" in out for out, _ in told) == 1, told  # from the last one to end
+            assert sum("consensus of 2 workers" in out for out, _ in told) == 1, told  # only the last worker prints it
             return max(worker.returncode for worker in workers)
     raise AssertionError(f"no way to run {shlex.join(words)}: add it to NOT_HERE with the reason, or here")
 
 
 class Understood(Exception):  # noqa: N818 (nothing is wrong)
-    """In place of what a benchmark would do after it has read its options."""
+    """Raised instead of running a benchmark, as soon as it has parsed its options."""
 
 
 def test_commands_of_benchmarks_use_existing_options(monkeypatch):
@@ -229,21 +230,21 @@ def test_commands_of_benchmarks_use_existing_options(monkeypatch):
         raise Understood(unknown)
 
     monkeypatch.setattr(argparse.ArgumentParser, "parse_args", parse_args)
-    monkeypatch.chdir(ROOT)  # benchmarks run in a checkout, and `place` may have left it
+    monkeypatch.chdir(ROOT)  # benchmarks must run in a checkout, and the `place` fixture may have changed directory
     found = {}
     for page in [*PAGES, *RESULTS]:
         for module, words in re.findall(r"python -m (benchmarks(?:\.\w+)+)([^`\n#]*)", page.read_text()):
             found[module, words.strip()] = page
     for rows in re.findall(r"^\| command \|.*\n((?:\|.*\n)+)", BENCHMARKS.read_text(), re.M):
         first_cells = " ".join(row.split("|")[1] for row in rows.splitlines())
-        for command in re.findall(r"`([^`]+)`", first_cells):  # these tables omit the prefix
+        for command in re.findall(r"`([^`]+)`", first_cells):  # these tables omit `python -m benchmarks.`
             module, _, words = command.partition(" ")
             found[f"benchmarks.{module}", words] = BENCHMARKS
     for (module, words), page in found.items():
         there = importlib.import_module(module)
         whole = importlib.import_module(f"{module}.__main__") if hasattr(there, "__path__") else there
         assert callable(whole.main)
-        if not words:  # a name in a sentence; the script may need options
+        if not words:  # the text only mentions the benchmark, which may have required options
             continue
         with pytest.raises(Understood) as understood:
             whole.main(shlex.split(re.sub(r"[][]", "", words)))
@@ -275,7 +276,7 @@ def test_commands_in_sentences_use_existing_options():
 
 
 def anchors(page):
-    """What links can end with, behind `#`: the page's headings as they are rendered."""
+    """Return the anchors that GitHub generates for the page's headings, which links can use after `#`."""
     return {
         re.sub(r"[^\w -]", "", name.lower()).replace(" ", "-") for name in re.findall(r"^#+ (.*)$", prose(page), re.M)
     }
@@ -293,7 +294,7 @@ def test_links_point_to_existing_files_and_headings():
 
 
 def test_each_guarantee_links_to_one_existing_test():
-    """The text of a link is a part of the test's name, as `pytest -k` takes it."""
+    """Each link's text must be a substring of the test's name, so that it works with `pytest -k`."""
     section = (DOCS / "extras/scripts.md").read_text().partition("\n## Guarantees\n")[2].partition("\n## ")[0]
     _header, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
     assert rows
@@ -382,7 +383,7 @@ def test_every_figure_of_a_run_is_explained(place):
 
 
 def subparsers(parser):
-    """Every command below a parser, those of commands included."""
+    """Yield the parsers of all subcommands, recursively."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for inner in action.choices.values():

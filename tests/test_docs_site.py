@@ -1,4 +1,4 @@
-"""The extensions that make a site of the manual, on a repository of a few pages. `make docs` builds the real one."""
+"""Tests the manual's Sphinx extensions on a small repository. `make docs` builds the real site."""
 
 import re
 import subprocess

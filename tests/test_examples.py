@@ -1,4 +1,4 @@
-"""The examples run as their first lines say, and also under torchrun and alone."""
+"""The examples run with the commands in their first lines, and also under torchrun and as a single process."""
 
 import re
 from pathlib import Path

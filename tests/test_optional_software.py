@@ -1,4 +1,4 @@
-"""Tests that need further software are skipped without it, except in CI."""
+"""Tests that need optional software are skipped if it is missing, except in CI, where they fail."""
 
 import pytest
 from support.optional_software import need_chromium, need_package, need_program, need_several_hosts

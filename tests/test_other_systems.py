@@ -1,4 +1,4 @@
-"""macOS and Windows get one clear line. They are imitated by removing what their standard library lacks."""
+"""On macOS and Windows, gosgd prints a one-line error. The tests imitate them by removing Linux-only features."""
 
 import subprocess
 import sys
@@ -29,7 +29,7 @@ def run(program, *arguments):
     [
         pytest.param(WINDOWS, "train digits", id="windows-train"),
         pytest.param(MACOS, "doctor", id="macos-doctor"),
-        # torch selects its libraries by sys.platform, so it comes first.
+        # Import torch before faking the platform, because torch selects its libraries by sys.platform.
         pytest.param(f"import torch{MACOS}", "train digits --dry-run", id="macos-train", marks=pytest.mark.slow),
     ],
 )

@@ -1,4 +1,4 @@
-"""`pytest --processes` hides no failure, and tests can fork whatever ran before them."""
+"""`pytest --processes` hides no failures, and a test can fork regardless of which tests ran before it."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ from torch._subclasses import FakeTensorMode
         ("pass", 0, "3 passed"),
         ("print(6 * 111111); assert False", 1, "666666"),
         ("with subtests.test('part'): assert False", 1, "SUBFAILED[part]"),
-        ("os._exit(0)", 1, "have not finished, first test_b.py::test"),  # its fork may already have taken test_c.py
+        ("os._exit(0)", 1, "have not finished, first test_b.py::test"),  # test_c.py may be lost too
         ("no syntax", 2, "1 error during collection"),
     ],
 )

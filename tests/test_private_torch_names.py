@@ -18,7 +18,7 @@ from torch import nn
 from gosgd.regularizers import Shade
 from gosgd.utils.compile_with_fallback import check_compiler_cache
 
-# Each reason has one line per module or class: its path, and then the names in it.
+# Each table maps a reason to lines of the form `OWNER NAME...`, where OWNER is a module or class and NAME is in it.
 CHECKS = {
     "a loop's check for mismatched collectives counts them": """
         torch._C._distributed_c10d.Backend _get_sequence_number_for_group""",
@@ -40,7 +40,7 @@ CHECKS = {
     "the compiler's cache must belong to the user": """
         torch._inductor.runtime.cache_dir_utils default_cache_dir""",
 }
-"""Names that serve only a check or a diagnostic. Jobs train without them."""
+"""Names that are used only for checks and diagnostics. Jobs still train if torch lacks them."""
 
 REQUIRED = {
     "nested batches and states; torch has no public pytree module": """
@@ -141,7 +141,7 @@ EXTRAS = {
 }
 
 NOT_IN_EVERY_TORCH = {
-    "_torchdynamo_wrapper_id": torch.__version__ < "2.13",  # gosgd only sets it
+    "_torchdynamo_wrapper_id": torch.__version__ < "2.13",  # gosgd only sets this attribute, and never reads it
     "_dump_nccl_trace_json": not torch.distributed.is_nccl_available(),
     "_cuda_graph_capture_health_check": hasattr(torch.optim.Optimizer, "_accelerator_graph_capture_health_check"),
     "_accelerator_graph_capture_health_check": hasattr(torch.optim.Optimizer, "_cuda_graph_capture_health_check"),
@@ -150,7 +150,7 @@ NOT_IN_EVERY_TORCH = {
 
 
 def entries(table):
-    """Return the pairs of an owner's path and a name."""
+    """Return all (owner path, name) pairs of a table."""
     lines = (line.split() for text in table.values() for line in text.strip().splitlines())
     return [(owner, name) for owner, *names in lines for name in names]
 
@@ -159,7 +159,7 @@ def exists(owner, name):
     try:
         pkgutil.resolve_name(f"{owner}.{name}")
     except (AttributeError, ImportError):
-        try:  # an attribute of instances appears only in the source
+        try:  # instance attributes do not exist on the class, so search its source
             target = pkgutil.resolve_name(owner)
             return not inspect.ismodule(target) and bool(re.search(rf"\b{name}\b", inspect.getsource(target)))
         except (AttributeError, ImportError, OSError, TypeError):
@@ -167,7 +167,7 @@ def exists(owner, name):
     return True
 
 
-@pytest.mark.filterwarnings("ignore")  # torch's imports warn
+@pytest.mark.filterwarnings("ignore")  # importing torch's private modules emits warnings
 def test_the_source_uses_the_listed_private_names_and_torch_has_them():
     listed = entries(CHECKS | REQUIRED | EXTRAS)
     names = {short_name(f"{owner}.{name}") for owner, name in listed}
@@ -223,7 +223,7 @@ def test_jobs_train_without_the_names_that_serve_only_checks(tmp_path, method, j
     variables = environment() | {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache")}
     process = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
     assert process.returncode == 0, process.stderr
-    assert summary(tmp_path / "run")["loss"] < math.log(3)  # better than guessing one of three classes
+    assert summary(tmp_path / "run")["loss"] < math.log(3)  # better than chance with three classes
     assert process.stderr.count("the check for mismatched collectives has failed") == (
         job == "loop" and method not in ("downpour", "gosgd")
     )

@@ -1,4 +1,4 @@
-"""Workers of `balanced_sync` with faults at chosen moments, and one process as their oracle."""
+"""`balanced_sync` workers with fault injection, and a single-process reference implementation."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ SAMPLES = 24
 
 
 class Tokens(nn.Module):
-    """Predicts tokens, with a bucket that is complete early, and a layer that only some samples use."""
+    """A token predictor with a gradient bucket that is ready early, and a layer that only some samples use."""
 
     def __init__(self, reentrant=False, vocabulary=20):
         super().__init__()
@@ -44,7 +44,7 @@ class Tokens(nn.Module):
 
 
 def batch_of(step):
-    """Tokens and their targets, of which each sample ignores another number."""
+    """Return the tokens and targets of a step. The number of ignored targets (-100) differs between samples."""
     generator = torch.Generator().manual_seed(step)
     tokens = torch.randint(20, (SAMPLES, 4), generator=generator)
     lengths = torch.randint(1, 5, (SAMPLES, 1), generator=generator)
@@ -52,7 +52,7 @@ def batch_of(step):
 
 
 class Training:
-    """Model, optimizer and scheduler in float64, in which a lost or repeated sample stands out from the rounding."""
+    """A model, optimizer and scheduler in float64, so that rounding errors cannot hide a lost or repeated sample."""
 
     def __init__(self, seed=0, **model):
         torch.manual_seed(seed)
@@ -77,7 +77,7 @@ class Training:
 
 
 def one_process(steps, samples_of=lambda step: slice(None), factor_of=lambda step: 1, **options):
-    """The weights of plain PyTorch with whole batches."""
+    """Return the reference weights: plain PyTorch training in one process, on whole batches by default."""
     training = Training(**options)
     for step in range(steps):
         training.backward(step, samples_of(step), factor_of(step))
@@ -86,13 +86,13 @@ def one_process(steps, samples_of=lambda step: slice(None), factor_of=lambda ste
 
 
 def assert_like(weights, expected):
-    """All workers have the same bits, and the expected values up to rounding."""
+    """Assert that all workers' weights are bitwise identical, and equal to `expected` up to rounding."""
     assert all(np.array_equal(one, weights[0]) for one in weights)
     np.testing.assert_allclose(weights[0], expected, rtol=0, atol=1e-9)
 
 
 class BalancedWorker(Training):
-    """A loop with `gosgd.attach`. Its initial weights differ from those of worker 0, unless `seed` is given."""
+    """A training loop with `gosgd.attach`. Each rank has different initial weights, unless `seed` is given."""
 
     def __init__(self, method, rank, options, seed=None, shares_scheduler=True, **model):
         super().__init__(rank if seed is None else seed, **model)
@@ -107,11 +107,15 @@ class BalancedWorker(Training):
         self._instrument_commit()
 
     def plan(self, step, moment, fault):
-        """Let a fault happen once: a signal by name, `lose` (a result), `hang`, or a wait for the nth worker."""
+        """Inject a fault once, at the given step and moment.
+
+        `fault` is a signal name, `lose` or `lose alone` (a collective's result is lost), `hang`, or an integer n, which
+        waits for the nth worker to join.
+        """
         self.faults[step, moment] = fault
 
     def set_silence(self, seconds):
-        """Change the option. A short one must apply only to a fault, or a busy machine would look like one."""
+        """Change `silence_s`. Shorten it only around a fault, or workers on a busy machine look unresponsive."""
         self.exchange.options = self.exchange.options.model_copy(update={"silence_s": seconds})
         self.exchange._membership._detector.silence_s = seconds
 
@@ -128,7 +132,7 @@ class BalancedWorker(Training):
 
     def _reach(self, moment):
         fault = self.faults.pop((self.exchange.steps, moment), None)
-        if fault == "lose alone":  # only after the next rank has completed its step
+        if fault == "lose alone":  # lose the result only after the next rank has completed its step
             view = self.exchange.view
             until(lambda: view.status(view.newest(self.rank + 1)).step > self.exchange.steps)
         if fault in ("lose", "lose alone"):
@@ -161,7 +165,7 @@ class BalancedWorker(Training):
         self._reach("computes")
         self.passes.append((part.step, part.samples.start, part.samples.stop))
         if part.samples.stop - part.samples.start > self.largest_fitting:
-            # The gradient of the first layer comes when other buckets have been sent.
+            # The first layer's gradient is computed last, so the OOM occurs after other buckets were sent.
             hook = self.model.embedding.weight.register_hook(self.run_out_of_memory)
             try:
                 self.backward(part.step, part.samples)
@@ -170,7 +174,7 @@ class BalancedWorker(Training):
         self.backward(part.step, part.samples)
 
     def train(self, steps, largest_pass=None):
-        """Make steps with divided batches until the job has this many, and return the weights."""
+        """Train on load-balanced batches until the job has taken `steps` steps, and return the weights."""
         self.exchange.start()
         while self.exchange.steps < steps:
             self.exchange.compute_gradient(self._pass, SAMPLES, largest_pass=largest_pass)
@@ -179,7 +183,7 @@ class BalancedWorker(Training):
         return self.weights()
 
     def train_on_own_batches(self, steps, no_sync=True):
-        """Make steps as a script for DDP does, with two batches of 4 samples in each."""
+        """Train like a DDP script, with two local micro-batches of 4 samples per step, and return the weights."""
         self.exchange.start()
         while self.exchange.steps < steps:
             self._reach("computes")

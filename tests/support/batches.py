@@ -1,4 +1,4 @@
-"""Access to the batches of a data set, and their comparison."""
+"""Helpers to read and compare the batches of a data set."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ def whole(batches: Iterable[Batch]) -> Batch:
 
 
 def sizes(data: Data) -> tuple[int, int]:
-    """Number of training and test samples."""
+    """Return the numbers of training samples and test samples."""
     return len(whole(data.train_eval_batches())[1]), len(whole(data.test_batches())[1])
 
 
 def take(stream: Iterator[Batch], count: int) -> list[Batch]:
-    """The next `count` batches of a stream."""
+    """Return the next `count` batches of an iterator."""
     return [next(stream) for _ in range(count)]
 
 
 def same(first: Iterable[Batch], second: Iterable[Batch]) -> bool:
-    """Whether two lists of batches are bitwise equal."""
+    """Return whether two sequences of batches are bitwise identical."""
     return all(torch.equal(a, b) for one, two in zip(first, second, strict=True) for a, b in zip(one, two, strict=True))
 
 
 def loader_processes() -> list[multiprocessing.process.BaseProcess]:
-    """Return the living children of this process, except those that serve a fixture of the session."""
+    """Return this process's live children, except for remote objects, which may belong to a session fixture."""
     return [child for child in multiprocessing.active_children() if child.name != "remote object"]

@@ -1,4 +1,4 @@
-"""Two workers of transformers' Trainer that load their best models at the end; run by test_integrations.py."""
+"""A two-worker script in which transformers' Trainer loads the best model at the end; run by test_integrations.py."""
 
 import json
 from pathlib import Path
@@ -12,7 +12,7 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 
 from gosgd.extras.integrations.transformers import GossipCallback
 
-# With several processes on the CPU, transformers 4 loads the optimizer to "cpu:0", which torch.load does not know.
+# With several CPU processes, transformers 4 loads the optimizer state to "cpu:0", which torch.load does not support.
 torch.serialization.register_package(99, lambda _: None, lambda storage, place: storage if place == "cpu:0" else None)
 
 generator = torch.Generator().manual_seed(0)
@@ -48,7 +48,7 @@ for name, tensor in best.items():
 assert len(trainer.predict(samples[100:]).predictions) == 20
 assert Path(arguments.output_dir).name == "best"
 
-# A checkpoint of a run with DDP does not contain the callback.
+# Imitate a checkpoint from a DDP run, which does not contain the callback, and resume from it.
 checkpoint = Path("best/checkpoint-30")
 if trainer.is_world_process_zero():
     saved = json.loads((checkpoint / "trainer_state.json").read_text())

@@ -1,4 +1,4 @@
-"""Writes rows to files, reads them as a data set, and shows its samples with the tokens of the loss in brackets."""
+"""Helpers to write chat data to files, load it as a data set, and show which tokens count towards the loss."""
 
 import csv
 import json
@@ -16,7 +16,7 @@ TEMPLATE = (
     "{% for m in messages %}<{{ m.role }}>{{ m.content }}{{ eos_token }}{% endfor %}"
     "{% if add_generation_prompt %}<assistant>{% endif %}"
 )
-"""A template that TRL does not know, and that marks nothing."""
+"""A chat template that TRL does not recognize, and that does not mark the assistant's tokens."""
 
 
 def user(content):
@@ -56,7 +56,7 @@ def write_array(rows):
 
 
 def read(rows, template=TEMPLATE, tokenizer=None, **options):
-    """Read a file, or a list of rows that is written twice, so that the training part has each row."""
+    """Load a data set from a path or a list of rows. A list is written twice, so the training split has every row."""
     (tokenizer or tokenizer_for(template)).save_pretrained("tokenizer")
     path = rows if isinstance(rows, str) else write_lines(Path("rows.jsonl"), rows * 2)
     options = {"tokenizer": "tokenizer", "context": 4000, "batch_size": 1, "test_fraction": 0.5, **options}
@@ -64,7 +64,7 @@ def read(rows, template=TEMPLATE, tokenizer=None, **options):
 
 
 def shown(data):
-    """Return the training samples as the model gets them in its batches."""
+    """Return the training samples as decoded text, with the tokens that count towards the loss in [[brackets]]."""
     samples = []
     for inputs, targets in data.train_eval_batches():
         length = int((targets[0] >= 0).nonzero().max()) + 1

@@ -1,4 +1,4 @@
-"""Loops with a long evaluation or with their own loaders. They record what they do in files."""
+"""Custom training loops with a slow evaluation or their own DataLoaders. They record their progress in files."""
 
 import itertools
 import multiprocessing
@@ -27,7 +27,7 @@ def train(worker, evaluate, batches=None, before_step=lambda step: None):
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     size = 8 // worker.world_size
     batches = batches or (torch.randn(size) for _ in itertools.count())
-    # The workers meet here, so that a short exchange.timeout_s need not cover their start.
+    # Wait until all workers have started, so that a short exchange.timeout_s does not have to cover start-up.
     note(f"started-{worker.rank}")
     while not all(noted(f"started-{rank}") for rank in range(worker.workers)):
         time.sleep(0.01)
@@ -41,10 +41,10 @@ def train(worker, evaluate, batches=None, before_step=lambda step: None):
 
 
 def long_evaluation(worker, seconds=0.0, calls=(1,), patience_s=60.0, freezes=False):
-    """Worker 0 takes `seconds` for the given `calls` of its `evaluate`."""
+    """Train with an `evaluate` that takes `seconds` on worker 0 in the calls whose numbers are listed in `calls`."""
     from gosgd.trainers.worker import shutdown
 
-    shutdown._TIMEOUT_S = patience_s  # the only timeout of gossip workers, which has no option
+    shutdown._TIMEOUT_S = patience_s  # the only timeout of gossip workers; there is no config option for it
 
     def evaluate(model):
         note(f"evaluations-{worker.rank}")
@@ -79,7 +79,7 @@ def own_loaders(worker, context="fork", persistent=False):
 def terminate_a_program(samples):
     with subprocess.Popen(["sleep", "30"]) as program:
         program.terminate()
-    os.kill(os.getpid(), signal.SIGTERM)  # which the loader's process must still survive
+    os.kill(os.getpid(), signal.SIGTERM)  # the DataLoader worker itself must still survive SIGTERM
     return program.returncode
 
 
@@ -99,14 +99,14 @@ def signal_in_evaluate(worker):
 
 
 def own_pool(worker, context):
-    """Leaving the `with` block terminates the pool's process, and waits for it."""
+    """Use a process pool before training. Leaving the `with` block would hang if its process blocked SIGTERM."""
     with multiprocessing.get_context(context).Pool(1) as pool:
         assert pool.apply(signal.pthread_sigmask, (signal.SIG_BLOCK, ())) == set()
     train(worker, lambda model: {"loss": 1.0})
 
 
 def cannot_save(worker, fault):
-    """Worker 1 gets a signal in step 8, and then suffers the `fault`."""
+    """Send SIGTERM to worker 1 in its eighth step, and prevent its checkpoint with a disk error, exception or kill."""
 
     def before_step(step):
         if worker.rank == 1 and step == 7:
@@ -114,7 +114,7 @@ def cannot_save(worker, fault):
                 time.sleep(0.01)
             os.kill(os.getpid(), signal.SIGTERM)
             if fault == "disk":
-                for last_step in (8, 9):  # worker 0 may begin one more before it hears of the signal
+                for last_step in (8, 9):  # worker 0 may start one more step before it learns of the signal
                     Path(f"run/checkpoints/worker-1/step-{last_step:09}.safetensors/occupied").mkdir(parents=True)
             elif fault == "error":
                 raise RuntimeError("no batch")

@@ -1,4 +1,4 @@
-"""A job under torchrun with one worker on each host, for tests."""
+"""Runs a job under torchrun on several emulated hosts."""
 
 import contextlib
 import subprocess
@@ -16,12 +16,12 @@ from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX
 
 
 class Cluster:
-    """A job under torchrun with one worker on each host.
+    """A job under torchrun with one worker on each emulated host.
 
     Args:
         job: folder with the configuration.
         hosts: number of hosts.
-        net: networks of the hosts; None for the network of this machine.
+        net: the hosts' network namespaces, or None to use this machine's network.
     """
 
     def __init__(self, job, hosts, net=None):
@@ -58,7 +58,7 @@ class Cluster:
         return codes
 
     def views(self):
-        """Members of the job on each host, after all hosts have joined."""
+        """Return each host's view of the job's workers, or an empty list if some host has not joined yet."""
         found = [path for room in self.rooms for path in room.glob(f"{DIRECTORY_PREFIX}*")]
         return [JobMembers(ShmDirectory.open(path)) for path in found] if len(found) == len(self.rooms) else []
 
@@ -66,7 +66,7 @@ class Cluster:
         return self.commands[host].output(1)
 
     def kill(self, host):
-        """End all processes of a host at once."""
+        """Kill all processes of a host at once."""
         room = f"GOSGD_SHM_DIR={self.rooms[host]}".encode()
         found = []
         for pid in processes(self.job):

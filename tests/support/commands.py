@@ -1,6 +1,6 @@
-"""`gosgd` as a separate process, forked from a server that has imported torch and gosgd.
+"""Runs `gosgd` in a separate process, forked from a server that has already imported torch and gosgd.
 
-This saves the seconds of the import and otherwise equals a new interpreter. A few tests also start a new interpreter.
+This saves seconds of import time, and otherwise behaves like a new interpreter. A few tests start a real new one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from support.interpreters import fork_shards
 from support.remote_objects import CONTEXT, Descriptor, redirect_output
 
 ROOT = Path(__file__).parent.parent.parent
-_END_S = 40.0  # torchrun waits 30 s for its workers
+_END_S = 40.0  # longer than the 30 s that torchrun gives its workers to exit
 
 
 def gosgd(arguments: Sequence[str]) -> int:
@@ -33,13 +33,13 @@ def gosgd(arguments: Sequence[str]) -> int:
 
 
 def under_nohup(arguments: Sequence[str]) -> int:
-    """Run `gosgd` in this process, which ignores SIGHUP."""
+    """Run `gosgd` in this process with SIGHUP ignored, as under nohup."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     return gosgd(arguments)
 
 
 def with_endless_imports(arguments: Sequence[str]) -> int:
-    """Run `gosgd` in this process, with a fork server that is never ready."""
+    """Run `gosgd` in this process, with a fork server that never finishes its imports."""
     from gosgd.launch.supervisor import fork_server
 
     fork_server.importlib = SimpleNamespace(import_module=lambda name: time.sleep(600))
@@ -47,13 +47,13 @@ def with_endless_imports(arguments: Sequence[str]) -> int:
 
 
 def environment() -> dict[str, str]:
-    """Environment of a process that imports the packages."""
+    """Return the environment for a subprocess, with the checkout and any CUDA emulator in PYTHONPATH."""
     stand_in = [os.environ["PYTHONPATH"]] if "STANDIN_GPUS" in os.environ else []
     return os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), *stand_in])}
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run `gosgd` in the current directory, repeat its output, and return its exit code."""
+    """Run `gosgd` in the current directory, print its output, and return its exit code."""
     with Command(Path.cwd(), arguments, environment()) as process:
         try:
             code = process.wait()
@@ -65,17 +65,17 @@ def main(arguments: Sequence[str]) -> int:
 
 
 class Command:
-    """The part of `subprocess.Popen` that tests use.
+    """A process created by the fork server, with the subset of the `subprocess.Popen` interface that the tests use.
 
     Args:
         folder: working directory.
         arguments: command line arguments without the program name.
         environment: complete environment.
         program: importable function that runs in the process and returns its exit code.
-        stderr: descriptor of the standard error; by default that of a file, see `output`.
+        stderr: file descriptor for standard error; by default a temporary file that `output` reads.
 
     Attributes:
-        returncode: None while it runs, negative for a signal.
+        returncode: None while the process runs, and negative if a signal killed it.
     """
 
     def __init__(
@@ -96,31 +96,29 @@ class Command:
 
     @property
     def pid(self) -> int:
-        """Process ID."""
         assert self._process.pid is not None
         return self._process.pid
 
     @property
     def returncode(self) -> int | None:
-        """See the class."""
         return self._process.exitcode
 
     def poll(self) -> int | None:
-        """Return code; None while the process runs."""
+        """Return the exit code, or None if the process is still running."""
         return self._process.exitcode
 
     def send_signal(self, number: int) -> None:
-        """Send a signal, unless it has ended."""
+        """Send a signal to the process if it is still running."""
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):  # the process has ended, but its exit code has not arrived
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Send SIGKILL, unless it has ended."""
+        """Send SIGKILL to the process if it is still running."""
         self.send_signal(signal.SIGKILL)
 
     def terminate(self) -> None:
-        """Send SIGTERM, unless it has ended."""
+        """Send SIGTERM to the process if it is still running."""
         self.send_signal(signal.SIGTERM)
 
     def wait(self, timeout: float | None = None) -> int:
@@ -141,14 +139,14 @@ class Command:
         return self.output(0), self.output(1)
 
     def output(self, number: int) -> str:
-        """Current content of standard output (0) or standard error (1)."""
+        """Return what the process has written so far to standard output (`number` 0) or standard error (1)."""
         return Path(f"/proc/self/fd/{self._files[number].fileno()}").read_text()
 
     def __enter__(self) -> Command:
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
-        if kind is not None:  # such as the time limit of the test, which interrupts only one wait
+        if kind is not None:  # after an exception, such as the test's timeout, the `join` below could hang forever
             self.terminate()
             self._process.join(_END_S)
             self.kill()
@@ -168,7 +166,7 @@ def _run(
     sys.stdout, sys.stderr = open(1, "w", closefd=False), open(2, "w", buffering=1, closefd=False)  # noqa: SIM115
     os.environ.clear()
     os.environ.update(environment)
-    tempfile.tempdir = None  # from TMPDIR
+    tempfile.tempdir = None  # makes tempfile read TMPDIR again
     os.chdir(folder)
-    multiprocessing.set_start_method(None, force=True)  # as in a new interpreter
+    multiprocessing.set_start_method(None, force=True)  # reset the start method, as in a new interpreter
     sys.exit(program(arguments))

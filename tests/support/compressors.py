@@ -12,7 +12,7 @@ class Half(gosgd.Compressor):
 
 
 class Unsteady(Half):
-    """Its messages shrink from the third one."""
+    """A faulty compressor whose messages become shorter from the third call on."""
 
     calls = 0
 

@@ -1,4 +1,4 @@
-"""Gossip with a constant mixing weight; its exact consensus error is known and checks the simulator."""
+"""Gossip with a constant mixing weight. Its consensus error is known exactly, so it can validate the simulator."""
 
 from typing import Literal
 
@@ -7,7 +7,7 @@ from gosgd.gossip.methods.method_config import MethodConfig
 
 
 class ConstantWeightConfig(MethodConfig):
-    """w_r <- (1 - a) w_r + a w_s with probability rho after each local step of s."""
+    """After each local step of sender s, with probability rho, receiver r sets w_r <- (1 - weight) w_r + weight w_s."""
 
     method: Literal["constant_weight"] = "constant_weight"
     rho: float

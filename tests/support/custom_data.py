@@ -1,4 +1,4 @@
-"""Custom data sets and loaders, as users write them."""
+"""Custom data sets and DataLoaders, as users would write them."""
 
 import random
 from itertools import islice
@@ -22,7 +22,7 @@ from gosgd.trainers.data import DATA, build
 
 
 class Squares(Dataset):
-    """Sample i is [i, i²], its class i mod `modulus`."""
+    """A data set in which sample i is [i, i²] and has the label i mod `modulus`."""
 
     def __init__(self, size=40, modulus=4):
         self.size, self.modulus = size, modulus
@@ -35,7 +35,7 @@ class Squares(Dataset):
 
 
 class Noisy(Squares):
-    """Squares with random transforms from the generators of Python, NumPy and torch."""
+    """`Squares` with random augmentation that draws from the global generators of Python, NumPy and torch."""
 
     def __getitem__(self, index):
         x, y = super().__getitem__(index)
@@ -43,7 +43,7 @@ class Noisy(Squares):
 
 
 class Counting(IterableDataset):
-    """Iterable data set of `size` samples without a length."""
+    """An IterableDataset of `size` samples, without `__len__`."""
 
     def __init__(self, size=40):
         self.size = size
@@ -53,7 +53,7 @@ class Counting(IterableDataset):
 
 
 class Turned(Counting):
-    """Starts with another sample in each epoch, as the streams of Hugging Face have another order."""
+    """Starts at a different sample in each epoch, imitating the per-epoch shuffling of Hugging Face streaming data."""
 
     epoch = 0
 
@@ -66,7 +66,7 @@ class Turned(Counting):
 
 
 class CountingByWorkerInfo(Counting):
-    """Splits its samples among loader processes in the first way that PyTorch's documentation shows."""
+    """Shards itself across DataLoader workers with `get_worker_info`, the first way in PyTorch's documentation."""
 
     def __iter__(self):
         info = get_worker_info()
@@ -74,7 +74,7 @@ class CountingByWorkerInfo(Counting):
 
 
 class Range(IterableDataset):
-    """Can be split among loader processes in the second way, by `split_range`."""
+    """An IterableDataset that `split_range`, a `worker_init_fn`, can shard across DataLoader workers."""
 
     def __init__(self, start, end):
         self.start, self.end = start, end
@@ -91,14 +91,14 @@ def split_range(worker):
 
 
 class Measured(Counting):
-    """Iterable data set with a length."""
+    """An IterableDataset with `__len__`."""
 
     def __len__(self):
         return self.size
 
 
 class Opened(Squares):
-    """Adds 1,000 to its samples in loader processes that have called `open_data`."""
+    """Adds 1,000 to its samples in DataLoader workers that have called `open_data`."""
 
     shift = 0
 
@@ -144,7 +144,7 @@ def loader_with_batch_sampler():
 
 
 class Grouped(BatchSampler):
-    """Has neither `sampler` nor `drop_last`; torchvision's GroupedBatchSampler has no `drop_last`."""
+    """A batch sampler without `sampler` and `drop_last`. torchvision's GroupedBatchSampler also lacks `drop_last`."""
 
     def __init__(self, batches):
         self.batches = batches
@@ -165,14 +165,14 @@ def shuffled():
 
 
 def split_at_random():
-    """Training and test samples that the generators of Python, NumPy and torch choose."""
+    """Return a random train/test split that depends on the global generators of Python, NumPy and torch."""
     order = [*np.random.permutation(10).tolist(), *random.sample(range(10, 20), 10)]
     order += (20 + torch.randperm(20)).tolist()
     return Subset(tensors, order[::2]), Subset(tensors, order[1::2])
 
 
 def padded():
-    """Training and test samples of different lengths, which the loaders pad."""
+    """Return training and test DataLoaders that pad samples of different lengths."""
     samples = Ragged()
     return tuple(DataLoader(Subset(samples, part), 4, collate_fn=pad) for part in (range(30), range(30, 40)))
 
@@ -195,7 +195,10 @@ def streams():
 
 
 def stream_split_by(splits, loader_workers):
-    """A stream of 48 samples, split among loader processes by the trainer, the data set or the loader."""
+    """Return 48 training samples as an IterableDataset, and a test set.
+
+    `splits` says who shards the training samples across DataLoader workers: the trainer, the data set or the loader.
+    """
     if splits == "loader":
         workers = {"num_workers": loader_workers, "worker_init_fn": split_range if loader_workers else None}
         return DataLoader(Range(0, 48), 4, **workers), Counting(7)

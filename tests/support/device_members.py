@@ -1,4 +1,4 @@
-"""Members whose slots lie in device memory: a GPU's, or files that others can map only while their maker lives."""
+"""Test workers whose message buffers are in device memory: on a GPU, or in files that emulate CUDA IPC."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 class FileIpc(CudaIpc):
-    """Memory that behaves like that of CUDA IPC: a mapping outlives its owner, a handle does not.
+    """Emulates CUDA IPC with files. As in CUDA, a mapping stays valid after its owner exits, but a handle does not.
 
-    It serves where the stand-in for CUDA cannot: for members that share a process, and for NIXL.
+    It is used where the CUDA emulator does not work: for workers that share a process, and with NIXL.
 
     Args:
-        folder: for the memory.
-        barred: whether the memory of other processes cannot be mapped.
-        corrupt: whether it can, but reads as zeros, as on machines whose IOMMU redirects peer access.
-        room: elements that fit beside the first vector, which is the test pattern.
+        folder: where the files are created.
+        barred: whether mapping another process's memory fails.
+        corrupt: whether mapped memory reads as zeros, as on machines whose IOMMU redirects peer access.
+        room: how many elements can be allocated after the first vector, which is the test pattern.
 
     Attributes:
-        made: vectors allocated and not freed.
-        mapped: vectors of others that are mapped.
+        made: number of vectors that are allocated and not yet freed.
+        mapped: number of other workers' vectors that are currently mapped.
     """
 
     device = torch.device("cpu")
@@ -79,7 +79,7 @@ class FileIpc(CudaIpc):
 
 
 class DeviceActor(Actor):
-    """A member on a device; what it does there is over when a call of it returns, but for `run`."""
+    """An `Actor` with weights on a device. All methods except `run` wait for their device work before they return."""
 
     kind = "cpu"
 
@@ -88,7 +88,7 @@ class DeviceActor(Actor):
         return SharedMemory(directory, rank, VectorSpec(dimension, slots=slots), ipc=self.prepare(directory, dimension))
 
     def prepare(self, directory: ShmDirectory, dimension: int) -> CudaIpc:
-        """Have weights on the device, and a way to share its memory."""
+        """Allocate the weights on the device, and return the IPC backend that shares device memory."""
         self.where = torch.device(self.kind, 0) if self.kind != "cpu" else torch.device("cpu")
         self._weights = torch.zeros(dimension, device=self.where)
         self._device = backend_for(self._weights)
@@ -139,13 +139,13 @@ class DeviceActor(Actor):
 
 
 class CudaActor(DeviceActor):
-    """A member on a GPU."""
+    """A `DeviceActor` on a GPU."""
 
     kind = "cuda"
 
 
 class OnGpu(Processes):
-    """Members are processes of their own that share a GPU."""
+    """A `Cluster` whose workers are separate processes that share one GPU."""
 
     kind = "cuda_ipc"
 

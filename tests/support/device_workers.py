@@ -11,7 +11,7 @@ from support.workers import Worker, batch, make_model
 
 GPU = torch.device("cuda", 0)
 _CYCLES = 2_000_000
-"""Of a kernel that keeps the GPU behind the host, so that copies and merges complete late."""
+"""Duration in cycles of a kernel that makes the GPU lag behind the host, so that copies and merges complete late."""
 
 
 def _late_batch(*which: Any) -> tuple[torch.Tensor, ...]:
@@ -20,7 +20,7 @@ def _late_batch(*which: Any) -> tuple[torch.Tensor, ...]:
 
 
 class GpuWorker(Worker):
-    """Worker on a GPU that it shares with the others."""
+    """A worker on a GPU that it shares with the other workers."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         support.workers.make_model = lambda kind: make_model(kind).to(GPU)
@@ -31,12 +31,12 @@ class GpuWorker(Worker):
         return self.exchange.flat.vector.double().cpu().numpy()
 
     def in_device_memory(self) -> bool:
-        """Whether messages are stored in device memory."""
+        """Return whether the message buffers are in GPU memory."""
         return self.exchange.memory_in_use == "GPU memory (verified)"
 
 
 class OverlappingWorker(GpuWorker):
-    """Worker whose copies continue until just before the next optimizer step."""
+    """A worker whose weight copies overlap with computation until just before the next optimizer step."""
 
     def steps(self, count: int, lr: float, pause_s: float = 0.0) -> int:
         optimizer = torch.optim.SGD(self.model.parameters(), lr)

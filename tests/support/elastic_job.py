@@ -1,4 +1,4 @@
-"""A gossip job in this process, whose hosts come and go. Each host has a job directory of its own."""
+"""An elastic gossip job in a single process. Its emulated hosts join and leave, and each has its own job directory."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from gosgd.gossip.runtime.job import Job
 
 
 class _LaunchersDirectory(ShmDirectory):
-    """Outlives its workers. They are in the process that owns it, and would otherwise release the lock of the owner."""
+    """A job directory that workers cannot release. They run in its owner's process, so they would drop its lock."""
 
     def release(self) -> None:
         pass
 
 
 class ElasticJob:
-    """Workers that the test moves step by step. Calls that wait for other workers run in threads.
+    """A job whose workers the test advances step by step. Calls that wait for other workers run in threads.
 
     Attributes:
-        workers: those that have neither left nor been lost.
+        workers: the workers that have neither left nor failed.
     """
 
     def __init__(self, founders: int, capacity: int, stack: contextlib.ExitStack, **options: Any) -> None:
@@ -50,7 +50,7 @@ class ElasticJob:
         self.workers: list[GoSGD] = []
 
     def build(self, host: str, rank: int) -> GoSGD:
-        """Return a worker that has not started. Its weights differ from those of all others."""
+        """Return a worker that has not started yet, with different initial weights from all other workers."""
         if host not in self.directories:
             self.directories[host] = _LaunchersDirectory.create(self._capacity, self._founders)
             self._stack.callback(self.directories[host].remove)
@@ -66,7 +66,7 @@ class ElasticJob:
         return self._pool.submit(call, *arguments)
 
     def wait(self, *calls: Future) -> list[Any]:
-        """Return the results of calls, while the workers answer messages."""
+        """Wait for the calls and return their results. Meanwhile, let the workers process their messages."""
 
         def done() -> bool:
             self.answer()
@@ -95,7 +95,7 @@ class ElasticJob:
             worker.answer()
 
     def train(self, steps: int) -> None:
-        """Let every worker make steps that change its weights, and wait until all know of them."""
+        """Let every worker take `steps` steps with random updates, and wait until all workers have counted them."""
         expected = max(worker.total_steps() for worker in self.workers) + steps * len(self.workers)
         for _ in range(steps):
             for worker in self.workers:
@@ -104,15 +104,15 @@ class ElasticJob:
         until(lambda: self.answer() or all(worker.total_steps() >= expected for worker in self.workers))
 
     def leave(self, *workers: GoSGD) -> None:
-        """Let workers leave, as after a signal."""
+        """Let workers leave the job gracefully, as they do after a preemption signal."""
         for worker in workers:
             self.workers.remove(worker)
         assert not any(self.wait(*[self.begin(worker.close, PATIENCE_S, False) for worker in workers]))
-        for worker in workers:  # otherwise its files stay open in this process
+        for worker in workers:  # close their files, which would otherwise stay open in this process
             self._clean_ups.pop(worker).close()
 
     def lose(self, *workers: GoSGD) -> None:
-        """End workers without a word to other hosts, like a crash of their host."""
+        """End workers without notifying the other hosts, as if their host had crashed."""
         for worker in workers:
             stand_still(worker.transport)
             worker.transport._network._send_final_state = lambda: None
@@ -123,7 +123,7 @@ class ElasticJob:
             worker.abandon()
 
     def finish(self, workers: Sequence[GoSGD] = ()) -> list[bool]:
-        """Let all workers do the first half of `close`, and return for each whether it holds the consensus."""
+        """Call `leave`, the first half of `close`, on the workers. Return for each whether it holds the consensus."""
         leaving = list(workers or self.workers)
         self.workers = [worker for worker in self.workers if worker not in leaving]
         return self.wait(*[self.begin(worker.leave, PATIENCE_S) for worker in leaving])
@@ -131,7 +131,7 @@ class ElasticJob:
 
 @contextlib.contextmanager
 def elastic_job(founders: int, capacity: int, **options: Any) -> Iterator[ElasticJob]:
-    """Create a job without workers, and end all that it has at the end."""
+    """Yield an `ElasticJob` without workers, and clean up all its workers and directories afterwards."""
     with contextlib.ExitStack() as stack:
         job = ElasticJob(founders, capacity, stack, **options)
         try:

@@ -1,11 +1,13 @@
-"""Explores every interleaving of a few members that run the real protocol code, with a crash at every point.
+"""A model checker that runs the real protocol code on a few workers, in every interleaving and with every crash point.
 
-A member's program is a list of operations on its `Player`. Between two operations its local state is that object,
-within one it is the object before it and what loads have returned since. The explorer runs an operation with recorded
-results until it asks for one more access to shared memory, then chooses whose access happens next: each load, store,
-and proof of death is one atomic step. A state is everybody's local state, who has crashed, and the memory; one
-seen already is not expanded again, so the search is exhaustive for the given programs. What nobody can influence any
-more (words of a member that has ended, one's own, words that are never written) is read without a step of its own.
+A worker ("member") runs a program, which is a list of operations on its `Player`. Between operations, its local state
+is that `Player`. During an operation, it is the `Player` from before the operation plus the results of the loads so
+far. The explorer replays an operation with the recorded results until it needs another shared-memory access, and then
+chooses which worker's access happens next. Each load, store and liveness check is one atomic step.
+
+A global state consists of all local states, the set of crashed workers, and the shared memory. Each state is expanded
+once, so the search is exhaustive for the given programs. Values that no other worker can change any more (the worker's
+own words, those of a finished worker, and words that are never written) are read without a separate step.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from gosgd.gossip.communication.queue.message import MessageId
 
 
 class End(NamedTuple):
-    """A member whose program has ended: what it holds, which for gossip is its mass, and its outcome."""
+    """The final state of a worker whose program has ended: what it holds (for gossip, its mass) and its outcome."""
 
     held: Any
     outcome: Any
@@ -42,9 +44,9 @@ class Report:
 
 
 class _Node(NamedTuple):
-    """A local state: results of loads since the operation at `base` began, and what comes next.
+    """A worker's local state: the access results since the operation at `base` began, and its next access or its end.
 
-    Dying after one has read something is dying before that: nobody can tell the difference, so only one is tried.
+    Other workers cannot tell a crash just after a load from a crash just before it, so `may_crash` allows only one.
     """
 
     base: int
@@ -59,11 +61,11 @@ _LASTING = {"store", "merge"}
 
 
 class Explorer:
-    """Depth-first search over all schedules of a scenario.
+    """Depth-first search over all interleavings of a scenario.
 
     Args:
-        check_end: called at every state in which no living member can go on, with {member: `End`} of those that have
-            not crashed, and the ledger.
+        check_end: called in every state in which no live worker can continue. It gets a dictionary with the `End` of
+            each worker that has not crashed, and the mass ledger.
     """
 
     def __init__(
@@ -147,7 +149,7 @@ class Explorer:
         return report
 
     def _foregone(self, place: int, access: Access, memory: int, crashed: int, running: Any, fragile: Any) -> Any:
-        """The result of an access that no other member can influence any more; None if one can."""
+        """Return the result of an access if no other worker can change that result any more, and otherwise None."""
         kind = access[0]
         if kind == "dead":
             of = self._members.index(access[1])
@@ -182,7 +184,7 @@ class Explorer:
         raise AssertionError(f"unknown access {kind}")
 
     def _merged(self, memory: int, crashed: int, message_id: MessageId, by: WorkerId) -> int:
-        """Record who merged a message. Two merges are allowed if the first member died before its acknowledgement."""
+        """Record who merged a message. A second merge is legal only if the receiver died before acknowledging it."""
         assert not self._value(memory, ("discarded", message_id.sender)), "slots freed while mail in them was unread"
         earlier = self._value(memory, ("merged", message_id))
         if earlier:
@@ -275,9 +277,9 @@ class Explorer:
         results: tuple[Any, ...] = (),
         may_crash: bool = True,
     ) -> int:
-        """Run a member's program up to its next access; returns the number of its local state.
+        """Run a worker's program up to its next shared-memory access, and return the id of its local state.
 
-        The program is not run again for each store: what follows is known.
+        Stores have no result, so one run yields the states after all consecutive stores.
         """
         program, outcome = self.scenario.programs[member], None
         stores: list[_Node] = []
@@ -303,7 +305,7 @@ class Explorer:
         return self._linked(stores, _Node(_OVER, (), None, End(player.result(), outcome), may_crash))
 
     def _linked(self, stores: list[_Node], last: _Node) -> int:
-        """Number local states that follow each other; returns the number of the first."""
+        """Assign ids to a chain of consecutive local states, link them, and return the id of the first."""
         number = self._numbered(last)
         for node in reversed(stores):
             before = self._numbered(node)

@@ -1,4 +1,4 @@
-"""Fixtures that several folders share. Each conftest.py imports those that its tests need."""
+"""Fixtures shared by several test folders. Each conftest.py imports the ones that its tests need."""
 
 import contextlib
 import sys
@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 
 @pytest.fixture
 def job(tmp_path, monkeypatch):
-    """A working directory with a small job."""
+    """Change to a temporary working directory that contains the files of a small job, and return it."""
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB", "PYTHONSAFEPATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
@@ -30,7 +30,7 @@ def job(tmp_path, monkeypatch):
 
 @pytest.fixture
 def host(tmp_path):
-    """Creates hosts."""
+    """Return a function that creates emulated hosts, which are removed after the test."""
     with contextlib.ExitStack() as stack:
 
         def make(name, namespace=None):
@@ -43,14 +43,14 @@ def host(tmp_path):
 
 @pytest.fixture
 def address():
-    """A free address on the loopback interface."""
+    """Reserve a free port on the loopback interface, and return its address."""
     with free_port() as port:
         yield f"127.0.0.1:{port}"
 
 
 @pytest.fixture
 def team():
-    """Creates worker processes and ends them after the test."""
+    """Return a function that starts a `Team` of worker processes, which are ended after the test."""
     teams = []
 
     def make(*arguments, **options):
@@ -64,7 +64,7 @@ def team():
 
 @pytest.fixture(name="job")
 def job_in_shared_memory():
-    """The directory of a job of capacity three with one founder. It is `job` in a module that imports it."""
+    """Return a shared-memory job directory for 1 initial worker and up to 3. Tests request this fixture as `job`."""
     directory = ShmDirectory.create(3, 1)
     yield directory
     directory.remove()

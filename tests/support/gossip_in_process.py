@@ -15,15 +15,15 @@ from gosgd.gossip.runtime.job import Job
 
 
 def make_model(dtype=torch.float32):
-    """A model with buffers, in which no length is a multiple of 64."""
+    """Return a model with buffers, in which no tensor's length is a multiple of 64."""
     return nn.Sequential(nn.Linear(37, 50), nn.BatchNorm1d(50), nn.Linear(50, 3)).to(dtype)
 
 
 @contextlib.contextmanager
 def gossip_workers():
-    """Yield a function that starts a worker for each set of options, with different weights if `apart`.
+    """Yield a function that starts one worker per dictionary of options, with different weights if `apart` is true.
 
-    With `steps`, the workers resume, and each keeps the weights of its own model.
+    With `steps` > 0, the workers resume from that step, and each keeps its own model's weights.
     """
     directories = []
     made = []
@@ -59,7 +59,7 @@ def gossip_workers():
 
 
 def push(sender, *receivers):
-    """Send all blocks, with half of the mass if there is one receiver; several receivers share the slots."""
+    """Send every block to all receivers, which share one buffer per block. The mass is split evenly with the sender."""
     copies = {}
     for block, mass in enumerate([*sender.queue.masses]):
         for receiver in receivers:

@@ -1,4 +1,4 @@
-"""What tests with the marker `gpu` need: the instruments of the stand-in for CUDA, and quick starts of jobs."""
+"""Helpers for the tests marked `gpu`: the CUDA emulator's log, stream blocking, and fast job start-up."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LONGEST_BLOCK_S = 60.0
 
 
 class Event(NamedTuple):
-    """A line of the stand-in's log."""
+    """One line of the CUDA emulator's log."""
 
     pid: str
     kind: str
@@ -25,7 +25,7 @@ class Event(NamedTuple):
 
 
 class Log:
-    """The stand-in's log, which is that of all processes that have `path` in STANDIN_LOG. A real GPU has none."""
+    """The CUDA emulator's log, shared by all processes whose STANDIN_LOG is `path`. On a real GPU it stays empty."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -41,11 +41,11 @@ class Log:
 
 @contextlib.contextmanager
 def blocked(stream: torch.Stream) -> Iterator[None]:
-    """Keep all work that a stream of the stand-in gets in a block from completing before the end of the block."""
+    """Block an emulated CUDA stream: work queued inside the `with` block does not complete until the block ends."""
     import _cuda_stand_in as native
 
     blocker = native.block(stream)
-    rescue = threading.Timer(_LONGEST_BLOCK_S, native.unblock, [blocker])  # no signal can end a wait for the device
+    rescue = threading.Timer(_LONGEST_BLOCK_S, native.unblock, [blocker])  # signals cannot interrupt a wait for the GPU
     rescue.start()
     try:
         yield
@@ -55,9 +55,9 @@ def blocked(stream: torch.Stream) -> Iterator[None]:
 
 
 def gosgd_with_forks(arguments: Sequence[str]) -> int:
-    """Run `gosgd` in this process, with workers that are forks as on a machine without GPUs.
+    """Run `gosgd` in this process, and fork its workers as it does on machines without GPUs.
 
-    That saves the imports of every worker. It is safe here, because nothing has used CUDA before the fork server began.
+    This saves each worker's imports. It is safe here, because nothing uses CUDA before the fork server starts.
     """
     from gosgd.launch.supervisor.fork_server import ForkServer
     from gosgd.launch.supervisor.supervisor import Supervisor

@@ -1,4 +1,4 @@
-"""Workers with their own training and test sets, and the metrics of their models in plain PyTorch."""
+"""A federated job in which each worker has its own training and test set, with reference metrics in plain PyTorch."""
 
 import os
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Emulated hosts on one machine, each with its own job directory and optionally its own network.
+"""Emulated hosts on one machine, each with its own job directory and optionally its own network namespace.
 
-`Hosts` distributes the members of a job over the hosts. The networks are those of benchmarks.common.network_namespaces.
+`Hosts` distributes a job's workers over the hosts. The namespaces come from benchmarks.common.network_namespaces.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ KEY = b"of these tests"
 
 
 def stand_still(member: Any) -> contextlib.ExitStack:
-    """Let a member do nothing but keep its connections, like a stopped process, until the result is closed."""
+    """Make a worker unresponsive but keep its connections open, like SIGSTOP, until the returned stack is closed."""
     stands = threading.Event()
 
     def exchange(now: float) -> None:
@@ -43,14 +43,14 @@ def stand_still(member: Any) -> contextlib.ExitStack:
         time.sleep(0.02)
 
     member._network._exchange = exchange
-    until(stands.is_set)  # a round that is under way would still send the member's next words
+    until(stands.is_set)  # wait for the current round of the network thread, which could still send updates
     undo = contextlib.ExitStack()
     undo.callback(delattr, member._network, "_exchange")
     return undo
 
 
 def why_no_nixl() -> str:
-    """Reason why members on several hosts cannot be tested here; empty if they can."""
+    """Return why NIXL, which multi-host tests need, is unavailable, or an empty string if it works."""
     if not importlib.util.find_spec("nixl"):
         return "nixl is not installed"
     try:
@@ -61,26 +61,26 @@ def why_no_nixl() -> str:
 
 
 def why_no_network() -> str:
-    """Reason why network namespaces are unavailable; empty if they work."""
+    """Return why network namespaces or NIXL are unavailable, or an empty string if both work."""
     return network_namespaces.why_none() or why_no_nixl()
 
 
 def alone(rank: int, generation: int = 0) -> JobHosts:
-    """Separate store in which the rank has had `generation` members; tests introduce members themselves."""
+    """Return `JobHosts` with a private store in which `rank` was started `generation` times. Tests add the peers."""
     store = HashStore()
     store.add(f"job/lives/{rank}", generation)
     return JobHosts(store, KEY, "job", (), ())
 
 
 class Abroad(Actor):
-    """Member of a job on several hosts."""
+    """An `Actor` in a multi-host job."""
 
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> MultiHost:
         directory, generation = self.arrive(*place)
         return MultiHost(directory, rank, VectorSpec(dimension, slots=slots), alone(rank, generation))
 
     def arrive(self, path: str, generation: int, namespace: str) -> tuple[ShmDirectory, int]:
-        """Enter the network of a host and open its job directory."""
+        """Enter a host's network namespace and open its job directory."""
         if namespace:
             network_namespaces.move_to(namespace)
         return ShmDirectory.open(path), generation
@@ -92,12 +92,12 @@ class Abroad(Actor):
         self.transport.add_member(address)
 
     def readable(self) -> bool:
-        """Whether all peers can read all slots; another thread registers new ones for other hosts."""
+        """Return whether all peers can read all slots. A background thread registers new slots for remote access."""
         slots, peers = range(self.transport.slots()), self.queue.peers
         return all(self.transport.slot_word(slot, False, peer.member) is not None for slot in slots for peer in peers)
 
     def reached(self) -> list[int]:
-        """Ranks of the reachable members."""
+        """Return the ranks of the reachable peers."""
         return sorted(peer.member.rank for peer in self.queue.reachable())
 
     def counts(self) -> list[int]:
@@ -105,7 +105,7 @@ class Abroad(Actor):
 
 
 class AbroadOnDevice(DeviceActor, Abroad):
-    """Member with slots in simulated GPU memory."""
+    """A multi-host `Actor` whose message buffers are in emulated GPU memory."""
 
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> MultiHost:  # type: ignore[override]
         directory, generation = self.arrive(*place)
@@ -114,7 +114,7 @@ class AbroadOnDevice(DeviceActor, Abroad):
 
 
 class AbroadThroughHost(DeviceActor, Abroad):
-    """Member on a device with slots in host memory."""
+    """A multi-host `Actor` with weights on a device and message buffers in host memory."""
 
     def enter(self, place: Any, rank: int, dimension: int, slots: int) -> MultiHost:  # type: ignore[override]
         self.prepare(ShmDirectory.open(place[0]), dimension)
@@ -122,19 +122,19 @@ class AbroadThroughHost(DeviceActor, Abroad):
 
 
 class AbroadOnGpu(AbroadOnDevice):
-    """Member with slots in GPU memory."""
+    """A multi-host `Actor` whose message buffers are in GPU memory."""
 
     kind = "cuda"
 
 
 class AbroadOnGpuThroughHost(AbroadThroughHost):
-    """Member on a GPU with slots in page-locked host memory, used by the network library and by copies."""
+    """A multi-host `Actor` on a GPU. Its message buffers are in pinned host memory, used by NIXL and by GPU copies."""
 
     kind = "cuda"
 
 
 class Union(MemberTable):
-    """View of the members on all hosts, for audits."""
+    """A combined view of the workers on all hosts, used to audit the total mass."""
 
     def __init__(self, views: Sequence[JobMembers]) -> None:
         self.views, self.capacity = views, views[0].capacity
@@ -162,12 +162,12 @@ class Union(MemberTable):
 
 
 class Hosts(Cluster):
-    """Job on several hosts.
+    """A `Cluster` whose workers run on several emulated hosts.
 
     Args:
         hosts: number of hosts.
         where: host of each rank; by default `rank % hosts`.
-        net: networks of the hosts; None uses the network of the machine.
+        net: the hosts' network namespaces, or None to use this machine's network.
     """
 
     kind = "hosts"
@@ -226,7 +226,7 @@ class Hosts(Cluster):
         return founders
 
     def acquaint(self) -> None:
-        """Wait until all live members can reach each other."""
+        """Wait until all live workers can reach each other."""
         for rank, member in self.members.items():
             others = sorted(self.members.keys() - {rank})
 
@@ -249,7 +249,7 @@ class Hosts(Cluster):
         return len({path.suffix.partition("-")[2] for path in files if path.suffix[1:].partition("-")[0] in kinds})
 
     def rest(self) -> None:
-        """Run all members until no message is in flight."""
+        """Let all workers process messages until none is in flight."""
 
         def at_rest() -> bool:
             for member in self.members.values():
@@ -268,21 +268,21 @@ class Hosts(Cluster):
 
 
 class HostsWithDevices(Hosts):
-    """Job with slots in simulated GPU memory that other hosts read."""
+    """A multi-host job whose message buffers are in emulated GPU memory, which other hosts read directly."""
 
     kind = "devices"
     actors = (AbroadOnDevice,)
 
 
 class MixedHosts(Hosts):
-    """Job with readable device memory, unreadable device memory and members without a device."""
+    """A multi-host job that mixes workers with remotely readable device memory, unreadable memory and no device."""
 
     kind = "mixed"
     actors = (AbroadOnDevice, Abroad, AbroadThroughHost)
 
 
 class HostsWithGpu(Hosts):
-    """Job on a shared GPU with registered memory."""
+    """A multi-host job on one shared GPU, whose memory is registered with NIXL so that other hosts can read it."""
 
     kind = "gpu"
     actors: Sequence[type[Abroad]] = (AbroadOnGpu,)
@@ -290,7 +290,7 @@ class HostsWithGpu(Hosts):
 
 
 class HostsWithGpuThroughHost(HostsWithGpu):
-    """Job on a shared GPU whose memory other hosts do not read."""
+    """A multi-host job on one shared GPU, whose messages pass through host memory."""
 
     kind = "gpu_through_host"
     actors = (AbroadOnGpuThroughHost,)

@@ -1,6 +1,6 @@
-"""In-process transport for deterministic tests: members are threads that share plain memory.
+"""An in-process transport for deterministic tests, whose workers ("members") are threads that share ordinary memory.
 
-A thread cannot be killed: the test stops it and then declares the member dead.
+A thread cannot be killed, so a test stops the thread and then declares the worker dead.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from gosgd.gossip.communication.transports.base import Transport
 
 
 class Meeting(MemberTable):
-    """Shared state of the members of a job.
+    """The state that the workers of an in-process job share.
 
     Args:
-        capacity: maximum number of live members.
-        blocks: that the weights are exchanged in.
+        capacity: maximum number of live workers.
+        blocks: number of blocks into which the weights are split for the exchange.
 
     Attributes:
-        sides: partition of each rank; members in different partitions cannot reach each other.
+        sides: the network partition of each rank. Workers in different partitions cannot reach each other.
     """
 
     def __init__(self, capacity: int, blocks: int = 1) -> None:
@@ -44,30 +44,30 @@ class Meeting(MemberTable):
         return self._blocks
 
     def generations(self) -> Sequence[int]:
-        """Number of members that have taken each rank."""
+        """Return how many workers have started on each rank so far."""
         return self._board
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """A member's control words; zeros if it never existed, as with a real transport."""
+        """Return a worker's control block, or zeros if the worker never existed, as a real transport does."""
         return self._words.get(member, memoryview(bytes(self._size)).cast("Q"))
 
     def dead(self, member: WorkerId) -> bool:
-        """Whether the member was declared dead, has closed its transport, or never existed."""
+        """Return whether the worker was declared dead, has closed its transport, or never existed."""
         return member in self._dead or member not in self._words
 
     def kill(self, member: WorkerId) -> None:
-        """Declare a member dead; its thread must have stopped."""
+        """Declare a worker dead. Its thread must already have stopped."""
         self._dead.add(member)
 
     def slots(self, member: WorkerId) -> list[Tensor]:
-        """Slots of a member, each [D]; empty after they were discarded."""
+        """Return a worker's message buffers, each of shape [D], or an empty list if they were discarded."""
         return self._slots.get(member, [])
 
     def take(self, rank: int) -> WorkerId:
-        """Take a rank as its next member.
+        """Register a new worker on a rank, and return its id.
 
         Raises:
-            ValueError: the rank does not exist or belongs to a live member.
+            ValueError: the rank does not exist or belongs to a live worker.
         """
         if not 0 <= rank < self.capacity:
             raise ValueError(f"got rank {rank}, expected 0 to {self.capacity - 1}")
@@ -81,26 +81,26 @@ class Meeting(MemberTable):
         return member
 
     def appear(self, member: WorkerId) -> None:
-        """Make a member visible to the others."""
+        """Make a worker visible to the other workers."""
         self._board[member.rank] = member.generation + 1
 
     def discard(self, member: WorkerId) -> None:
-        """Discard the slots of a member."""
+        """Free a worker's message buffers."""
         self._slots.pop(member, None)
 
 
 class InProcess(Transport):
-    """Transport of a member that is a thread.
+    """The transport of a worker that runs as a thread.
 
     Args:
         meeting: shared state of the job.
         rank: rank to take.
         dimension: D, length of a weight vector.
         dtype: data type of a weight vector.
-        slots: maximum number of unread messages of this member.
+        slots: maximum number of unread messages from this worker.
 
     Raises:
-        ValueError: the rank does not exist or belongs to a live member.
+        ValueError: the rank does not exist or belongs to a live worker.
     """
 
     def __init__(
@@ -118,45 +118,45 @@ class InProcess(Transport):
 
     @property
     def blocks(self) -> int:
-        """Number of blocks that the weights are exchanged in."""
+        """The number of blocks into which the weights are split for the exchange."""
         return self.meeting.blocks
 
     def appear(self) -> None:
-        """Make this member visible to the others; its control words must be complete."""
+        """Make this worker visible to the others. Its control block must be fully initialized."""
         self.meeting.appear(self.me)
 
     def generations(self) -> Sequence[int]:
-        """Number of members that have taken each rank."""
+        """Return how many workers have started on each rank so far."""
         return self.meeting.generations()
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """A member's control words."""
+        """Return a worker's control block."""
         return self.meeting.open(member)
 
     def slot(self, member: WorkerId, index: int) -> Tensor:
-        """Slot `index` of a member as a tensor [D]."""
+        """Return a worker's message buffer number `index`, of shape [D]."""
         return self.meeting.slots(member)[index]
 
     def slots(self) -> int:
-        """Number of slots of this member."""
+        """Return the number of this worker's message buffers."""
         return len(self.meeting.slots(self.me))
 
     def grow(self) -> None:
-        """Add a slot."""
+        """Add a message buffer."""
         self.meeting.slots(self.me).append(torch.zeros(self.dimension, dtype=self.dtype))
 
     def dead(self, member: WorkerId) -> bool:
-        """Whether the member was declared dead, or has closed its view."""
+        """Return whether the worker was declared dead or has closed its transport."""
         return self.meeting.dead(member)
 
     def reachable(self, member: WorkerId) -> bool:
-        """Whether the other member is in the same partition."""
+        """Return whether the other worker is in the same network partition as this one."""
         return self.meeting.sides[member.rank] == self.meeting.sides[self.me.rank]
 
     def discard(self, member: WorkerId) -> None:
-        """Discard the slots of a member."""
+        """Free a worker's message buffers."""
         self.meeting.discard(member)
 
     def close(self) -> None:
-        """Mark this member as gone."""
+        """Mark this worker as dead."""
         self.meeting.kill(self.me)

@@ -1,7 +1,7 @@
-"""Command lines of Python and torchrun, which run in forks of the tests' fork server: programs for `Command`.
+"""Programs for `Command` that imitate `python` and torchrun in forks of the tests' fork server.
 
-This saves the seconds in which torchrun and each of its workers import torch. `/proc/PID/environ` shows RANK and
-GOSGD_SHM_DIR as for a new interpreter.
+This saves the seconds that torchrun and each of its workers would spend importing torch. `/proc/PID/environ` shows RANK
+and GOSGD_SHM_DIR, as it would for a new interpreter.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def torchrun(arguments: Sequence[str]) -> int:
 
 
 def torchrun_with_new_interpreters(arguments: Sequence[str]) -> int:
-    """Run torchrun in this process."""
+    """Run torchrun in this process, and each worker in a new interpreter."""
     from torch.distributed import run
 
     run.main(arguments)
@@ -73,7 +73,7 @@ def torchrun_with_new_interpreters(arguments: Sequence[str]) -> int:
 
 
 def started_by_lightning(arguments: Sequence[str]) -> int:
-    """Run `python ARGUMENTS`; the further processes that Lightning starts are forks of this one."""
+    """Run `python ARGUMENTS`, and make Lightning fork its additional processes from this one."""
     launcher: Any = importlib.import_module("lightning.pytorch.strategies.launchers.subprocess_script")
     launcher.subprocess = SimpleNamespace(Popen=Fork)
     return python(arguments)
@@ -103,14 +103,14 @@ def unshare_mounts() -> None:
 
 
 def fork_shards() -> None:
-    """Let this process and its forks start the further processes of a sharded worker as forks, too."""
+    """Make this process and its forks start the additional processes of a sharded worker by forking."""
     from gosgd.launch.workers import group_processes
 
     group_processes.subprocess = FORKING_SUBPROCESS
 
 
 class Fork(subprocess.Popen[bytes]):
-    """`python [-u] [-m] PROGRAM ARGUMENTS` in a fork of this process."""
+    """A `Popen` that runs `python [-u] [-m] PROGRAM ARGUMENTS` in a fork of this process, not a new interpreter."""
 
     def __init__(self, *arguments: Any, start_new_session: bool = False, **options: Any) -> None:
         self._own_session = start_new_session
@@ -127,14 +127,14 @@ class Fork(subprocess.Popen[bytes]):
 
 
 FORKING_SUBPROCESS = SimpleNamespace(Popen=Fork, TimeoutExpired=subprocess.TimeoutExpired)
-"""Replaces the module `subprocess`."""
+"""A replacement for the `subprocess` module whose `Popen` forks."""
 
 
 def _fork_with_usable_resolver() -> int:
-    """Return the result of `os.fork`, but repeat it if the child cannot look up a name.
+    """Fork like `os.fork`, but retry if the child cannot resolve host names.
 
-    If another thread is in glibc's resolver at that moment, the child inherits a lock that nobody releases. The thread
-    of torchrun's store is there for every worker that connects.
+    If another thread is inside glibc's resolver during the fork, the child inherits a lock that is never released. The
+    thread of torchrun's store calls the resolver whenever a worker connects.
     """
     if len(list(Path("/proc/self/task").iterdir())) == 1:
         return os.fork()
@@ -162,18 +162,19 @@ def _fork_with_usable_resolver() -> int:
 
 
 def run_in_fork(words: Sequence[str], environment: Mapping[str, str], own_session: bool) -> NoReturn:
-    """Run `python WORDS` in this new fork, and end it."""
+    """Run `python WORDS` in this newly forked process, and then exit."""
     code: Any = 1
     try:
         if own_session:
             os.setsid()
         _drop_descriptors()
-        if job := sys.modules.get("gosgd.gossip.runtime.job"):  # the number of stores is part of a job's keys
+        # A job's store keys include the number of earlier stores, so reset that count as in a new process.
+        if job := sys.modules.get("gosgd.gossip.runtime.job"):
             _SCRIPT_GLOBALS.append({"stores": job._stores})
             job._stores = []
-        resource_tracker._resource_tracker._fd = None  # otherwise it writes to /dev/null
+        resource_tracker._resource_tracker._fd = None  # its inherited descriptor now points to /dev/null
         for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2):
-            if signal.getsignal(number) is not signal.SIG_IGN:  # as after exec
+            if signal.getsignal(number) is not signal.SIG_IGN:  # exec also keeps ignored signals and resets handlers
                 signal.signal(number, signal.SIG_DFL)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         os.environ.clear()
@@ -185,21 +186,21 @@ def run_in_fork(words: Sequence[str], environment: Mapping[str, str], own_sessio
     except BaseException:
         traceback.print_exc()
     finally:
-        with contextlib.suppress(OSError):  # a terminal that is closed
+        with contextlib.suppress(OSError):  # the terminal may have been closed
             sys.stdout.flush()
             sys.stderr.flush()
         os._exit(code if isinstance(code, int) else 1)
 
 
 def _drop_descriptors() -> None:
-    """Let all files but the standard ones be /dev/null. Objects of the parent may still close these numbers."""
+    """Point all descriptors except 0, 1 and 2 to /dev/null. They stay open, as inherited objects may close them."""
     nothing = os.open(os.devnull, os.O_RDWR)
     for number in {int(path.name) for path in Path("/proc/self/fd").iterdir()} - {0, 1, 2, nothing}:
         os.dup2(nothing, number, inheritable=False)
 
 
 def _show_environment() -> None:
-    """Apply PYTHONPATH and TMPDIR, and write some variables to the memory that `/proc/PID/environ` shows."""
+    """Apply PYTHONPATH and TMPDIR, and make `/proc/PID/environ` show the current values of the `_SHOWN` variables."""
     if other := [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path not in sys.path]:
         sys.path[:0] = other
         sys.modules.pop("sitecustomize", None)

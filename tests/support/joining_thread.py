@@ -1,11 +1,11 @@
-"""A worker of `run_workers` that joins the running job."""
+"""Lets a worker thread of `run_workers` join a job that is already running."""
 
 from benchmarks.common.worker_threads import pass_time, start, start_clock
 from gosgd.gossip.communication.membership.member import State
 
 
 def start_or_join(exchange, joins_after):
-    """Start an initial worker at once, and any other after the time of `joins_after` steps."""
+    """Start an initial worker immediately. Any other worker joins after the simulated time of `joins_after` steps."""
 
     def let_peers_answer():
         if exchange.status.state == State.JOINING:

@@ -1,4 +1,4 @@
-"""Shared by the launcher's tests: a small job, ways to start it, and checks of remaining processes and files."""
+"""Helpers for the launcher's tests: a small job, ways to start it, and checks for leftover processes and files."""
 
 from __future__ import annotations
 
@@ -119,16 +119,17 @@ run: {workers: 2, log_every: 10, eval_every: 200, tensorboard: false}
 
 
 def in_step(steps: int) -> str:
-    """Override with which two workers make their first steps together, once in a folder with `ANALYSES`.
+    """Return a config override that makes two workers take their first `steps` steps in lockstep.
 
-    A small asynchronous job is so short that one worker may otherwise make all its steps.
+    A small asynchronous job is so short that one worker might otherwise take all the steps. The working directory must
+    contain `PARTS` as parts.py, and the override works only once per directory.
     """
     return f"optimizer={{name: 'parts:InStep', lr: 0.1, steps: {steps}}}"
 
 
 @contextlib.contextmanager
 def started(folder: Path, *arguments: str, program: Callable[[Sequence[str]], int] = gosgd) -> Iterator[Command]:
-    """Start `gosgd` in another process with the working directory `folder`; `program` runs it."""
+    """Run `program`, by default `gosgd`, in a subprocess in `folder`. Kill all the folder's processes afterwards."""
     with Command(folder, arguments, environment(), program) as process:
         try:
             yield process
@@ -162,13 +163,13 @@ def meanwhile(action: Callable[[], None]) -> Iterator[None]:
 
 
 def block_batches(folder: Path, workers: int = 2) -> None:
-    """Block the data set of `ANALYSES`, and wait until all workers wait for a batch."""
+    """Block the data set in `PARTS`, and wait until all workers are waiting for a batch."""
     (folder / "stuck").touch()
     until(lambda: all((folder / f"stuck-{rank}").exists() for rank in range(workers)))
 
 
 def processes(folder: Path) -> list[int]:
-    """Ids of the other processes with `folder` as working directory or in their command line."""
+    """Return the pids of all other processes whose working directory is in `folder` or whose command line names it."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal() and int(entry.name) != os.getpid():
@@ -181,7 +182,7 @@ def processes(folder: Path) -> list[int]:
 
 
 def children_of(folder: Path, parent: int) -> list[int]:
-    """Ids of the `processes` of a folder that a process has started."""
+    """Return the pids of those `processes(folder)` that are children of the process `parent`."""
     found = []
     for pid in processes(folder):
         with contextlib.suppress(OSError):  # the process has ended
@@ -191,9 +192,9 @@ def children_of(folder: Path, parent: int) -> list[int]:
 
 
 def kill_all(pids: Iterable[int]) -> None:
-    """Stop processes, kill them, and wait until the system has released their locks."""
+    """Suspend and then kill processes, and wait until the kernel has released their locks."""
     pids = list(pids)
-    # Stopping them first prevents the launcher from restarting workers, and workers from removing files.
+    # Suspending them first prevents the launcher from restarting workers, and the workers from removing files.
     # A process has released its files only when it is a zombie.
     for number, states in ((signal.SIGSTOP, "TtZ"), (signal.SIGKILL, "Z")):
         for pid in pids:
@@ -203,12 +204,12 @@ def kill_all(pids: Iterable[int]) -> None:
 
 
 def job_directories() -> list[Path]:
-    """Job directories in shared memory."""
+    """Return the job directories in shared memory."""
     return [*root().glob(f"{DIRECTORY_PREFIX}*"), *root().glob(f".{DIRECTORY_PREFIX}*")]
 
 
 def steps_made(rank: int, generation: int = 0) -> int:
-    """Local steps of a member of the only running job; 0 if there is none."""
+    """Return how many steps a worker process of the only running job has taken, or 0 if there is no such process."""
     with contextlib.suppress(OSError, ValueError):
         for path in root().glob(f"{DIRECTORY_PREFIX}*"):
             view = JobMembers(ShmDirectory.open(path))
@@ -218,16 +219,16 @@ def steps_made(rank: int, generation: int = 0) -> int:
 
 
 def signal_is(pid: int, state: str, number: int) -> bool:
-    """Whether a process handles (SigCgt), blocks (SigBlk) or ignores (SigIgn) a signal."""
+    """Return whether a process handles, blocks or ignores a signal, for the `state` SigCgt, SigBlk or SigIgn."""
     status = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return bool(int(status[state], 16) >> (number - 1) & 1)
 
 
 def pid_of(folder: Path, rank: int) -> int:
-    """Process id of a worker."""
+    """Return the pid of the worker with the given rank."""
     for path in folder.glob(f"**/workers/{rank}/pid"):
         return int(path.read_text())
-    for pid in processes(folder):  # under torchrun
+    for pid in processes(folder):  # workers under torchrun have no pid file
         with contextlib.suppress(OSError):
             if f"\0RANK={rank}\0".encode() in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
                 return pid

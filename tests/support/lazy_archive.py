@@ -26,7 +26,7 @@ class LazyArchive(torch.utils.data.Dataset):
         worker = torch.utils.data.get_worker_info()
         if self.archive is None:
             self.archive, self.opened_by = zipfile.ZipFile(self.file), worker
-        # A shared read position corrupts samples only if two reads overlap, so do not wait for that to happen.
+        # A shared file offset corrupts samples only if two reads overlap, so check for the sharing directly.
         assert self.opened_by is worker, "the file was inherited from the training process"
         x = torch.from_numpy(np.frombuffer(self.archive.read(str(index)), np.float32).copy())
         assert torch.all(x == index / SAMPLES)

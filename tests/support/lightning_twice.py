@@ -1,4 +1,4 @@
-"""Two processes that Lightning starts itself: validation before the training, and averaged weights at its end."""
+"""A script whose two processes Lightning launches itself. It validates before training, and keeps an EMA."""
 
 import os
 from pathlib import Path
@@ -51,6 +51,7 @@ assert weights[0] == weights[1], "the callback that averages weights comes befor
 assert len(list(Path().glob("from-*.ckpt"))) == 1, "every worker writes the file that the script names"
 assert not Path("memory:").exists(), "a checkpoint for remote storage is in a local folder"
 dist.all_reduce(averages[0])
-torch.testing.assert_close(model.layer.weight.detach(), averages[0] / 2)  # without the weights in late messages
+# The final model is the mean of the workers' EMA weights, unaffected by late messages.
+torch.testing.assert_close(model.layer.weight.detach(), averages[0] / 2)
 if trainer.is_global_zero:
     print("sent", callbacks[0].exchange.stats()["sent"])

@@ -1,4 +1,4 @@
-"""A linear classifier of four features, with the arguments and results that transformers' Trainer expects."""
+"""A linear classifier for four features, with the inputs and outputs that transformers' Trainer expects."""
 
 from torch import nn
 

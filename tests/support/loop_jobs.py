@@ -1,4 +1,4 @@
-"""Runs the functions of loops.py as jobs in the working directory."""
+"""Runs the training loops in loops.py and script_loops.py as jobs in the working directory."""
 
 import json
 import shutil
@@ -31,7 +31,7 @@ def train(run, *arguments, job="loop.yaml"):
 
 
 def train_script(function, *arguments, run="run", code=0, **options):
-    """Run a function of script_loops.py, and return what each process has recorded in this run directory so far."""
+    """Run a loop from script_loops.py, and return the records that each process has written to the run directory."""
     loop = json.dumps({"name": f"script_loops:{function}", **options})
     assert main(["train", "loop.yaml", f"run.dir={run}", f"loop={loop}", *arguments]) == code
     files = sorted(Path(run).glob("records-*"))

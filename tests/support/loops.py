@@ -1,4 +1,4 @@
-"""Training loops as users write them. `kind` and `mistake` select the variant."""
+"""Custom training loops, as users would write them. The arguments `kind` and `mistake` select a variant."""
 
 import argparse
 import os
@@ -43,7 +43,7 @@ def held_out_loss(model):
 
 
 def signal_once(worker, step, at, number=signal.SIGTERM):
-    if "GOSGD_SHARD" in os.environ:  # only a worker's first process acts on stop signals
+    if "GOSGD_SHARD" in os.environ:  # only the first process of a sharded worker handles shutdown signals
         return
     if worker.rank == 1 and at is not None and step >= at and not Path("signalled").exists():
         Path("signalled").touch()
@@ -51,7 +51,7 @@ def signal_once(worker, step, at, number=signal.SIGTERM):
 
 
 def imitation(worker, lr=0.1, partition=None, stop_at=None, kill_at=None, held_out="test"):
-    """What the built-in trainer does with `BUILT_IN`."""
+    """A custom training loop that does the same as the built-in trainer with the `BUILT_IN` configuration."""
     model = network().to(worker.device)
     optimizer = torch.optim.SGD(model.parameters(), lr, momentum=0.9)
     scheduler = LambdaLR(optimizer, lambda step: decay(step, worker.total_steps))
@@ -78,7 +78,7 @@ BUILT_IN = {
 
 
 def fixed_mlp(outputs):
-    """Weights that do not depend on the global RNG, which the threads of the oracle share."""
+    """Return an MLP whose weights do not depend on the global RNG, which the threads of the reference run share."""
     model = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, outputs)).double()
     generator = torch.Generator().manual_seed(outputs)
     for parameter in model.parameters():
@@ -87,7 +87,7 @@ def fixed_mlp(outputs):
 
 
 class Sam(torch.optim.Optimizer):
-    """Like common implementations, it rebinds `.data`, and omits the base optimizer from its state."""
+    """Sharpness-aware minimization. Like common implementations, it rebinds `.data` and omits `base` from its state."""
 
     def __init__(self, parameters):
         super().__init__(parameters, {"lr": 0.1})
@@ -191,7 +191,8 @@ def faulty(worker, mistake):
         if mistake == "continue" and alone:
             continue
         if mistake == "collective_on_all" or (mistake == "collective" and alone):
-            time.sleep(3.5 * (mistake == "collective_on_all" and alone and step == 2))  # a straggler is no deadlock
+            # A straggler must not be reported as a deadlock.
+            time.sleep(3.5 * (mistake == "collective_on_all" and alone and step == 2))
             dist.all_reduce(torch.ones(1, device=worker.device))
         if mistake == "exception":
             int("my own bug")

@@ -1,7 +1,7 @@
-"""Members of a job, as threads or processes, whose messages reveal torn reads.
+"""Test workers ("members"), run as threads or processes, whose message contents reveal torn reads.
 
 Every element of a message is step * 8 + rank, which float32 represents exactly up to step 2**21. A `Cluster` starts and
-kills members, and audits their mass.
+kills the workers, and audits their push-sum mass.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 class Actor:
-    """Member with a message queue, controlled by a test; methods return plain values.
+    """A worker with a message queue that a test controls remotely. Its methods return picklable values.
 
     Args:
-        place: `Meeting` or path of the job directory.
+        place: a `Meeting`, or the path of the job directory.
         mass: initial mass.
-        joining: whether the member starts without weights and waits for a first message.
+        joining: whether the worker starts without weights and waits for its first message.
     """
 
     def __init__(
@@ -68,7 +68,7 @@ class Actor:
         return SharedMemory(ShmDirectory.open(place), rank, VectorSpec(dimension, slots=slots))
 
     def reserve(self) -> None:
-        """Allocate slots for the current members."""
+        """Allocate message buffers for the current peers."""
         if isinstance(self.transport, SharedMemory):
             self.transport.reserve()
 
@@ -91,7 +91,7 @@ class Actor:
         return self.transport.words[control_block.STATE]
 
     def read_messages(self) -> list[tuple[int, int]]:
-        """(rank, step) of the sender for every merged message, in order."""
+        """Return the sender's (rank, step) for every merged message, in order."""
         return self.merged
 
     def torn_messages(self) -> int:
@@ -108,7 +108,7 @@ class Actor:
         return self.queue.remove_dead()
 
     def push(self, rank: int, shares: int | None = None) -> bool:
-        """Push to the newest known member of a rank, by default half of the mass."""
+        """Send a message to the newest known process of a rank, by default with half of this worker's mass."""
         self.step += 1
         peer = max((peer for peer in self.queue.peers if peer.member.rank == rank), key=lambda peer: peer.member)
         return self._push(peer, self.queue.mass // 2 if shares is None else shares)
@@ -127,16 +127,16 @@ class Actor:
     def run(
         self, seed: int, seconds: float, steps: int | None = None, pause_s: float = 0.0, until: str | None = None
     ) -> int:
-        """Push to random peers as fast as possible, merge messages, and handle new and dead members.
+        """Push to random peers as fast as possible, merge messages, and handle new and failed peers.
 
         Args:
-            seed: seed of the choice of peers.
-            seconds: time limit, if `steps` are not completed before.
-            pause_s: sleep between steps, instead of a gradient.
-            until: file whose creation ends the run.
+            seed: seed for choosing peers.
+            seconds: time limit; the run ends earlier if it completes `steps` steps.
+            pause_s: time to sleep in each step, in place of computing a gradient.
+            until: a file whose creation ends the run.
 
         Returns:
-            Number of steps.
+            The number of steps taken.
         """
         generator = random.Random(seed)
         deadline = time.monotonic() + seconds
@@ -161,7 +161,7 @@ class Actor:
         return made
 
     def leave(self, seconds: float = 300.0) -> bool | None:
-        """Leave the job; return whether this member is the last, or None after the time limit."""
+        """Leave the job. Return whether this worker was the last one, or None if the time limit expired."""
         deadline = time.monotonic() + seconds
         outcome = None
         while outcome is None and time.monotonic() < deadline:
@@ -174,11 +174,11 @@ class Actor:
         return leaving.leave(self.queue, self.step)
 
     def must_begin(self) -> bool:
-        """Whether this joining member has to continue the job with its own weights."""
+        """Return whether this joining worker must restart training from its own weights, because no peer has any."""
         return first_weights.weights_are_lost(self.queue) and first_weights.must_restart_training(self.queue)
 
     def mint(self) -> int:
-        """Add mass if almost none is left; return the mass."""
+        """Create new mass if this worker has almost none left, and return its mass."""
         self.queue.mint()
         return self.queue.mass
 
@@ -210,13 +210,13 @@ class Actor:
 
 
 class Cluster:
-    """Job whose members are controlled by a test.
+    """A job whose workers are controlled by a test.
 
     Args:
         dimension: elements per message.
-        founders: number of members that share the initial mass.
-        capacity: maximum number of members; by default the founders.
-        slots: slots of each member.
+        founders: number of initial workers, which share the initial mass.
+        capacity: maximum number of workers; by default `founders`.
+        slots: number of message buffers per worker.
     """
 
     kind = ""
@@ -230,7 +230,7 @@ class Cluster:
         self.sides: Any = None
 
     def found(self, patience: int = 50) -> list[Handle]:
-        """Start all founders and let them discover each other."""
+        """Start all initial workers and let them discover each other."""
         for rank, mass in enumerate(initial_masses(self.founders)):
             self.members[rank] = self._start(rank, mass, False, patience)
         founders = [self.members[rank] for rank in range(self.founders)]
@@ -242,30 +242,30 @@ class Cluster:
         return founders
 
     def join(self, rank: int) -> Handle:
-        """Start a member without mass or weights."""
+        """Start a worker that joins the job without mass or weights."""
         self.members[rank] = self._start(rank, 0, True, 50)
         self.members[rank].answer()
         return self.members[rank]
 
     def kill(self, rank: int) -> None:
-        """Kill a member: a process at any instruction, a thread between two calls."""
+        """Kill a worker. A process dies at an arbitrary instruction, and a thread between two calls."""
         self.members.pop(rank).kill()
 
     def ledger(self, attempts: int = 100) -> MassLedger:
-        """Audit the mass."""
+        """Return a ledger that accounts for all of the job's push-sum mass."""
         return audit(self.view, self.founders, attempts)
 
     def slots_of(self, member: WorkerId) -> int:
-        """Number of allocated slots of a member."""
+        """Return how many message buffers a worker has allocated."""
         raise NotImplementedError
 
     def part(self, *sides: int) -> None:
-        """Partition the job: members with ranks on different sides cannot reach each other."""
+        """Simulate a network partition: ranks with different values in `sides` cannot reach each other."""
         for rank, side in enumerate(sides):
             self.sides[rank] = side
 
     def end(self) -> None:
-        """End all members."""
+        """End all workers."""
         for handle in self.handles:
             handle.end()
 
@@ -279,7 +279,7 @@ class Cluster:
 
 
 class Threads(Cluster):
-    """Job whose members are threads of this process."""
+    """A job whose workers are threads of this process."""
 
     kind = "in_process"
 
@@ -301,7 +301,7 @@ class Threads(Cluster):
 
 
 class Processes(Cluster):
-    """Job whose members are processes with a job directory in shared memory."""
+    """A job whose workers are processes with a job directory in shared memory."""
 
     kind = "shared_memory"
 

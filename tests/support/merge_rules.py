@@ -7,7 +7,7 @@ import gosgd
 
 
 class Recording(gosgd.UpdateRule):
-    """Computes what plain GoSGD does, counts its calls in its state, and logs each message."""
+    """Behaves like standard GoSGD, but counts its calls in its state and logs each message."""
 
     def init(self, weights):
         return {"gradients": 0, "merges": 0}

@@ -1,4 +1,4 @@
-"""Exchange methods with their options, one row per method, for the contract tests."""
+"""A table of the exchange methods and their options, for the contract tests that every method must pass."""
 
 import pytest
 
@@ -16,9 +16,9 @@ OPTIONS = {
 EVERY = pytest.mark.parametrize("method", OPTIONS)
 
 CENTRAL = [method for method in OPTIONS if method.startswith(("easgd", "downpour"))]
-"""Methods with a central variable, which is their final model; see test_server_based.py."""
+"""The methods with a central variable on a server, which is their final model; see test_server_based.py."""
 
 
 def name_of(row: str) -> str:
-    """Name of the method in a row."""
+    """Return the method name for a key of `OPTIONS`, such as `easgd` for `easgd_async`."""
     return row.partition("_")[0] if row in CENTRAL else row

@@ -1,6 +1,6 @@
-"""Model of a transport in which the explorer schedules every access to shared memory.
+"""A transport for the model checker (explorer.py), which schedules each of its shared-memory accesses.
 
-`TAPE` gives an operation the results it is known to have had so far and stops it at the first access without one.
+`TAPE` replays the recorded results of an operation's accesses, and pauses it at the first access without a result.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ PAYLOAD = 2
 Access = tuple[Any, ...]
 
 
-class Pause(BaseException):  # not an Exception: the code under test must not be able to swallow it
+class Pause(BaseException):  # not an Exception, so that the code under test cannot swallow it
     def __init__(self, access: Access) -> None:
         self.access = access
 
 
 class Tape:
-    """Feeds recorded results to an operation and stops it at the first access whose result is unknown.
+    """Feeds recorded results to an operation, and pauses it at the first access whose result is unknown.
 
-    A store has no result, so the operation goes on after it.
+    A store has no result, so the operation continues after it.
 
     Attributes:
-        stores: those after the last recorded result.
+        stores: the stores made after the last recorded result.
     """
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ TAPE = Tape()
 
 @dataclass
 class ModelWords:
-    """A member's words. Its own are known to it; those of an ended member are read in one access."""
+    """A worker's control block. The worker reads its own block locally, and a finished worker's block in one access."""
 
     member: WorkerId
     mailboxes: MailboxLayout
@@ -77,7 +77,7 @@ class ModelWords:
         return TAPE.final[self.member][index]
 
     def __setitem__(self, index: int, value: int) -> None:
-        if index in (control_block.HELD_MASS, control_block.HANDED_OVER):  # no decision of the protocol depends on them
+        if index in (control_block.HELD_MASS, control_block.HANDED_OVER):  # no modelled decision depends on them
             return
         assert self.own and self._changes(index), f"word {index} is not one that {self.member} was expected to write"
         TAPE("store", (self.member, index), value)
@@ -152,7 +152,7 @@ def number(member: WorkerId) -> int:
 
 @dataclass
 class Stream:
-    """A device that executes requests as late as possible: when their completion is announced."""
+    """An emulated GPU stream that runs its operations as late as possible: only when an event reports them complete."""
 
     asked: list[Callable[[], None]]
     done: int = 0
@@ -165,7 +165,7 @@ class Stream:
 
 @dataclass
 class Late:
-    """The event after the first `until` operations of a stream."""
+    """An event that completes after the first `until` operations of a `Stream`."""
 
     stream: Stream
     until: int
@@ -181,20 +181,20 @@ class Late:
 
 
 def _payload(message_id: MessageId) -> int:
-    """A number that no other message of the same sender has."""
+    """Return a payload value that is unique among the sender's messages."""
     return (message_id.sequence * 10 + message_id.receiver.rank) * 10 + message_id.block + 1
 
 
 SHARED = 1 << 20
-"""What messages that share a slot contain: this plus the sender's step."""
+"""Messages that share a slot contain this value plus the sender's step."""
 
 
 @dataclass
 class Player:
-    """What a program sees of its member: the queue, and copy and merge that show a torn or a doubled payload.
+    """A worker as its program sees it: a message queue whose copies and merges detect torn or duplicated payloads.
 
     Attributes:
-        stream: of a device that copies and merges; None for a host that does so at once.
+        stream: the device stream that runs copies and merges, or None to run them immediately on the host.
     """
 
     transport: ModelTransport
@@ -208,7 +208,7 @@ class Player:
         self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
 
     def forget_counts(self) -> None:
-        """Reset what decides nothing, so that equal states are recognized."""
+        """Reset the statistics counters, which do not affect the protocol, so that equivalent states compare equal."""
         self.queue.counters = Counters()
 
     def result(self) -> int:
@@ -246,23 +246,23 @@ class Player:
 
 
 Operation = Callable[[Player], Any]
-"""One that returns a string ends its member's program with that outcome."""
+"""One step of a worker's program. If it returns a string, the program ends with that string as its outcome."""
 
 
 @dataclass(frozen=True)
 class Scenario:
-    """Members, what each runs, and how much may go wrong.
+    """The workers of a model-checking run, their programs, and the faults that may occur.
 
     Attributes:
-        programs: each member's operations; generation 0 of a rank below `founders` starts with its share of the mass.
-            A member whose predecessor on the rank has a program begins when that one has crashed.
-        crashes: how many members may die, each at any point.
-        mortal: the members that may die; all by default.
-        born_later: members whose program begins by appearing, with nothing, in state JOINING.
-        dead: members that have died before the search begins.
-        cut: whether members may be out of each other's reach, and again in it, at any moment.
-        late: whether copies and merges are made by a device, some time after they were asked for.
-        process_steps: by each member that is not born later.
+        programs: each worker's operations. The first process of each rank below `founders` starts with its share of
+            the mass. If a rank's previous process also has a program, the new process starts after that one crashes.
+        crashes: how many workers may die, each at any point.
+        mortal: the workers that may die; all by default.
+        born_later: workers that join during the run, without mass or weights, in state JOINING.
+        dead: workers that died before the search begins.
+        cut: whether workers may become unreachable, and reachable again, at any moment.
+        late: whether a device runs copies and merges asynchronously, some time after they were launched.
+        process_steps: the initial step count of each worker that is not in `born_later`.
     """
 
     programs: dict[WorkerId, Sequence[Operation]]

@@ -1,4 +1,4 @@
-"""Process of `gosgd doctor` that reads the memory of another one over NIXL, optionally with a delay."""
+"""A `gosgd doctor` process that reads another process's memory over NIXL, optionally after a delay."""
 
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,7 @@ class Prober(exchange_test.ExchangeTester):
         store = self.jobs[0].store("nixl")
 
         class Late(exchange_test.Agent):
-            """Start reading after the other process has finished."""
+            """An agent that, if `late` is set, starts reading only after the other process has finished."""
 
             def read(self, name: str, here: Tensor, *arguments: Any) -> Any:
                 while late and not store.check([f"done/{1 - rank}"]):

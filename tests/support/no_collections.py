@@ -1,4 +1,4 @@
-"""The first import of the tests' fork server: no garbage collections until the last one, preloaded.py."""
+"""Disables garbage collection as the first import of the tests' fork server. The last one, preloaded.py, enables it."""
 
 import gc
 

@@ -34,7 +34,7 @@ def need_several_hosts():
 
 
 def need_chromium():
-    """The path of Chromium or Chrome; skips or fails the test if there is none in PATH."""
+    """Return the path of Chromium or Chrome. Skip or fail the test if neither is in PATH."""
     for name in ("chromium", "chromium-browser", "google-chrome"):
         if path := shutil.which(name):
             return path

@@ -1,4 +1,4 @@
-"""A job whose held-out loss falls and then rises for good: training moves a weight to 1, and the test set wants 0.5."""
+"""A job whose held-out loss falls and then keeps rising: its weight goes from 0 to 1, but the test optimum is 0.5."""
 
 import os
 import signal
@@ -40,7 +40,7 @@ def data(differs=False, shift=0.0):
 
 
 class Line(nn.Module):
-    """With `personal`, each worker has an offset that is not exchanged."""
+    """A model with one weight. With `personal`, each worker adds its rank as an offset that is not exchanged."""
 
     def __init__(self, personal=False):
         super().__init__()
@@ -55,13 +55,13 @@ class Line(nn.Module):
 
 
 class Squares(Task):
-    """Reports the mean rank of the workers that have computed the samples.
+    """A squared-error task whose `rank` metric is the mean rank of the workers that evaluated the samples.
 
     Args:
-        kill: rank and training step after which that worker is killed in an evaluation, once.
-        wait_for: a file for which the evaluations of worker 0 wait.
-        stop: rank or `all`, training step and seconds: that worker gets SIGTERM in the step, once, and the first batch
-            of its next evaluation takes so long.
+        kill: (rank, step). That worker is killed once, in an evaluation after that training step.
+        wait_for: a file that must exist before worker 0's evaluations continue.
+        stop: (rank or `all`, step, seconds). That worker gets SIGTERM once in that training step, and the first batch
+            of its next evaluation takes that many seconds.
     """
 
     def __init__(self, kill=None, wait_for=None, stop=None):

@@ -1,4 +1,4 @@
-"""A training loop whose parts sleep for given times, and which measures them with its own stopwatch."""
+"""A training loop whose phases sleep for given times. It times them itself, as a reference for gosgd's measurements."""
 
 import contextlib
 import json
@@ -67,7 +67,7 @@ def train(worker, step_s=0.02, straggler_s=0.0, data_s=0.0, evaluation_s=0.0, ch
             time.sleep(step_s + straggler_s * (worker.rank == 1))
             optimizer.zero_grad()
             loss = model(inputs).square().mean()
-        loss.backward()  # almost all of it is DDP's wait
+        loss.backward()  # not counted as compute, because nearly all of it is waiting in DDP's all-reduce
         with stopwatch("compute"):
             optimizer.step()
         seconds = {**SECONDS, "total": time.perf_counter() - start}

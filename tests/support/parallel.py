@@ -1,7 +1,7 @@
 """A plugin for `pytest --processes N`, which collects the tests once and runs them in N forks.
 
-Collecting imports torch, transformers and all test modules. With pytest-xdist, each process would spend half a minute
-on that. A fork takes one whole file after the other, so that the jobs that the tests of a file share run once.
+Collection imports torch, transformers and all test modules. With pytest-xdist, each process would spend half a minute
+on that. Each fork takes whole files, so that a job shared by the tests of one file runs only once.
 """
 
 import itertools
@@ -24,7 +24,7 @@ def pytest_addoption(parser):
 def pytest_runtestloop(session):
     options = session.config.option
     if options.processes <= 1 or options.collectonly or session.testsfailed:
-        return None  # pytest's own loop, which also reports errors of the collection
+        return None  # fall back to pytest's own loop, which also reports collection errors
     files = {}
     for item in session.items:
         files.setdefault(item.path, []).append(item)
@@ -35,7 +35,7 @@ def pytest_runtestloop(session):
             folder = session.config._tmp_path_factory.mktemp("process")
             process = _FORK.Process(target=_work, args=(session, _take(list(files.values()), taken), folder, writer))
             with writer, warnings.catch_warnings():
-                warnings.simplefilter("ignore", DeprecationWarning)  # about the idle threads of native libraries
+                warnings.simplefilter("ignore", DeprecationWarning)  # os.fork warns about idle native threads
                 process.start()
             processes[reader] = process
         finished = _relay_reports(session.config, processes)
@@ -53,12 +53,12 @@ def pytest_runtestloop(session):
 
 
 def _relay_reports(config, processes):
-    """Pass on the reports of the forks until all have ended, and return the ids of the finished tests."""
+    """Forward the forks' test reports to pytest until all forks have exited. Return the ids of the finished tests."""
     running, finished = dict(processes), set()
     while running:
         wait(list(running), timeout=1)
         for reader, process in list(running.items()):
-            is_alive = process.is_alive()  # after a crash, its children may keep the pipe open
+            is_alive = process.is_alive()  # do not rely on EOF: a crashed fork's children may keep the pipe open
             try:
                 while reader.poll():
                     report = config.hook.pytest_report_from_serializable(config=config, data=reader.recv())
@@ -94,7 +94,7 @@ class _Sender:
 def _work(session, items, folder, connection):
     """Run tests in a fork, with its own temporary folder and captured output."""
     config = session.config
-    multiprocessing.set_start_method(None, force=True)  # as in a new interpreter
+    multiprocessing.set_start_method(None, force=True)  # reset the start method, as in a new interpreter
     os.environ["GOSGD_TEST_SHARED_DIR"] = str(folder.parent)
     config._tmp_path_factory._basetemp = folder
     capture = config.pluginmanager.getplugin("capturemanager")
@@ -106,10 +106,10 @@ def _work(session, items, folder, connection):
     try:
         for item, following in itertools.pairwise(itertools.chain(items, [None])):
             config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-            if session.shouldfail:  # --maxfail
+            if session.shouldfail:  # set by --maxfail
                 break
     except KeyboardInterrupt:
-        pass  # the parent reports it
+        pass  # the parent process reports the interrupt
     finally:
-        session._setupstate.teardown_exact(None)  # fixtures remain after Ctrl-C
+        session._setupstate.teardown_exact(None)  # tear down any fixtures left over after Ctrl-C
         connection.close()

@@ -1,4 +1,4 @@
-"""The rise of a process's peak memory during a call, which includes allocations of torch, Python and all threads."""
+"""Measures how much a process's peak memory rises during a call, including torch, Python and all threads."""
 
 import ctypes
 from collections.abc import Callable
@@ -9,9 +9,9 @@ _M_MMAP_THRESHOLD = -3
 
 
 def peak_rise(action: Callable[[], object]) -> int:
-    """Return by how many bytes the resident memory exceeded its earlier size. Call it in a process of its own."""
+    """Return how many bytes the peak resident memory rose during `action`. Call this in a separate process."""
     libc = ctypes.CDLL(None)
-    libc.mallopt(_M_MMAP_THRESHOLD, 1 << 17)  # otherwise malloc keeps freed blocks, and their reuse is not seen
+    libc.mallopt(_M_MMAP_THRESHOLD, 1 << 17)  # otherwise malloc keeps freed blocks, and reusing them would not count
     libc.malloc_trim(0)
     before = peak_memory.reset()
     action()

@@ -1,4 +1,4 @@
-"""User-defined choice of peers, for `exchange.peers`."""
+"""A user-defined peer selection function, for `exchange.peers`."""
 
 
 def last(ranks, rank, sent, generator):

@@ -1,4 +1,4 @@
-"""Asynchronous rules that record what happens to them, or make mistakes."""
+"""Asynchronous peer-to-peer rules that record their events, or that contain deliberate mistakes."""
 
 import json
 from pathlib import Path
@@ -29,7 +29,7 @@ class Recording(gosgd.AdPsgd):
 
 
 class Flood(gosgd.PeerRule):
-    """Worker 0 sends numbered tensors to all peers, and overwrites them at once."""
+    """Worker 0 sends a tensor with its step number to all peers in each step, and overwrites it right after sending."""
 
     def __init__(self, numel=1):
         self.numel = numel
@@ -61,6 +61,8 @@ class Echo(gosgd.AdPsgd):
 
 
 class Mistaken(gosgd.AdPsgd):
+    """Makes the named mistake on worker 1. test_peer_rules.py finds each mistake's line by its trailing comment."""
+
     def __init__(self, mistake):
         self.mistake = mistake
 

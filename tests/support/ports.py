@@ -9,10 +9,10 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def free_port() -> Iterator[int]:
-    """Reserve a free port until the end of the block.
+    """Reserve a free port until the end of the `with` block.
 
-    A socket that does not listen holds the port. Servers that reuse addresses, as torch's store does, can bind it.
-    All addresses are held: gloo listens on the machine's outer address, and the store needs its port on every one.
+    A socket holds the port without listening, so servers that set SO_REUSEADDR, like torch's store, can still bind it.
+    The port is reserved on all interfaces: gloo listens on the external address, and the store needs it on every one.
     """
     with socket.socket() as held:
         held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

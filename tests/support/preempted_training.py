@@ -1,6 +1,6 @@
-"""A model of 3 MB whose weights count the steps, and which shows in files what its worker is doing.
+"""A 3 MB model whose weights count the steps. Its worker creates a marker file for each phase that it reaches.
 
-While the file `preemptible` exists, steps and checkpoints take a moment, and an evaluation never returns.
+While the file `preemptible` exists, steps and checkpoints are slowed down, and evaluations never return.
 """
 
 import os
@@ -13,7 +13,7 @@ from torch import nn
 
 
 def is_worker():
-    """The launcher takes a trial step, too."""
+    """Return whether this code runs in a worker, as opposed to the launcher, which also takes a trial step."""
     return any(frame.f_globals["__name__"].endswith("yaml_worker") for frame, _ in traceback.walk_stack(None))
 
 
@@ -40,7 +40,7 @@ class Model(nn.Module):
 
 
 class Counter(torch.optim.Optimizer):
-    """Adds 1 to each weight, and logs the number of the step, which only a checkpoint can restore."""
+    """An optimizer that adds 1 to each weight and logs its own step count, which only a checkpoint can restore."""
 
     def __init__(self, parameters, lr):
         super().__init__(parameters, {"lr": lr})
@@ -50,7 +50,7 @@ class Counter(torch.optim.Optimizer):
         reach("steps", 0.2)
         (weight,) = self.param_groups[0]["params"]
         weight.data.add_(1)
-        weight.data[-1] += int(os.environ["RANK"])  # equal weights would not be sent
+        weight.data[-1] += int(os.environ["RANK"])  # make the workers differ; identical weights would not be sent
         step = self.state[weight]["count"] = self.state[weight].get("count", 0) + 1
         if is_worker():
             with Path(f"completed-{os.environ['RANK']}").open("a") as file:

@@ -1,4 +1,4 @@
-"""Jobs in forks of a process that has imported large libraries, because the imports take longer than a small job."""
+"""Runs jobs in forks of a process that has preloaded large libraries, whose imports take longer than a small job."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LIBRARIES = (
     "transformers.models.gpt2.modeling_gpt2",
     "transformers.models.llama.modeling_llama",
     "torch.distributed.fsdp",
-    # The first call of a compiled function imports these.
+    # torch imports the following modules at the first call of a compiled function.
     "torch._dynamo.backends.cudagraphs",
     "torch._dynamo.backends.debugging",
     "torch._inductor.debug",
@@ -41,7 +41,7 @@ class _Parent:
         gc.disable()
         for library in libraries:
             importlib.import_module(library)
-        gc.freeze()  # as in preloaded.py
+        gc.freeze()  # so that garbage collections in the forks do not copy the libraries' objects
         gc.enable()
 
     def start(self, folder: Path, program: Program, arguments: Sequence[str], variables: Mapping[str, str]) -> int:
@@ -56,7 +56,7 @@ class _Parent:
             os.dup2(output, 2)
             os.environ.clear()
             os.environ.update(variables)
-            # As in a new interpreter, so that a script can start loader processes.
+            # Reset multiprocessing to the state of a new interpreter, so that a script can start DataLoader workers.
             multiprocessing.current_process().daemon = False
             multiprocessing.set_start_method(None, force=True)
             code = program(arguments)
@@ -67,7 +67,7 @@ class _Parent:
             os._exit(code)
 
     def exit_codes(self, pid: int) -> list[int]:
-        """Return the exit code of a fork in a list, which is empty while it runs."""
+        """Return a list with the fork's exit code, or an empty list if the fork is still running."""
         ended, status = os.waitpid(pid, os.WNOHANG)
         return [os.waitstatus_to_exitcode(status)] if ended else []
 
@@ -96,7 +96,7 @@ def preloaded(libraries: Sequence[str] = LIBRARIES) -> Iterator[Callable[..., st
             (code,) = until(lambda: ask("exit_codes", pid))
         except BaseException:
             os.kill(pid, signal.SIGTERM)
-            print((folder / "output").read_text())  # pytest shows it with the failure
+            print((folder / "output").read_text())  # pytest shows this when the test fails
             raise
         output = (folder / "output").read_text()
         assert code == expected_code, f"exit code {code}, expected {expected_code}:\n{output}"

@@ -43,7 +43,7 @@ def short_name(path: str) -> str:
 
 
 def _imports(nodes: list[ast.AST]) -> Iterator[tuple[str, str, str]]:
-    """Yield the imported path, the name that the import binds, and the path that this name stands for."""
+    """Yield for each import the imported path, the name that it binds, and the full path that this name refers to."""
     for node in nodes:
         for alias in node.names if isinstance(node, ast.Import | ast.ImportFrom) else ():
             if isinstance(node, ast.ImportFrom):
@@ -68,7 +68,7 @@ def _is_own_attribute(node: ast.AST) -> bool:
 
 
 def _uses(nodes: list[ast.AST]) -> Iterator[tuple[str, Literal["torch", "self", "unknown"]]]:
-    """Yield each private name, and what it belongs to."""
+    """Yield each private name that is used, and whether its owner is torch, `self` or unknown."""
     roots = {}
     for path, name, meaning in _imports(nodes):
         if path.partition(".")[0] == "torch":
@@ -100,7 +100,7 @@ def _uses(nodes: list[ast.AST]) -> Iterator[tuple[str, Literal["torch", "self", 
 
 
 def _attributes_of_torch() -> set[str]:
-    """Return the attributes of the objects that gosgd handles most, as its own classes have some of the same names."""
+    """Return the attribute names of the torch objects that gosgd uses most. gosgd's classes reuse some of the names."""
     layer = torch.nn.Linear(1, 1)
     objects = [layer, layer.weight, torch.optim.Adam(layer.parameters()), torch.amp.GradScaler("cpu")]
     objects += [torch.utils.data.DataLoader([0]), torch.nn.parallel.DistributedDataParallel]
@@ -109,10 +109,10 @@ def _attributes_of_torch() -> set[str]:
 
 
 def find(checkout: Path, listed: set[str]) -> dict[str, set[str]]:
-    """Return the private names of torch, with the files that use them.
+    """Return the private names of torch that gosgd uses, each with the files that use it.
 
-    The type of an attribute's object is unknown, so every name counts that gosgd does not define and that is not in
-    `NOT_TORCH`. One that gosgd defines counts if it is `listed` or an attribute of torch, except on `self`.
+    The type of an attribute's owner is unknown, so a name counts as torch's unless gosgd defines it or it is in
+    `NOT_TORCH`. A name that gosgd defines still counts if it is `listed` or a torch attribute, unless it is on `self`.
     """
     files = [file for package in _PACKAGES for file in (checkout / package).rglob("*.py")]
     modules = {str(file.relative_to(checkout)): list(ast.walk(ast.parse(file.read_text()))) for file in files}

@@ -1,4 +1,4 @@
-"""A float64 problem in which each worker pulls its weights towards a target of its own, whatever the data."""
+"""A float64 problem in which each worker pulls its weights towards its own target, independently of the data."""
 
 import os
 
@@ -22,7 +22,7 @@ def data():
 
 
 def update(weights, rank):
-    """The curvatures differ, so that the mean of the weights depends on every exchange."""
+    """Return a worker's local update. The curvature differs by rank, so the mean weights depend on every exchange."""
     target = torch.arange(240, dtype=torch.float64).mul(rank + 1).sin()
     return 0.05 * (rank + 1) * (target - weights)
 

@@ -24,7 +24,7 @@ class Attention(nn.Module):
         self.register_buffer("mask", mask, persistent=persistent)
 
     def forward(self, x: Tensor) -> Tensor:
-        """[N, length, width] -> [N, length, width]."""
+        """Map inputs [N, length, width] to outputs of the same shape."""
         q, k, v = self.project(x).chunk(3, -1)
         scores = q @ k.transpose(1, 2) / math.sqrt(q.shape[-1]) + self.mask
         return self.out(scores.softmax(-1) @ v)
@@ -43,19 +43,19 @@ class CausalTransformer(nn.Module):
         self.head.weight = self.embed.weight
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """[N, length] -> logits [N, length, tokens]."""
+        """Map tokens [N, length] to logits [N, length, vocabulary size]."""
         x = self.embed(tokens) + self.positions
         for layer in self.layers:
             x = x + layer(x)
         return self.head(self.norm(x))  # type: ignore[no-any-return]
 
     def loss(self, tokens: Tensor) -> Tensor:
-        """Mean cross-entropy of the next token; tokens [N, length + 1]."""
+        """Return the mean next-token cross-entropy for tokens of shape [N, length + 1]."""
         return functional.cross_entropy(self(tokens[:, :-1]).transpose(1, 2), tokens[:, 1:])
 
 
 class Everything(nn.Module):
-    """Classifier whose state dict contains every kind of entry besides real weights."""
+    """A classifier whose state dict has every kind of entry, such as integer and complex buffers and extra state."""
 
     def __init__(self, classes: int) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class Everything(nn.Module):
         self.seen: dict[str, Any] = {"batches": 0, "names": {"a"}}
 
     def forward(self, x: Tensor) -> Tensor:
-        """[N, ...] -> logits [N, classes]."""
+        """Map inputs [N, ...] to logits [N, classes]."""
         if self.training:
             self.seen["batches"] += 1
             self.count += 1
@@ -80,7 +80,7 @@ class Everything(nn.Module):
         return self.head(self.norm(self.frozen(self.tied(x)).relu()))  # type: ignore[no-any-return]
 
     def get_extra_state(self) -> dict[str, Any]:
-        """No tensor."""
+        """Return a dictionary, so that the state dict has an entry that is not a tensor."""
         return self.seen
 
     def set_extra_state(self, state: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Regularizers as users write them, and the formulas of the built-in ones without any code of gosgd."""
+"""User-defined regularizers, and reference formulas for the built-in ones that use no gosgd code."""
 
 import re
 from pathlib import Path
@@ -26,7 +26,7 @@ def small_classifier():
 
 
 class Keeper(Regularizer):
-    """Keeps the tensors that it is given."""
+    """A regularizer without a loss, which stores the activations that it receives so that tests can inspect them."""
 
     Options = RegularizerConfig
 
@@ -36,13 +36,13 @@ class Keeper(Regularizer):
 
 
 def shade_formula(rows):
-    """(4.10) with the initial averages, for [samples, neurons]."""
+    """Return the SHADE loss (Blot's thesis, eq. 4.10) with the initial moving averages, for rows [samples, neurons]."""
     absent = torch.exp(-rows.clamp(min=0))
     return (absent * (rows + 1) ** 2 + (1 - absent) * (rows - 1) ** 2).mean(0).sum()
 
 
 def vcl_formula(y):
-    """(17) with n = 2 and the initial beta."""
+    """Return the variance constancy loss (Littwin and Wolf 2018, eq. 17) with n = 2 and the initial beta."""
     return ((1 - y[:2].var(0) / (y[2:4].var(0) + 1)) ** 2).mean()
 
 

@@ -1,7 +1,7 @@
-"""Remote calls of objects in other processes or threads.
+"""Calls methods of objects that live in other processes or threads.
 
-`in_new_process` and `in_a_thread` create an object there and return its `Handle`. A server forks the processes, with
-torch already imported, which takes a few hundredths of a second.
+`in_new_process` and `in_a_thread` create such an object and return its `Handle`. The processes are forked from a server
+that has already imported torch, so starting one takes a few hundredths of a second.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from pathlib import Path
 from typing import Any
 
 PATIENCE_S = 300.0
-"""Time limit of waits in tests; only a hang exceeds it, even on a busy machine.
+"""The timeout for waits in tests. Only a hang exceeds it, even on a busy machine.
 
-It is below the time limit of a test (pyproject.toml), so that the failure names the condition.
+It is shorter than pytest's timeout per test (pyproject.toml), so that the failure says which wait timed out.
 """
 
 _ENDING_S = 5.0
 
 CONTEXT = multiprocessing.get_context("forkserver")
-"""Fork server of the test processes."""
+"""The multiprocessing context whose fork server creates the tests' subprocesses."""
 
 _PRELOADED = [
     "support.no_collections",
@@ -39,7 +39,7 @@ _PRELOADED = [
     "torch._dynamo",
     "torch.utils.tensorboard",
 ]
-_OF_TEST_MODULES = ["pytest", "hypothesis"]  # a fork imports the module that defines its object
+_OF_TEST_MODULES = ["pytest", "hypothesis"]  # imported by the test modules that define remote objects
 _OURS = [
     "gosgd.launch.cli.main",
     "gosgd.launch.cli.parser",
@@ -57,7 +57,7 @@ CONTEXT.set_forkserver_preload([*_PRELOADED, *_OF_TEST_MODULES, *_OURS])
 
 
 class RemoteError(Exception):
-    """Exception in a remote object, with its traceback as text."""
+    """An exception raised in a remote object, with its traceback as text."""
 
 
 class Handle:
@@ -70,7 +70,7 @@ class Handle:
 
     @property
     def pid(self) -> int:
-        """Process ID of the object; for a thread that of this process."""
+        """The pid of the object's process, which is this process if the object lives in a thread."""
         return getattr(self.runner, "pid", os.getpid())
 
     def begin(self, name: str, *arguments: Any) -> None:
@@ -79,7 +79,7 @@ class Handle:
         self._asked += 1
 
     def answered(self) -> bool:
-        """Whether a result is available."""
+        """Return whether a result is available."""
         return self._connection.poll(0)
 
     def answer(self) -> Any:
@@ -99,7 +99,7 @@ class Handle:
         return self.answer()
 
     def signal(self, number: int) -> None:
-        """Send a signal to the process; SIGSTOP has taken effect on return."""
+        """Send a signal to the process. For SIGSTOP, wait until the process is suspended."""
         os.kill(self.pid, number)
         if number == signal.SIGSTOP:
             until(lambda: process_state(self.pid) == "T")
@@ -126,14 +126,14 @@ class Handle:
 
 
 MEASURED = "COVERAGE_PROCESS_CONFIG" in os.environ
-"""Whether coverage is measured; processes must then exit normally."""
+"""Whether coverage is being measured. If so, subprocesses must exit normally to write their data."""
 
 
 def process_state(pid: int) -> str:
-    """One-letter state of a process in /proc; empty if it does not exist.
+    """Return a process's one-letter state from /proc, or an empty string if the process does not exist.
 
-    /proc shows "Z" once the main thread has exited. The process holds its locks and sockets until its last thread has,
-    so it counts as running until then.
+    /proc shows "Z" once the main thread has exited. But the process holds its locks and sockets until its last thread
+    exits, so this function reports it as running until then.
     """
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -144,10 +144,10 @@ def process_state(pid: int) -> str:
 
 
 def fill_descriptor_gaps() -> int:
-    """Open files until the descriptors of this process have no gaps, and return their count.
+    """Open files until this process's descriptor numbers have no gaps, and return the number of descriptors.
 
-    The limit of open files bounds the highest descriptor, so it leaves room in every gap. A process of the fork server
-    has a gap for each of its siblings.
+    The open-file limit bounds the highest descriptor number, so every gap would allow one more file. A process from the
+    fork server starts with one gap for each of its siblings.
     """
     highest = max(int(path.name) for path in Path("/proc/self/fd").iterdir())
     while (descriptor := os.open(os.devnull, os.O_RDONLY)) < highest:
@@ -167,7 +167,7 @@ def until(ready: Callable[[], Any]) -> Any:
 
 
 class Descriptor:
-    """File descriptor that is passed to a process of the fork server."""
+    """Wraps a file descriptor so that it can be passed to a process created by the fork server."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -188,9 +188,9 @@ def redirect_output(descriptors: Sequence[int]) -> None:
 
 
 def in_new_process(make: Callable[..., Any], *arguments: Any, **environment: str) -> Handle:
-    """Create an object in a new process; keywords are added to its environment.
+    """Create an object in a new process, and return its `Handle`. Keyword arguments become environment variables.
 
-    It writes to this process's output, so that pytest shows its messages with the failure of this test.
+    The process shares this process's stdout and stderr, so that pytest shows its output if the current test fails.
     """
     near, far = CONTEXT.Pipe()
     target = (far, make, arguments, {**os.environ, **environment}, [Descriptor(1), Descriptor(2)])
@@ -243,12 +243,12 @@ def _serve(connection: Connection, make: Callable[..., Any], arguments: Any) -> 
 
 
 def answers(handles: Sequence[Handle]) -> list[Any]:
-    """Wait for the results of the started calls of each handle."""
+    """Wait for the oldest pending call of each handle, and return the results."""
     return [handle.answer() for handle in handles]
 
 
 def ask_all(handles: Sequence[Handle], name: str, *arguments: Any) -> list[Any]:
-    """Call a method of each object at the same time."""
+    """Call the same method on all objects concurrently, and return the results."""
     for handle in handles:
         handle.begin(name, *arguments)
     return answers(handles)

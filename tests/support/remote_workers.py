@@ -1,4 +1,4 @@
-"""Workers of a job with a server, each on its own emulated host.
+"""Workers of a parameter-server job, each on its own emulated host.
 
 `RemoteTeam` is a `Team` in which only worker 0 shares memory with the server. A `Link` between hosts can be cut.
 """
@@ -25,20 +25,20 @@ KEY = b"of these tests"
 
 
 def hosts_of(port: int, workers: int, rank: int) -> Hosts:
-    """One host per worker, connected through the store at this port."""
+    """Return a rank's `Hosts` for a job with one host per worker, which meet through the TCPStore at `port`."""
     store = TCPStore("127.0.0.1", port, wait_for_workers=False)
     return Hosts(store, KEY, "remote", [[m] for m in range(workers)], [rank])
 
 
 def make_remote(make: partial[Worker], directory: str, port: int, workers: int, rank: int) -> Worker:
-    """Worker on its own host."""
+    """Create a worker on its own emulated host."""
     method, options, arguments = make.args
     job = Job(rank, workers, 0, ShmDirectory.open(directory), supervised=True, hosts=hosts_of(port, workers, rank))
     return make_worker(method, options | {"job": job}, arguments, rank)
 
 
 class RemoteTeam(Team):
-    """All workers of a job; arguments as for `Team`."""
+    """A `Team` with one emulated host per worker. It takes the same arguments as `Team`."""
 
     def __init__(
         self, method: str, workers: int, options: dict[str, Any], absent: Sequence[int] = (), **arguments: Any
@@ -69,16 +69,16 @@ class RemoteTeam(Team):
 
 
 class Link:
-    """TCP proxy that can be cut; later connections work again.
+    """A TCP proxy that can cut its connections. New connections work again afterwards.
 
     Args:
         port: target port.
 
     Attributes:
         port: port of the proxy.
-        left: bytes until the next cut; None for no cut.
-        cuts: number of cuts.
-        again: returns the number of bytes until the following cut.
+        left: bytes to forward until the next cut, or None to never cut.
+        cuts: number of cuts so far.
+        again: a function that returns the new value of `left` after each cut.
     """
 
     def __init__(self, port: int, again: Callable[[], int | None] = lambda: None) -> None:

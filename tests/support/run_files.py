@@ -11,17 +11,17 @@ from safetensors.torch import load_file
 
 
 def lines(path: Path) -> list[dict[str, Any]]:
-    """Objects in a JSON lines file."""
+    """Return the objects in a JSON Lines file."""
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def summary_of(folder: Path) -> dict[str, Any]:
-    """Summary of the run in `folder`/run."""
+    """Return the final summary of the run in `folder`/run."""
     summary: dict[str, Any] = json.loads((folder / "run" / "final" / "summary.json").read_text())
     return summary
 
 
 def assert_same_final_model(one: Path, other: Path, rtol: float = 1e-4, atol: float = 1e-5) -> None:
-    """Compare the final models of two runs."""
+    """Assert that the final models of two runs are equal within the tolerances."""
     first, second = (load_file(run / "final" / "model.safetensors") for run in (one, other))
     torch.testing.assert_close(first, second, rtol=rtol, atol=atol)

@@ -1,4 +1,4 @@
-"""User-defined schedules of communication matrices, for `exchange: {method: matrix}`."""
+"""User-defined schedules of mixing matrices, for `exchange: {method: matrix}`."""
 
 import os
 
@@ -6,7 +6,7 @@ import numpy as np
 
 
 def ring_and_center(step, workers):
-    """Average on a ring of workers, then a pull towards w~, then no exchange."""
+    """Cycle through three steps: average on a ring, pull towards the central variable, and skip the exchange."""
     if step % 3 == 2:
         return None
     if step % 3 == 0:
@@ -18,7 +18,7 @@ def ring_and_center(step, workers):
 
 
 def averaging(step, workers):
-    """All workers average."""
+    """Return the matrix that averages all workers uniformly."""
     return np.full((workers, workers), 1 / workers)
 
 
@@ -51,28 +51,28 @@ def average_every(step, workers, period=200):
 
 
 def halves(step, workers):
-    """Two groups without an edge between them."""
+    """Return a disconnected topology, in which each half of the workers averages only within itself."""
     return np.kron(np.eye(2), averaging(step, workers // 2))
 
 
 def push(step, workers):
-    """Column-stochastic: a directed ring, in which every second time the first worker also sends to the third."""
+    """Return a column-stochastic directed ring. In every other step, worker 0 also sends to worker 2."""
     edges = np.eye(workers) + np.roll(np.eye(workers), 1, 0)
     edges[2, 0] = step % 2 == 0
     return edges / edges.sum(0)
 
 
 def by_rank(step, workers, differs):
-    """From step 3 on, the workers disagree."""
+    """Return a faulty schedule: from step 3 on, worker 0 gets a different matrix from the other workers."""
     if step < 3 or os.environ["RANK"] == "0":
         return averaging(step, workers)
     return {"time": None, "edges": np.eye(workers), "entries": (np.eye(workers) + 1 / workers) / 2}[differs]
 
 
 def reference(matrices, start, updates):
-    """The weights [T, M, D] after each step, and their final mean, as in algorithm 1 of Assran et al. 2019.
+    """Return the weights [T, M, D] after each step and their final mean, by algorithm 1 of Assran et al. 2019 (SGP).
 
-    With row-stochastic matrices all masses stay 1, so that this is W <- K (W + update).
+    With row-stochastic matrices all push-sum masses stay 1, so this reduces to W <- K (W + update).
     """
     numerators, masses, after = start.copy(), np.ones((len(start), 1)), []
     for matrix, update in zip(matrices, updates, strict=True):

@@ -1,4 +1,4 @@
-"""Loops with the idioms of DDP scripts: epochs, a main process, periodic events, streams and an EMA."""
+"""Custom training loops with the idioms of DDP scripts: epochs, a main process, periodic events, streaming, EMA."""
 
 import copy
 import itertools
@@ -47,7 +47,7 @@ def update(model, optimizer, batch):
 
 
 def in_epochs(worker, stop_at=None, sampler=False, accumulate=1, declares=True, has_eval_data=False):
-    """A global batch of 8 from 44 samples, so that the last of an epoch has 4."""
+    """Train on 44 samples with a global batch size of 8, so that the last batch of each epoch has 4 samples."""
     data, batch_size = regression(44), 8 // worker.world_size // accumulate
     order = DistributedSampler(data, worker.world_size, worker.global_rank) if sampler else None
     loader = DataLoader(data, batch_size, shuffle=not sampler, sampler=order)
@@ -83,7 +83,7 @@ def in_epochs(worker, stop_at=None, sampler=False, accumulate=1, declares=True, 
 
 
 class HoldThen(lr_scheduler.LRScheduler):
-    """Like common warm-up wrappers, it stops counting when it hands over."""
+    """Like common warm-up wrappers, this scheduler stops counting steps once it hands over to the `inner` scheduler."""
 
     def __init__(self, optimizer, inner):
         self.inner, self.factor = inner, lambda: 1
@@ -122,7 +122,7 @@ def scheduled(worker, kind, stop_at=None):
 
 
 def restarting(worker):
-    """Worker 1 halves its rate once, and is killed when it has a checkpoint. The job ends after its next step."""
+    """Halve the learning rate once, kill worker 1 once it has a checkpoint, and stop one step after its restart."""
     model, optimizer = linear()
     decay, seen = lr_scheduler.ExponentialLR(optimizer, 0.5), []
     model = worker.attach(model, optimizer, state={"decay": decay, "seen": seen})
@@ -184,7 +184,7 @@ def with_logging(worker):
 
 
 class Counting(IterableDataset):
-    """An endless stream that knows its position."""
+    """An endless IterableDataset that saves and restores its position with `state_dict`."""
 
     next = 0
 
@@ -224,7 +224,7 @@ def streaming(worker, kind, stop_at=None):
 
 
 def with_ema(worker):
-    """Each weight of the EMA rises by `1 + rank` per step, so that its mean over the workers is known."""
+    """Add 0.01 * (1 + rank) to each EMA weight per step, so that the mean over the workers is known."""
     model = nn.Sequential(*(nn.Linear(8, 8, bias=False) for _ in range(3)))
     ema = copy.deepcopy(model)
     for parameter in ema.parameters():
@@ -259,7 +259,7 @@ def compiled_block(worker, stop_at=None):
 
 
 def captured(worker):
-    """The emulator cannot capture a graph, so an alias stands for the address that it has captured."""
+    """Imitate a CUDA graph, which the emulator cannot capture: an alias of the weight stands for a captured address."""
     model, optimizer = linear(worker.device)
     graph = object.__new__(torch.cuda.CUDAGraph), model.weight.detach()
     model = worker.attach(model, optimizer)

@@ -1,4 +1,4 @@
-"""An emulated host that shares no files with others, for tests."""
+"""An emulated host that shares no files with other hosts."""
 
 import contextlib
 import json
@@ -18,7 +18,7 @@ SECRET = "the secret of these hosts"
 
 
 class Host:
-    """A host with its own folder, home, shared memory and copy of the data. Its workers are slow until `hurry`."""
+    """A host with its own folder, home, shared memory and data. Its workers are slowed down until `hurry` is called."""
 
     def __init__(self, folder, namespace=None):
         self.folder = folder
@@ -51,7 +51,7 @@ class Host:
         self.wait_until(lambda: text in self.errors())
 
     def members(self):
-        """Steps of the living members of this host."""
+        """Return the step count of each live worker on this host."""
         with contextlib.suppress(OSError, ValueError):
             for path in self.room.glob(f"{DIRECTORY_PREFIX}*"):
                 view = JobView.open(ShmDirectory.open(path))
@@ -59,7 +59,7 @@ class Host:
         return {}
 
     def trains(self, *members):
-        """Wait until exactly these members are here, and each has made further steps."""
+        """Wait until each of these workers has taken more steps, and assert that the host has no other workers."""
         before = self.members()
         self.wait_until(lambda: all(self.members().get(one, 0) > before.get(one, 0) + 2 for one in members))
         assert sorted(self.members()) == sorted(members)

@@ -1,4 +1,4 @@
-"""Servers of the central variable, and clients without a model."""
+"""Parameter servers, and clients that update the central variable without having a model."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ D = 1000
 
 
 class Mute(Server):
-    """Server that dies after its third move, before it answers."""
+    """A server that dies after applying its third update, before it sends the reply."""
 
     def _answer(self, client, message):
         answer = super()._answer(client, message)
@@ -30,7 +30,7 @@ class Mute(Server):
 
 
 class ServerThread:
-    """Server in a thread of this process."""
+    """A parameter server in a thread of this process."""
 
     def __init__(self, directory: ShmDirectory, restarts: bool = False, **options: Any) -> None:
         self.figures: list[Any] = []
@@ -51,7 +51,7 @@ class ServerThread:
 
 
 class ServerInProcess:
-    """Server in a separate process that can be restarted."""
+    """A parameter server for a separate process, so that a test can kill and restart it."""
 
     def __init__(self, path: str, kind: type[Server] = Server, **options: Any) -> None:
         server = kind(ShmDirectory.open(path), restarts=True, **options)
@@ -59,40 +59,40 @@ class ServerInProcess:
 
 
 class Pusher:
-    """Worker that only moves the central variable."""
+    """A worker without a model, which only updates the central variable."""
 
     def __init__(self, path: str, rank: int, dimension: int) -> None:
         self.client = client_of(ShmDirectory.open(path), rank, dimension, patient=True)
         self.client.join(torch.zeros(dimension), 0)
 
     def push(self, count: int) -> list[int]:
-        """Add ones to w~; return the numbers of the moves."""
+        """Add 1 to the central variable `count` times, and return the version numbers of the updates."""
         return push(self.client, count)
 
     def pull(self, count: int) -> tuple[list[int], Tensor]:
-        """See `pull`."""
+        """Make `count` elastic (EASGD) updates. Return their version numbers and this worker's weights."""
         return pull(self.client, count)
 
     def peek(self) -> Tensor:
-        """Current w~."""
+        """Return a copy of the current central variable."""
         return self.client.peek().clone()
 
 
 def client_of(
     job: ShmDirectory, rank: int = 0, dimension: int = D, fingerprint: int = 0, **options: Any
 ) -> CentralClient:
-    """Client of a new worker on this host."""
+    """Return the parameter-server client of a new worker on this host."""
     transport = SharedMemory(job, rank, VectorSpec(dimension, fingerprint=fingerprint))
     return CentralClient(transport, dimension, LocalAddress(transport), **options)
 
 
 def push(client: CentralClient, count: int) -> list[int]:
-    """Add ones to w~; return the numbers of the moves."""
+    """Add 1 to the central variable `count` times, and return the version numbers of the updates."""
     return [client.flush(torch.ones_like(client.buffer), 1.0) for _ in range(count)]
 
 
 def pull(client: CentralClient, count: int) -> tuple[list[int], Tensor]:
-    """Make elastic moves, adding 1 to the own weights before each; return their numbers and the weights."""
+    """Add 1 to the local weights and make an elastic update, `count` times. Return the versions and the weights."""
     w, numbers = torch.zeros_like(client.buffer), []
     for _ in range(count):
         w.add_(1.0)
@@ -102,12 +102,13 @@ def pull(client: CentralClient, count: int) -> tuple[list[int], Tensor]:
 
 
 def check_moves(pushes: bool, found: Sequence[Any], center: Tensor, count: int) -> None:
-    """Assert that each of `count` moves of two workers was made exactly once.
+    """Assert that the server applied each of the `count` updates of each of two workers exactly once.
 
     Args:
-        pushes: whether moves add ones to w~; elastic moves preserve the sum of w~ and all workers.
-        found: numbers of the moves of each worker; for elastic moves with its weights.
-        center: final w~.
+        pushes: true for the updates of `push`, which add 1 to the central variable. False for the elastic updates of
+            `pull`, which preserve the sum of the central variable and all workers' weights.
+        found: what `push` or `pull` returned for each worker.
+        center: the final central variable.
     """
     if pushes:
         assert sorted(found[0] + found[1]) == list(range(1, 2 * count + 1))

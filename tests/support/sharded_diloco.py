@@ -1,4 +1,4 @@
-"""Jobs of two workers with two uneven shards each, and what must hold for them on every device."""
+"""DiLoCo jobs of two workers with two uneven FSDP shards each, and the checks that the CPU and GPU tests share."""
 
 import json
 from pathlib import Path
@@ -15,7 +15,7 @@ SHARDED = "train.shard=2"
 
 
 def words(method, *overrides):
-    """The arguments of `gosgd train`. Worker 1 gets the signal $FAULT in step 12, after the checkpoint of step 10."""
+    """Return the arguments of `gosgd train`. Worker 1 gets the signal $FAULT in step 12, after step 10's checkpoint."""
     job = {key: JOB[key] for key in JOB if key != "simulate"} | {"model": {"name": "mlp", "hidden": [65]}}
     path = Path("job.yaml").absolute()
     path.write_text(json.dumps(job))

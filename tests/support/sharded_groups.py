@@ -1,4 +1,4 @@
-"""One process of a sharded job, which describes its process groups."""
+"""One process of a job with sharded workers, which tests can ask about its process groups."""
 
 import os
 from unittest import mock
@@ -20,7 +20,7 @@ SHARDS = 2
 
 
 class Process:
-    """Process number RANK of a job with workers of two processes."""
+    """The process with the global rank $RANK in a job whose workers each consist of two processes (shards)."""
 
     def build(self, collective, with_cuda=False):
         """Build the sharded model; `with_cuda` pretends that the host has a GPU."""
@@ -33,7 +33,7 @@ class Process:
             )
 
     def ranks_and_time_limits(self):
-        """Ranks and time limit in seconds of the group of this worker, and of the group of this shard."""
+        """Return the ranks and timeout in seconds of this worker's shard group, and of this shard's replica group."""
         groups = self.job.shard.group, self.job.shard.group_with_replicas(self.job.workers)
         return [
             (dist.get_process_group_ranks(group), group._get_backend(CPU).options._timeout.total_seconds())

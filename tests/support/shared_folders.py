@@ -1,4 +1,4 @@
-"""Folders whose content one test process makes for all of them."""
+"""Folders that one test process fills and all parallel test processes share."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ import pytest
 
 
 def filled_once(factory: pytest.TempPathFactory, name: str, fill: Callable[[Path], object]) -> Path:
-    """Return the folder of this test run with a name. The first caller fills it, and the others wait for that."""
+    """Return this test session's shared folder called `name`. The first caller fills it while other callers wait."""
     own = factory.getbasetemp()
     folder = Path(os.environ.get("GOSGD_TEST_SHARED_DIR", own)) / name
     with folder.with_name(f"{name}.lock").open("a+") as lock:
         fcntl.lockf(lock, fcntl.LOCK_EX)
         if not lock.seek(0, os.SEEK_END):
-            shutil.rmtree(folder, ignore_errors=True)  # an earlier caller has failed
+            shutil.rmtree(folder, ignore_errors=True)  # remove what a failed earlier caller left behind
             folder.mkdir()
             fill(folder)
             lock.write("filled")

@@ -28,13 +28,13 @@ IRREGULAR = "simulate={step_time: [1, 1, 2.5], jitter: 0.5, bandwidth: 500B/s, l
 
 
 def points():
-    """Samples on which a linear model has 256 weights."""
+    """Return a data set with 15 features and 16 classes, so that a linear model has 256 parameters."""
     inputs = torch.randn(400, 15, generator=torch.Generator().manual_seed(0))
     return torch.utils.data.TensorDataset(inputs, torch.nn.functional.pad(inputs, (0, 1), value=1).argmax(1))
 
 
 class DisturbedSGD(torch.optim.SGD):
-    """With $DELAYS it sleeps at random. With $FAULT, worker 1 gets that signal or NaN weights in its 12th step."""
+    """SGD that sleeps at random if $DELAYS is set. In its 12th step, worker 1 gets $FAULT: a signal or NaN weights."""
 
     calls = 0
 
@@ -54,7 +54,7 @@ class DisturbedSGD(torch.optim.SGD):
 
 
 class PatientSGD(DisturbedSGD):
-    """After a kill, the others take ever longer steps until worker 1 is back. It needs a few of them to rejoin."""
+    """After worker 1 is killed, the others take ever slower steps until it is back. It needs some steps to rejoin."""
 
     pause_s = 0.1
 
@@ -109,7 +109,7 @@ def train(name, *overrides):
 
 
 def outcome(name):
-    """The final weights, and all metrics apart from those that measure wall-clock time."""
+    """Return a run's final weights and all its metrics, except those that measure wall-clock time."""
     measured = {"time", "seconds", "samples_per_second", "longest_ms", "answer_ms", "waited_s"}
 
     def kept(line):

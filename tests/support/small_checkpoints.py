@@ -26,22 +26,22 @@ ABOUT = CheckpointMetadata(
 
 
 def state(value: float = 0.0) -> dict[str, Any]:
-    """Content of a checkpoint."""
+    """Return the content of a small checkpoint, whose weights all equal `value`."""
     return {"vector": torch.full((64,), value)}
 
 
 def save(folder: Path, worker: int, step: int, value: float | None = None, **about: Any) -> bool:
-    """Save a checkpoint of one of three gossip workers; `about` changes its metadata."""
+    """Save a checkpoint for one of three gossip workers. Keyword arguments override its metadata."""
     together = about.pop("together", 0)
     said = replace(ABOUT, worker=worker, step=step, **about)
     return Checkpoints(folder, worker, together).save(said, state(worker if value is None else value))
 
 
 def path_of(folder: Path, worker: int, step: int) -> Path:
-    """Path of a checkpoint."""
+    """Return the path of a worker's checkpoint for a step."""
     return folder / f"worker-{worker}" / f"step-{step:09d}.safetensors"
 
 
 def steps(folder: Path, worker: int) -> list[int]:
-    """Steps of the checkpoints of a worker."""
+    """Return the steps for which a worker has checkpoints."""
     return sorted(int(path.stem[5:]) for path in (folder / f"worker-{worker}").iterdir())

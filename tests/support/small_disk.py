@@ -1,4 +1,4 @@
-"""Small file system for tests of full disks; needs root, otherwise the test is skipped."""
+"""A small file system for tests of a full disk. Mounting it needs root; otherwise the test is skipped."""
 
 import contextlib
 import shutil

@@ -1,4 +1,4 @@
-"""The run directories that releases of gosgd wrote; tests/releases/make_runs.py has made them."""
+"""Run directories written by earlier releases of gosgd. tests/releases/make_runs.py generated them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 
 def _extract(archive: Path, folder: Path) -> None:
-    """`extractall` warns without its argument `filter`, which Debian's Python 3.11 lacks."""
+    """Extract an archive without `extractall`, which warns unless given `filter`, an argument Debian's 3.11 lacks."""
     with tarfile.open(archive) as tar:
         for member in tar:
             path = folder / member.name
@@ -24,7 +24,7 @@ def _extract(archive: Path, folder: Path) -> None:
 
 
 def _unpack() -> Path:
-    """Unpack the archives beside the runs' data and code, once per test session, in the session's temporary folder."""
+    """Unpack the stored runs, with the data and code that they use, into a temporary folder, once per test session."""
     target = Path(os.environ["TMPDIR"], "stored-runs")
     if not target.exists():
         folder = Path(tempfile.mkdtemp(dir=target.parent))
@@ -45,7 +45,7 @@ LOOP_RUNS = [name for name in _ALL if name.endswith("/loop")]
 RUNS = [name for name in _ALL if "/script" not in name and "/loop" not in name]
 """The runs of the built-in trainer, with names such as `8fae1bd/gosgd`."""
 RELEASES = [name.partition("/")[0] for name in RUNS if name.endswith("/gosgd")]
-"""The folders that have a run of GoSGD."""
+"""The names of the release folders that contain a GoSGD run."""
 WITH_SERVER = [name for name in RUNS if (STORED / name / "checkpoints" / "server").is_dir()]
 
 
@@ -65,12 +65,12 @@ def newest_checkpoint(run: Path, rank: int) -> Path:
 
 
 def stored_center(run: Path) -> tuple[int, torch.Tensor]:
-    """Number of moves and vector of the newest snapshot, read without gosgd."""
+    """Return the version and the central variable of the server's newest snapshot, read without using gosgd."""
     server = run / "checkpoints" / "server"
     files = [max(folder.glob("version-*")) for folder in sorted(server.glob("part-*")) or [server]]
     return int(files[0].stem.removeprefix("version-")), torch.cat([load_file(file)["vector"] for file in files])
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
-    """All files below a folder."""
+    """Return the content of every file below a folder, by path."""
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}

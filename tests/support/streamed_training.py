@@ -1,4 +1,4 @@
-"""A worker that trains a small network with batch normalization, and an independent loop of Streaming DiLoCo."""
+"""A worker that trains a small network with batch normalization, and a reference implementation of Streaming DiLoCo."""
 
 import copy
 import time
@@ -13,7 +13,7 @@ from gosgd.gossip.compression import shards
 
 
 class Learner:
-    """Each rank has its own data. With four blocks, the first boundary cuts the channels-last convolution."""
+    """A model with per-rank data. With four blocks, the first block boundary falls inside the channels-last weight."""
 
     def __init__(self, rank, dtype=torch.float64, device="cpu", memory_format=torch.channels_last):
         torch.manual_seed(0)
@@ -29,7 +29,7 @@ class Learner:
         self.optimizer.step()
 
     def tensors(self):
-        """Return flat views of the parameters and then the buffers, each in the order of its memory."""
+        """Return flat views of the parameters followed by the buffers, with the elements of each in memory order."""
         tensors = [*self.model.parameters(), self.model[2].running_mean, self.model[2].running_var]
         return [tensor.detach().as_strided([tensor.numel()], [1]) for tensor in tensors]
 
@@ -89,7 +89,7 @@ class StreamedWorker(Learner):
     def save(self, folder):
         state = [*copy.deepcopy([self.model.state_dict(), self.optimizer.state_dict()]), self.exchange.state_dict()]
         steps = self.exchange.steps
-        history = self.train(9)  # the state must be a copy
+        history = self.train(9)  # train before saving, to check that the exchange's state dict is a copy
         torch.save([steps, *state], folder / str(self.rank))
         return history
 
@@ -102,11 +102,11 @@ class StreamedWorker(Learner):
 
     def stats(self):
         stats = self.exchange.stats()
-        self.exchange.state_dict()  # waits for the background
+        self.exchange.state_dict()  # waits for the background transfers
         return stats | {"observed_bytes": self.observed_bytes, "lines": self.lines}
 
     def counted_bytes(self):
-        """Return the total and the sum over the peers, without waiting for the background."""
+        """Return the total bytes sent and the sum of the per-peer counts, without waiting for background transfers."""
         return self.exchange.count_sent_bytes(), sum(self.exchange.job.clock.recorder.sent_bytes.values())
 
     def close(self):
@@ -115,7 +115,7 @@ class StreamedWorker(Learner):
 
 
 def block_numbers(blocks):
-    """Return each weight's block. The flat vector pads each float64 tensor to a multiple of eight elements."""
+    """Return each weight's block index. The flat vector pads each float64 tensor to a multiple of eight elements."""
     positions, end = [], 0
     for tensor in Learner(0).tensors():
         positions.extend(range(end, end + len(tensor)))
@@ -126,7 +126,7 @@ def block_numbers(blocks):
 def streaming_diloco(
     learners, block_of, buffers, steps, tau, overlap_steps=0, outer_lr=0.7, outer_momentum=0.9, alpha=None, phase=0
 ):
-    """Yield the workers' weights and the global weights after each step. torchft's `phase` is `overlap_steps`."""
+    """Yield the local and the global weights after each step. To get torchft's schedule, set `phase=overlap_steps`."""
     blocks = block_of.max() + 1
     is_buffer = np.arange(len(block_of)) >= len(block_of) - buffers
     shared, momentum, in_flight = learners[0].weights(), np.zeros(len(block_of)), {}

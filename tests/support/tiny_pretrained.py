@@ -1,4 +1,4 @@
-"""Tiny tokenizers and pretrained models in folders, so that the tests need no network."""
+"""Creates tiny tokenizers and pretrained models on disk, so that the tests need no network."""
 
 import json
 

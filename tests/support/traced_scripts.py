@@ -1,4 +1,4 @@
-"""Runs scripts one after another in this worker; records the exchanges and the models of those with a callback."""
+"""Runs scripts one after another in this worker. For those with a callback, it saves the exchange stats and weights."""
 
 import json
 import os
@@ -27,7 +27,7 @@ if __name__ == "__main__":
         script = runpy.run_path(path.name, run_name="__main__")
         if path.name != "train.py":
             continue
-        torch.distributed.barrier()  # the process group is back, and worker 0 has saved
+        torch.distributed.barrier()  # the process group works again after training; wait until worker 0 has saved
         saved, callbacks = saved_model_and_callbacks(script)
         (exchange,) = (one.exchange for one in callbacks if isinstance(one, script["GossipCallback"]))
         for name, model in {"saved": saved, "model": script["model"]}.items():

@@ -1,6 +1,7 @@
-"""Scripts of users with transformers' Trainer and with Lightning, for `gosgd run`; run by test_run_trainers.py.
+"""User scripts with transformers' Trainer and with Lightning, which test_run_trainers.py starts with `gosgd run`.
 
-They have the callbacks of gosgd 0.2.0. Worker 0 is killed after the first evaluation; worker 1 waits for its return.
+They use the callbacks of gosgd 0.2.0. With the argument `kill`, worker 0 is killed after the first evaluation, and
+worker 1 waits for its restart.
 """
 
 import json
@@ -17,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 RANK = int(os.environ["RANK"])
 KIND, *FLAGS = sys.argv[1:]
-EPOCH = 20  # steps of the job
+EPOCH = 20  # job steps per epoch
 x = torch.randn(2 * 4 * EPOCH, 4, generator=torch.Generator().manual_seed(0))
 samples = [{"x": row, "labels": int(row.sum() > 0)} for row in x]
 found = {}
@@ -30,7 +31,7 @@ def record_evaluation(step):
 
 
 def before_step(exchange):
-    """Wait for conditions instead of times, so that the order of events is the same on any machine."""
+    """With `kill`, kill worker 0 and let worker 1 wait for it. Marker files keep the order the same on any machine."""
     time.sleep(0.002)
     evaluations = len(Path("evaluations").read_text().split()) if Path("evaluations").exists() else 0
     if "kill" not in FLAGS:
@@ -46,7 +47,7 @@ def before_step(exchange):
 
 
 def stop_the_job():
-    """Send the launcher a stop signal, and return when it has reached this process."""
+    """Send SIGTERM to the launcher, and return once the launcher has forwarded it to this process."""
     handler = signal.signal(signal.SIGTERM, lambda *given: (found.update(stopped=True), handler(*given)))
     Path(f"ready-{RANK}").touch()
     while len(list(Path().glob("ready-*"))) < 2:
@@ -147,7 +148,7 @@ def with_lightning():
 
 
 def with_a_stream():
-    """A stream that asks torch.distributed for its part, and a collective operation during the training."""
+    """Train on an IterableDataset that shards itself by torch.distributed's rank, with an all-reduce in each step."""
     import lightning
 
     from gosgd.extras.integrations.lightning import GossipCallback

@@ -1,4 +1,4 @@
-"""Two emulated hosts in this process, with members that communicate through NIXL."""
+"""Two emulated hosts in this process, whose workers communicate through NIXL."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ D = 64
 
 @contextlib.contextmanager
 def two_hosts() -> Iterator[Callable[..., MultiHost]]:
-    """Create a member on each host, rank 0 and rank 1; close them at the end."""
+    """Yield a function that creates the transport of rank 0 or 1 on its own host. Close the transports afterwards."""
     directories = [ShmDirectory.create(2, 2) for _ in range(2)]
     members: list[MultiHost] = []
 
@@ -49,7 +49,7 @@ def two_hosts() -> Iterator[Callable[..., MultiHost]]:
 
 
 def meet(*members: MultiHost) -> None:
-    """Let the members discover each other and allocate their slots."""
+    """Let the workers discover each other and allocate their message buffers."""
     for member in members:
         member.appear()
     for one in members:
@@ -59,7 +59,7 @@ def meet(*members: MultiHost) -> None:
 
 
 def await_each_other(*members: MultiHost) -> None:
-    """Wait until all members can reach each other."""
+    """Wait until all workers can reach each other, and then allocate their message buffers."""
     for one, other in itertools.permutations(members, 2):
         until(lambda one=one, other=other: one._remote(other.me) and one.reachable(other.me))
     for one in members:
@@ -69,8 +69,8 @@ def await_each_other(*members: MultiHost) -> None:
 def announce(
     sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1, sequence: int = 1, block: int = 0
 ) -> int:
-    """Write a vector and announce it as a queue does; return the SLOT word."""
-    # Another thread registers new slots.
+    """Write a vector to a slot and announce it, as `MessageQueue` does. Return the message's SLOT control word."""
+    # Wait until the background thread has registered the slot for remote access.
     until(lambda: sender.slot_word(slot, False, receiver.me) is not None)
     word = sender.slot_word(slot, False, receiver.me)
     assert word is not None
@@ -84,19 +84,19 @@ def announce(
 
 
 def shown(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> bool:
-    """Whether an announcement has arrived, with its vector."""
+    """Return whether the receiver has the announcement with this sequence number, and therefore its vector."""
     word = receiver.open(sender.me)[control_block.announcement_index(receiver.me.rank)]
     return word == control_block.pack_sequence(sequence, receiver.me.generation)
 
 
 def vector(sender: MultiHost, receiver: MultiHost, sequence: int = 1) -> Tensor:
-    """Vector of an announcement that has arrived."""
+    """Return the vector of a message whose announcement has arrived."""
     words = receiver.open(sender.me)
     return receiver.slot(sender.me, words[control_block.details_index(receiver.me.rank, sequence) + control_block.SLOT])
 
 
 def carry(sender: MultiHost, receiver: MultiHost, value: float, slot: int = 1) -> tuple[Tensor, int]:
-    """Announce a vector; return the received vector and the SLOT word."""
+    """Send a vector and wait for it to arrive. Return the received vector and the message's SLOT control word."""
     word = announce(sender, receiver, value, slot)
     until(lambda: shown(sender, receiver))
     return vector(sender, receiver), word

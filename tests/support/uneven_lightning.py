@@ -1,6 +1,6 @@
-"""Lightning with a `GossipCallback` under torchrun, whose two ranks have streams of 12 and 4 batches.
+"""Lightning with a `GossipCallback` under torchrun, where the two ranks' IterableDatasets have 12 and 4 batches.
 
-Each step reduces its loss. With the argument `signal`, rank 1 gets SIGTERM in its third step.
+Each step all-reduces its loss for logging. With the argument `signal`, rank 1 gets SIGTERM in its third step.
 """
 
 import json

@@ -4,10 +4,10 @@ import json
 
 
 def wandb_records(path):
-    """The run and the logged values in the file of an offline run, which is a LevelDB log of protocol buffers."""
+    """Return the name, group, config and history of an offline run. Its file is a LevelDB log of protocol buffers."""
     from wandb.proto.wandb_internal_pb2 import Record
 
-    header = 7  # of the file, and of each record: checksum (4 bytes), length (2), type (1)
+    header = 7  # bytes in the file header, and in each record header: checksum (4), length (2), type (1)
     content, records = path.read_bytes(), []
     assert len(content) < 32768, "records of several blocks would be split"
     start = header

@@ -1,4 +1,4 @@
-"""Worker processes that use an exchange method like a training loop."""
+"""Worker processes that call an exchange method the way a training loop does, under the control of a test."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from gosgd.gossip.methods.gosgd import receiving
 
 
 def make_model(kind: str) -> nn.Module:
-    """Model with the same weights in every process."""
+    """Return a model that has the same initial weights in every process."""
     torch.manual_seed(7)
     if kind == "batch_norm":
         return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
@@ -34,21 +34,21 @@ def make_model(kind: str) -> nn.Module:
 
 
 def batch(rank: int, step: int, size: int = 8) -> tuple[torch.Tensor, torch.Tensor]:
-    """Batch of a worker at a step."""
+    """Return a worker's deterministic random batch for a step."""
     generator = torch.Generator().manual_seed(1000 * rank + step)
     return torch.randn(size, 6, generator=generator), torch.randint(3, (size,), generator=generator)
 
 
 class Worker:
-    """Worker with a small model, controlled by a test.
+    """A worker with a small model, controlled by a test.
 
     Args:
-        method: exchange method, with its `options`.
-        kind: kind of model.
-        model: function that creates another model.
-        spread: scale of the differences between the initial weights of the workers.
+        method: exchange method, configured by `options`.
+        kind: kind of model, for `make_model`.
+        model: a function that creates the model instead of `make_model`.
+        spread: scale of the differences between the workers' initial weights.
         wrap: whether to wrap the model with `exchange.wrap`.
-        trace: folder for a trace of every update and move.
+        trace: folder for a trace of every local update and exchange.
     """
 
     def __init__(
@@ -78,12 +78,12 @@ class Worker:
         return self.exchange.start(steps)
 
     def resume(self, value: float, version: int) -> None:
-        """Load the state of a method with a server: w~ filled with `value`, after a number of moves."""
+        """Load a parameter-server state: a central variable filled with `value`, after `version` updates."""
         center = torch.full_like(self.exchange.flat.vector, value)
         self.exchange.load_state_dict({"center": center, "version": version})
 
     def perturb(self) -> None:
-        """Set different weights than the other workers."""
+        """Add rank-dependent noise to the weights, so that they differ from those of the other workers."""
         torch.manual_seed(100 + self.rank)
         self.exchange.flat.vector.add_(torch.randn(self.exchange.flat.dimension).to(self.exchange.flat.vector))
 
@@ -95,7 +95,7 @@ class Worker:
         return {name: buffer.flatten().tolist() for name, buffer in self.model.named_buffers()}
 
     def steps(self, count: int, lr: float, pause_s: float = 0.0) -> int:
-        """Local SGD steps on this worker's own data, each with its exchange."""
+        """Take `count` SGD steps on local data, each followed by `exchange.step()`. Return the step count."""
         optimizer = torch.optim.SGD(self.model.parameters(), lr)
         for _ in range(count):
             x, y = batch(self.rank, self.exchange.steps)
@@ -123,7 +123,7 @@ class Worker:
         return None if center is None else center.double().numpy()
 
     def still_steps(self, seconds: float) -> int:
-        """Exchange without local steps for some time."""
+        """Call `exchange.step()` for `seconds` without training, and return the step count."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             self.exchange.step()
@@ -146,7 +146,7 @@ class Worker:
         return self.exchange.all_published(0)
 
     def expects(self, rank: int) -> bool:
-        """Whether a message to the worker on `rank` seems to be unread."""
+        """Return whether this worker believes that the worker on `rank` has not yet read a message from it."""
         return any(
             self.exchange.queue.has_unread(peer) for peer in self.exchange.queue.peers if peer.member.rank == rank
         )
@@ -155,7 +155,7 @@ class Worker:
         self.exchange.rho = rho
 
     def answer_messages(self) -> None:
-        """Merge received messages and pass their mass on, as in a long pause."""
+        """Merge received messages and pass their mass on, as a worker does during a long pause in training."""
         self.exchange.answer()
 
     def maintain(self) -> None:
@@ -163,7 +163,7 @@ class Worker:
         receiving.poll(self.exchange.queue, self.exchange.steps)
 
     def published(self) -> list[tuple[int, int, np.ndarray]]:
-        """(rank, step, weights) of the newest snapshot of each worker."""
+        """Return (rank, step, weights) of each worker's newest published snapshot."""
         workers = zip(*map(self.exchange.published, range(self.exchange.transport.blocks)), strict=True)
         return [
             (blocks[0].member.rank, blocks[0].step, torch.cat([one.vector for one in blocks]).double().numpy())
@@ -184,7 +184,7 @@ class Worker:
 
 
 class Impatient(Worker):
-    """Worker that waits for a second only if no worker has weights and another one should begin."""
+    """A worker that, if no worker has weights, waits only 1 s instead of 5 s for another one to restart training."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         peer_exchange._RESTART_TIMEOUT_S = 1.0
@@ -192,7 +192,7 @@ class Impatient(Worker):
 
 
 class CentralServer:
-    """Server process of the central variable, as in a launched job."""
+    """The parameter server, to be run in its own process as in a real job."""
 
     def __init__(self, directory: str, **options: Any) -> None:
         self.server = Server(ShmDirectory.open(directory), restarts=True, **options)
@@ -200,27 +200,27 @@ class CentralServer:
         self.thread.start()
 
     def ended(self) -> bool:
-        """Whether the process has ended."""
+        """Return whether the server has ended."""
         return not self.thread.is_alive()
 
 
 def make_worker(method: str, options: dict[str, Any], arguments: dict[str, Any], rank: int) -> Worker:
-    """Create a `Worker` or the class given as `worker`."""
+    """Create a `Worker`, or an instance of the class `arguments["worker"]` if that is given."""
     rest = {name: value for name, value in arguments.items() if name != "worker"}
     made: Worker = arguments.get("worker", Worker)(method, rank, options, **rest)
     return made
 
 
 class Team:
-    """All workers of a job.
+    """All worker processes of a job.
 
     Args:
         method: exchange method.
-        workers: M.
+        workers: number of initial workers.
         options: options of the method.
         absent: ranks that are not started yet.
-        capacity: number of ranks, if more workers can join.
-        arguments: further arguments of each `Worker`.
+        capacity: maximum number of ranks, if more workers can join.
+        arguments: additional arguments for each `Worker`.
     """
 
     def __init__(
@@ -262,19 +262,19 @@ class Team:
         return handle
 
     def ask(self, name: str, *arguments: Any) -> list[Any]:
-        """Call a method of all workers at the same time."""
+        """Call the same method on all workers concurrently, and return the results."""
         return ask_all(self.workers, name, *arguments)
 
     def vectors(self) -> np.ndarray:
-        """Weights of all workers [M, D]."""
+        """Return the weights of all workers, with shape [workers, D]."""
         return np.stack(self.ask("vector"))
 
     def audit(self) -> MassLedger:
-        """Audit the mass."""
+        """Return a ledger that accounts for all of the job's push-sum mass."""
         return audit(JobMembers(self.directory), self.size)
 
     def last(self, outcomes: Sequence[bool]) -> Handle:
-        """The worker whose `close` returned True."""
+        """Return the one worker whose `close` returned True, given the results of all workers."""
         assert sorted(outcomes) == [False] * (len(self.workers) - 1) + [True]
         return self.workers[outcomes.index(True)]
 
@@ -286,7 +286,7 @@ class Team:
 
 
 def replayed(folder: Path) -> Replay:
-    """Replay a traced run as a product of matrices."""
+    """Replay the trace of a run as a product of mixing matrices."""
     replay = Replay(read_traces(folder))
     replay.run()
     return replay
