@@ -1,7 +1,6 @@
-"""Recipes that reproduce the papers: all are valid, one of each kind runs on synthetic data, and their pages are
-current.
+"""The recipes that reproduce the papers are valid, one of each kind runs, and their pages are up to date.
 
-Each run is a `gosgd` process started from the fork server.
+Each run trains on synthetic data, in a `gosgd` process started from the fork server.
 """
 
 import json

@@ -60,9 +60,7 @@ def share_beside_center(workers):
 
 
 def relay_gain(workers):
-    """Return the expected gain of RelaySum on a chain, where a model reaches a worker at distance d after d - 1 extra
-    steps.
-    """
+    """Return RelaySum's expected gain on a chain, where a model reaches distance d with a delay of d - 1 steps."""
     return 1 / (1 + fmean(max(0, abs(one - other) - 1) for one in range(workers) for other in range(workers)))
 
 

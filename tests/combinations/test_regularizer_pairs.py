@@ -91,7 +91,7 @@ def compile_model(model, how, backend="aot_eager"):
 def process_group(tmp_path):
     torch.compiler.reset()
     dist.init_process_group("gloo", store=dist.FileStore(str(tmp_path / "store"), 1), rank=0, world_size=1)
-    # torch's default, which an earlier regularizer may have changed.
+    # Restore torch's default, which creating a regularizer in an earlier test has changed.
     with torch._dynamo.config.patch(skip_nnmodule_hook_guards=True):
         yield
     dist.destroy_process_group()
@@ -156,7 +156,7 @@ def check(row):
 def cases():
     """Yield the test cases.
 
-    CI runs all eager rows, and the first row of each compile mode that is not yet in `seen`.
+    CI runs all eager rows, and the first row of each compile mode outside the initial `seen`.
     """
     seen = {"model_in_place", "blocks"}
     for row in ROWS:

@@ -31,9 +31,7 @@ def read_table(path):
 
 
 def own_shard(path, test_path):
-    """Return this worker's shard, split by the first feature so that each worker's targets have
-    different statistics.
-    """
+    """Shard the data by its first feature, so that each worker's targets have different statistics."""
     features, targets = read_table(path)
     rows = features[:, 0].argsort().chunk(int(os.environ["SHARDS"]))[int(os.environ.get("RANK", 0))]
     dataset = torch.utils.data.TensorDataset
@@ -41,9 +39,7 @@ def own_shard(path, test_path):
 
 
 def lazy_ring(step, workers):
-    """Return a mixing matrix that, unlike the built-in graphs, does not bring two workers to consensus
-    in one exchange.
-    """
+    """Return a mixing matrix that, unlike the built-in ones, does not fully average two workers in one exchange."""
     identity = np.eye(workers)
     return 0.75 * identity + 0.125 * (np.roll(identity, 1, 0) + np.roll(identity, -1, 0))
 

@@ -110,9 +110,7 @@ PINNED = [
         "model": "batch_norm",
     },
 ]
-"""Additional rows that CI always runs, because no other test resumes state that differs between a
-worker's processes.
-"""
+"""Extra rows that CI always runs, because no other test resumes state that differs between a worker's processes."""
 
 INTERRUPTED_STEP = {"at_evaluation": 3, "at_exchange": 4, "at_both": 6}
 SYNCHRONOUS = {"matrix", "push_sum", "persyn", "diloco", "fully_sync", "balanced_sync", "easgd"}

@@ -75,9 +75,9 @@ def test_loss_passes_gradcheck_and_means_get_no_gradient(form):
 
 
 def test_single_neuron_gradient_matches_thesis_formula():
-    """The gradient for one linear neuron and sample is (delta_1 + delta_2) x.
+    """The gradient for one linear neuron and one sample is (delta_1 + delta_2) x.
 
-    The thesis derives it for the sigmoid only.
+    The thesis's discussion of this formula holds only for the sigmoid form.
     """
     torch.manual_seed(1)
     x, weight = torch.randn(5).double(), torch.randn(5).double().requires_grad_()

@@ -65,7 +65,10 @@ def test_symmetric_bimodal_distribution_has_lowest_loss():
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "separates"), [(0.12, False), (0.5, True), (0.3, True)])
 def test_minimizing_penalty_separates_two_clusters_only_if_their_sizes_are_balanced(p, separates):
-    """Theorem 2: on two Gaussians with weights p and 1 - p, a unit aligns with their difference only if p > 0.2113."""
+    """Theorem 2, on a mixture of two Gaussians with weights p and 1 - p.
+
+    A unit turns towards the difference of their means if p > 0.2113, and away from it for smaller p.
+    """
     torch.manual_seed(3)
     weight = nn.Parameter(torch.tensor([1.0, 1.0]).double())
     optimizer = torch.optim.Adam([weight], lr=0.03)

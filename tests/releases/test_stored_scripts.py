@@ -14,8 +14,8 @@ from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 
-# Makes the other workers wait for rank 0's first step. `start` ends by merging the messages that have arrived, so an
-# earlier step by a peer would change the weights.
+# Delays all steps until rank 0 has saved its initial weights. `start` ends by merging the messages that have arrived,
+# so an earlier step by a peer would change those weights.
 STEPS_WAIT_FOR_RANK_0 = """
 import os, time
 from torch.nn.modules.module import register_module_forward_pre_hook

@@ -14,9 +14,7 @@ from gosgd.gossip.methods.async_diloco import shared_base
 
 WORKERS, BLOCKS, GROUP, GENERATIONS = 4, 2, 512, 2
 CELLS = WORKERS * GENERATIONS
-"""Each process updates only its own cell: one quantization group per block, which signs and a scale
-represent exactly.
-"""
+"""Each process updates only its own cell: one quantization group per block, which sign compression keeps exact."""
 
 
 class Cells(nn.Module):

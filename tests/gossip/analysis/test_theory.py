@@ -89,8 +89,9 @@ def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
 
 
 def test_pairwise_gossip_error_matches_analytic_recursion():
-    """Averaging workers i and j lowers the error V by ||w_i - w_j||^2 / 2, so V' = V + 1 - 1/M - rho (V / (M - 1) +
-    1/2).
+    """Averaging workers i and j lowers the consensus error V by ||w_i - w_j||^2 / 2.
+
+    In expectation, V' = V + 1 - 1/M - rho (V / (M - 1) + 1/2).
     """
     rho, v = 0.4, 0.0
     found = expected_error.expected_error_curve(PairwiseConfig(rho=rho), M, 1, 200, "tick")
@@ -143,9 +144,7 @@ def test_stationary_consensus_error_matches_closed_form():
 
 
 def test_easgd_stationary_error_matches_closed_form_for_large_tau():
-    """Each of the M - 1 eigenmodes has variance u = (1 - alpha)^2 (u + tau) after an exchange, and u + s after s more
-    steps.
-    """
+    """Each of the M - 1 eigenmodes has variance u = (1 - alpha)^2 (u + tau) after an exchange, then 1 more per step."""
     tau = 20_000
     u = 0.8**2 * tau / (1 - 0.8**2)
     level = expected_error.steady_state_error(EASGDConfig(alpha=0.2, tau=tau), M)

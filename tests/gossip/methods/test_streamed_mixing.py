@@ -87,9 +87,7 @@ def reference(options):
 
 
 class Attached:
-    """A worker that uses `gosgd.attach`, with limits so small that blocks span several buckets, and buckets several
-    chunks.
-    """
+    """A `gosgd.attach` worker with tiny limits, so that a block has several buckets and a bucket several chunks."""
 
     def __init__(self, method, rank, options, device="cpu", gpus=M):
         transfer_pipeline._BUCKET_NUMEL_LIMITS = 7, 7

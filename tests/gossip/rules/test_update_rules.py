@@ -237,9 +237,7 @@ class Disagrees(gosgd.UpdateRule):
     ids=["gradient", "shape", "fewer"],
 )
 def test_mismatched_averaging_calls_across_workers_raise(team, how, got):
-    """Only worker 1 is certain to raise this error, because failing cancels messages that a slow peer
-    has not received.
-    """
+    """Only worker 1 is sure to raise this error, since its failure cancels messages that a slow peer still needs."""
     job = team("matrix", 3, {"schedule": "complete", "rule": Disagrees(how)}, worker=Quadratic)
     for worker in job.workers:
         worker.begin("descend", 2)

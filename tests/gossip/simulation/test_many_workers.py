@@ -1,6 +1,4 @@
-"""Simulated jobs with far more workers than CPUs: limits, memory use, and optimizations that must not
-change results.
-"""
+"""Simulated jobs with far more workers than CPUs: limits, memory use, and result-preserving optimizations."""
 
 import re
 

@@ -70,9 +70,7 @@ def train(method: str, steps: int, steps_together: int = 0, **options: object) -
 
 
 def second_model_apart() -> float:
-    """Train two models with `fully_sync`, and return the largest weight difference between the second
-    one's replicas.
-    """
+    """Train two models with `fully_sync`, and return the largest difference between the second model's replicas."""
     models = [fully_shard(nn.Linear(20, 5), mesh=mesh["shard"]) for _ in range(2)]
     optimizer = torch.optim.SGD([parameter for model in models for parameter in model.parameters()], lr=0.1)
     with gosgd.attach(models, optimizer, method="fully_sync"):

@@ -34,9 +34,7 @@ train: {steps: 60}
 
 @pytest.fixture
 def finished(tmp_path):
-    """Create a finished run with an incomplete checkpoint, and a checkpoint of a worker that ran three
-    times as fast.
-    """
+    """Create a finished run with a corrupt checkpoint, and a valid one at local step 90 and global step 30."""
     directory = RunDirectory(tmp_path / "run")
     directory.final.mkdir(parents=True)
     (tmp_path / "job.yaml").write_text(CONFIG)

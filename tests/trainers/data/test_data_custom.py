@@ -365,9 +365,7 @@ class Local(Dataset):
 
 @pytest.mark.parametrize("lock", [False, True])
 def test_dataloader_workers_use_fork_regardless_of_default_start_method(monkeypatch, lock):
-    """Python 3.14 defaults to forkserver, but forked DataLoader workers share the dataset without a copy
-    in /dev/shm.
-    """
+    """Python 3.14 defaults to forkserver, but only forked workers share the dataset without a copy in /dev/shm."""
     default = multiprocessing.context._default_context
     monkeypatch.setattr(default, "_default_context", multiprocessing.get_context("forkserver"))
     monkeypatch.setattr(default, "_actual_context", None)

@@ -1,6 +1,4 @@
-"""An `async_diloco` worker whose base (shared weights) lists the packets applied to it, so that tests
-can check them.
-"""
+"""An `async_diloco` worker for tests, whose base (shared weights) is the list of packets applied to it."""
 
 import json
 

@@ -10,11 +10,9 @@ from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 
 
 def final_error(seed, workers, steps, bandwidth=None, **options):
-    """Run gradient descent on a random quadratic, and return the final distance to the minimum relative to the initial
-    one.
+    """Run gradient descent on a random quadratic, and return the remaining fraction of the distance to the minimum.
 
-    The weights' initial distances differ by many orders of magnitude. Some weights converge in one step, others in
-    many.
+    The initial distances differ by many orders of magnitude. Some weights converge in one step, others in many.
     """
     generator = torch.Generator().manual_seed(seed)
     rows, columns = torch.randint(2, 60, (2,), generator=generator).tolist()

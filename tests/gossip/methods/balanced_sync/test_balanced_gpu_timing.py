@@ -26,9 +26,7 @@ class GpuWorker:
         self.exchange.start()
 
     def train(self, steps, sample_s, reads_loss=False):
-        """Return this worker's share of the last batch, and the host sync count before each micro-batch
-        and at the end.
-        """
+        """Return the worker's share of the last batch, and its host sync count before each micro-batch and after."""
 
         def backward(part):
             samples = part.samples.stop - part.samples.start
