@@ -1,4 +1,4 @@
-"""A YAML job with one worker in this process."""
+"""Runs a YAML job with a single worker in this process."""
 
 import gosgd
 from gosgd.configs import load
@@ -9,7 +9,7 @@ from gosgd.trainers.trainer import BuiltinRunner
 
 
 def train(recipe, *overrides):
-    """Train for three steps into the folder `run`, and open it."""
+    """Train for three steps with the run directory `run`, and return the opened run."""
     small = ["train.steps=3", "optimizer={name: sgd, lr: 0.1}", "run={workers: 1, tensorboard: false}"]
     loaded, directory = load(recipe, [*small, *overrides], RunConfig), RunDirectory("run")
     directory.prepare(loaded, workers=1)

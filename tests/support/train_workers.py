@@ -1,4 +1,4 @@
-"""Training workers as in `gosgd train`, each in a process to which tests can send signals."""
+"""Runs the training workers of `gosgd train`, each in its own process so that tests can send it signals."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from gosgd.trainers.trainer import BuiltinRunner
 
 
 class TrainWorker:
-    """Worker of a run.
+    """One training worker of a run.
 
     Args:
         path: run directory.
         resume: whether to continue from checkpoints.
-        pause_s: sleep in every local step.
+        pause_s: time to sleep in every local step.
     """
 
     def __init__(self, path: str, resume: bool, pause_s: float) -> None:
@@ -58,10 +58,10 @@ def train(
     pause_s: float = 0.0,
     meanwhile: Callable[[list[Handle], Callable[[int], int]], None] = lambda handles, steps: None,
 ) -> list[Any]:
-    """Run a job; return the result of `work` for each worker.
+    """Run a job, and return the result of `TrainWorker.work` for each worker.
 
     Args:
-        meanwhile: called during training with the workers and a function that returns the steps of a worker.
+        meanwhile: called during training with the workers' handles and a function that returns a rank's step count.
     """
     loaded = load(source, [*overrides, f"run.workers={workers}"], RunConfig)
     directory = RunDirectory(folder)
@@ -86,6 +86,6 @@ def train(
 
 
 def last_steps(folder: Path, workers: Sequence[int]) -> list[int]:
-    """Step of the newest checkpoint of each worker."""
+    """Return the step of each worker's newest checkpoint."""
     names = [sorted((folder / "checkpoints" / f"worker-{worker}").iterdir())[-1].stem for worker in workers]
     return [int(name.removeprefix("step-")) for name in names]
