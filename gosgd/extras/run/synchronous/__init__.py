@@ -1,1 +1,1 @@
-"""Scripts with `balanced_sync`: DDP's steps among ranks that differ in speed, die and return."""
+"""Synchronous DDP training (`balanced_sync`) for scripts, with load balancing and restarts of failed ranks."""

@@ -1,4 +1,4 @@
-"""What `balanced_sync` replaces in Lightning's Trainer while it trains."""
+"""The patches that `balanced_sync` applies to Lightning's Trainer during training."""
 
 from __future__ import annotations
 
@@ -15,29 +15,31 @@ from gosgd.utils.patches import patched
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator[None]:
-    """Patch a Trainer in a block, so that rows can move, no step needs rank 0, and a replay saves nothing again."""
+    """Patch a Trainer to allow load balancing, to train on without rank 0, and to not save again during replay."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
     log_step, prepare_all_reduce = logs.update_train_step_metrics, trainer.strategy.pre_backward
 
     def call_through_ddp(ddp: Any, module: Any, *arguments: Any, **options: Any) -> Any:
-        """Call a step through DDP, and put `forward` back, which Lightning does only if the pass is not skipped."""
+        """Call a step method through DDP, then restore `forward`, which Lightning fails to do for a skipped pass."""
         forward = module.forward
-        of_module = {"training_step": TakenMethod.of(module.training_step, _step, passes, module)}
+        module_patches = {
+            "training_step": TakenMethod.of(module.training_step, _balanced_training_step, passes, module)
+        }
         try:
-            with patched("lightning", module, **of_module) if passes.may_move_rows else contextlib.nullcontext():
+            with patched("lightning", module, **module_patches) if passes.may_move_rows else contextlib.nullcontext():
                 return redirect(ddp, module, *arguments, **options)
         finally:
             module.forward = forward
 
     def before_backward(loss: Any) -> None:
-        """Delay DDP's all-reduce with manual optimization, so that it includes the rows of other ranks."""
+        """With manual optimization, delay DDP's all-reduce until it can include the samples of other ranks."""
         if passes.rows.is_active and not trainer.lightning_module.automatic_optimization:
             passes.prepare_manual_backward(trainer.strategy.model, loss)
         else:
             prepare_all_reduce(loss)
 
-    def log_true_numbers() -> None:
+    def log_unless_placeholder() -> None:
         if passes.has_journal or not process.replays:
             log_step()
 
@@ -45,18 +47,18 @@ def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator
         without_repeated_checkpoints(process, trainer.strategy),
         patched("lightning", trainer.strategy, _forward_redirection=call_through_ddp, pre_backward=before_backward),
         patched("lightning", fit_loop.epoch_loop, _broadcast_sigterm_tensor=lambda: None),  # gosgd handles signals
-        patched("lightning", logs, update_train_step_metrics=log_true_numbers),
+        patched("lightning", logs, update_train_step_metrics=log_unless_placeholder),
     ):
         yield
 
 
-def _step(passes: Passes, module: Any, training_step: Any, *arguments: Any, **options: Any) -> Any:
-    """Make `training_step`, in which the rows of the modules that it calls can move."""
-    log = TakenMethod.of(module.log, _log_whole_batch, passes)
+def _balanced_training_step(passes: Passes, module: Any, training_step: Any, *arguments: Any, **options: Any) -> Any:
+    """Run `training_step` with load balancing enabled for the modules that it calls."""
+    log = TakenMethod.of(module.log, _log_unless_split, passes)
     with passes.lightning_step(module), patched("lightning", module, log=log):
         return training_step(*arguments, **options)
 
 
-def _log_whole_batch(passes: Passes, log: Any, *arguments: Any, **options: Any) -> None:
+def _log_unless_split(passes: Passes, log: Any, *arguments: Any, **options: Any) -> None:
     passes.rows.guard.forbid("logs in its forward pass")
     log(*arguments, **options)

@@ -37,21 +37,21 @@ from gosgd.extras.run.trees import tensors_of_output
 from gosgd.utils.safeguard import Safeguard
 
 _SETUP_S, _SETUP_S_PER_TENSOR = 0.2, 0.03
-"""The assumed seconds of an experiment beside its computation, in all and for each parameter tensor.
+"""Estimated overhead of a sample-independence check in seconds: a constant, plus a cost per parameter tensor.
 
-It watches each operation in Python. For Llama, ViT and ResNet that takes 8 to 16 ms of CPU time for a tensor, and the
-owner may have a slow CPU.
+The check intercepts every operator in Python. For Llama, ViT and ResNet, that takes 8 to 16 ms of CPU time per tensor.
+The estimate is higher because the straggler may have a slow CPU.
 """
-_OBSERVED_STEPS = 2
-"""The steps before a process measures its free memory. The first one creates the state of the optimizer."""
+_STEPS_BEFORE_MEMORY_ESTIMATE = 2
+"""Steps to take before measuring the free memory. The first step allocates the optimizer state."""
 
 
 class Passes:
-    """Follows the passes of one process, and skips those that it only replays.
+    """Intercepts the forward and backward passes of one process, and skips them during replay after a restart.
 
     Attributes:
-        forwarded: the models that have had a forward pass since the last backward pass.
-        hook_model: the model whose communication hook is running.
+        forwarded: the models that have run a forward pass since the last backward pass.
+        hook_model: the model whose DDP communication hook is currently running.
     """
 
     def __init__(self, context: RankContext, member: ScriptMember) -> None:
@@ -68,9 +68,9 @@ class Passes:
         self.forwarded: list[DDPModel] = []
         self.is_in_forward = False
         self._with_unsent_buffers: list[DDPModel] = []
-        self._is_in_further_batch = self._is_finish_queued = self._is_cut_due = False
-        self._first_place = self._own_steps = 0
-        self._room: Room | None = None
+        self._is_in_extra_batch = self._is_finish_queued = self._is_journal_pass_open = False
+        self._first_call_site = self._steps_with_model = 0
+        self._memory_estimator: Room | None = None
         self._is_ordering_buckets = False
         self._local_gradients = LocalGradients()
         self.rows = MovedRows(
@@ -80,10 +80,10 @@ class Passes:
         self.hook_model: DDPModel | None = None
 
     def add_model(self, ddp: Any, state: GroupState) -> None:
-        """Follow a new DDP, whose gradients go through the process group with a state."""
+        """Register a new DDP instance. `state` describes the process group that all-reduces its gradients."""
         group, member = self._group, self._member
         if self._machine.is_followed:
-            self._first_place = 0
+            self._first_call_site = 0
             self._machine.on_new_model()
         if self._machine.trains:
             self.rows.begin_other_model()
@@ -96,7 +96,7 @@ class Passes:
             member.joining.prepare_training()
         self._read_buckets(model)
         self._clock.measure_on(ddp.device)
-        self._room, self._own_steps = Room(ddp.device), 0
+        self._memory_estimator, self._steps_with_model = Room(ddp.device), 0
         self._division.note_room(0.0)
         batch_norms = (one for one in ddp.module.modules() if isinstance(one, nn.modules.batchnorm._BatchNorm))
         self._division.has_batch_norm |= any(one.training for one in batch_norms)
@@ -108,33 +108,34 @@ class Passes:
     # ---- forward passes
 
     def forward(self, model: DDPModel, ddp: Any, inputs: Any, frame: FrameType) -> Forward:
-        """Begin a forward pass with gradients, and a step if it is the first. Return whether and how it is computed."""
-        if self._is_in_further_batch:
+        """Begin a forward pass with gradients, and a new step if needed. The result says whether to skip the pass."""
+        if self._is_in_extra_batch:
             self.is_in_forward = True
             return Forward(end=functools.partial(self._end_forward, model, None, contextlib.ExitStack()))
         self._member.joining.check_membership()
         self.check_local_gradients()
         if not self.forwarded:
             self._replay.batches.begin_batch()
-            if self._machine.has_updated and self._is_first_place(frame):
+            if self._machine.has_updated and self._is_first_call_site(frame):
                 self._begin_step()
             self._division.count_batch(leading_size(inputs))
         model.is_used = True
-        may_sum = self._machine.role in (Role.REJOINING, Role.TRAINING)
-        if may_sum and not model.has_static_graph and model.lacks_buckets(self._ranks):
+        may_all_reduce = self._machine.role in (Role.REJOINING, Role.TRAINING)
+        if may_all_reduce and not model.has_static_graph and model.lacks_buckets(self._ranks):
             self._order_buckets(model)
         if not model.is_warm:
             self._machine.on_passes_planned(needs_real_passes=True)
         self.forwarded.append(model)
         self._replay.begin_pass()
-        # Lightning's step logs, so its calls are skipped and taken below it.
+        # Lightning's `training_step` logs metrics, so replay and load balancing intercept only its submodules.
         is_lightning = hasattr(model.module, "training_step")
         call = None if is_lightning or is_tracing() else self._replay.calls.begin(model.module, inputs, is_pass=True)
         self.is_in_forward = call is None or call.output is MISSING
         if call is not None and call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
         if self._machine.skips_work:
-            model.pause_sync(ddp)  # DDP would otherwise expect the backward pass, and sum the next one
+            # Replay skips the backward pass, so DDP would otherwise all-reduce during the next one.
+            model.pause_sync(ddp)
         changes = contextlib.ExitStack()
         if self.rows.is_active and getattr(model.module, "automatic_optimization", True):
             self.rows.sums.begin_forward(model, ddp)
@@ -143,8 +144,8 @@ class Passes:
         return Forward(end=functools.partial(self._end_forward, model, call, changes))
 
     def evaluate(self, model: DDPModel, inputs: Any) -> Forward:
-        """Begin a forward pass without gradients. In a replay, return its output from the journal."""
-        if hasattr(model.module, "training_step") or self._is_in_further_batch or is_tracing():
+        """Begin a forward pass without gradients. During replay, return the output recorded in the journal instead."""
+        if hasattr(model.module, "training_step") or self._is_in_extra_batch or is_tracing():
             return Forward()
         calls = self._replay.calls
         call = calls.begin(model.module, inputs, is_pass=not self._machine.has_updated)
@@ -157,7 +158,11 @@ class Passes:
             self._replay.calls.end(call, MISSING if output is None else output)
 
     def _order_buckets(self, model: DDPModel) -> None:
-        """Take DDP past its first iteration. A script that has loaded its own checkpoint may have no step to repeat."""
+        """Make DDP rebuild its buckets as the other ranks have, by running an empty backward pass.
+
+        DDP normally does this after its first iteration, but a restarted script that loads its own checkpoint may have
+        no earlier step to replay.
+        """
         gradients = [one.grad for one in model.synchronized]
         self._is_ordering_buckets = self.is_in_forward = True
         try:
@@ -170,34 +175,39 @@ class Passes:
         for parameter, gradient in zip(model.synchronized, gradients, strict=True):
             parameter.grad = gradient
 
-    def _is_first_place(self, frame: FrameType) -> bool:
-        """Return whether a step can begin here. With several models, an earlier forward pass may still be needed."""
+    def _is_first_call_site(self, frame: FrameType) -> bool:
+        """Return whether a step can begin at this call site.
+
+        With several models, only the first call site qualifies, because at later ones the graph of an earlier forward
+        pass may still be needed.
+        """
         if len(self._models) == 1:
             return True
-        self._first_place = self._first_place or place_of(frame)
-        return self._first_place == place_of(frame)
+        self._first_call_site = self._first_call_site or place_of(frame)
+        return self._first_call_site == place_of(frame)
 
     def _begin_step(self) -> None:
         machine, member, models = self._machine, self._member, self._models
         was_skipped = machine.skips_work and machine.is_behind
         self.is_in_forward = True
-        self._with_unsent_buffers, self._is_finish_queued = [], False  # a backward pass may have raised an error
+        # Stale if the last backward pass raised an exception.
+        self._with_unsent_buffers, self._is_finish_queued = [], False
         member.begin_step()
         is_warm = all(one.is_warm for one in models if one.is_used)
         if machine.is_behind:
             machine.on_passes_planned(needs_real_passes=not is_warm or self._replay.needs_graphs)
         if not machine.skips_work:
             self._replay.forget_gradients()
-        if machine.skips_work and was_skipped:  # all that follows is as the last step has left it
+        if machine.skips_work and was_skipped:  # nothing below has changed since the previous skipped step
             self._division.forget_work()
             return
-        may_move = all(one.takes_further_passes for one in models)
+        can_balance = all(one.takes_further_passes for one in models)
         self.rows.end_step()
         if machine.trains:
             member.joining.check_extra_worker()
-            self._measure_room()
+            self._estimate_memory_capacity()
             self._division.setup_s = self._setup_seconds()
-            self._division.begin_step(self._group.members, may_move)
+            self._division.begin_step(self._group.members, can_balance)
             self.accumulated_batches.move()
             member.joining.check_membership()
         else:
@@ -205,24 +215,25 @@ class Passes:
             member.ledger.clear()
         is_current_step = machine.role in (Role.TRAINING, Role.REJOINING)
         self.rows.begin_step(machine.updates, machine.trains, is_current_step)
-        self.rows.is_active &= may_move
+        self.rows.is_active &= can_balance
 
     def _setup_seconds(self) -> float:
-        """Estimate `Report.setup_s`. The parts need about the compilations that the whole batch has needed."""
+        """Estimate `StepReport.setup_s`, assuming that partial batches compile as slowly as the full batch did."""
         tensors = sum(len(model.parameters) for model in self._models)
         return _SETUP_S + _SETUP_S_PER_TENSOR * tensors + compilation_seconds()
 
-    def _measure_room(self) -> None:
-        self._own_steps += 1
-        if self._own_steps == _OBSERVED_STEPS + 1 and self._room is not None:
+    def _estimate_memory_capacity(self) -> None:
+        self._steps_with_model += 1
+        if self._steps_with_model == _STEPS_BEFORE_MEMORY_ESTIMATE + 1 and self._memory_estimator is not None:
             with Safeguard.with_warning("the measurement of the free memory"):
-                self._division.note_room(self._room.batches())
+                self._division.note_room(self._memory_estimator.batches())
 
     def check_local_gradients(self) -> None:
-        """Request equal parts if the script has changed gradients or weights before DDP's all-reduce.
+        """Disable load balancing if the script has modified gradients or weights before DDP's all-reduce.
 
         Raises:
-            MovedWorkError: they have contained work of other ranks, and the step can be made again.
+            MovedWorkError: the modified gradients were already affected by load balancing, and the step can be repeated
+                by restarting all ranks.
         """
         change, discarded = self._local_gradients.check()
         if discarded:
@@ -242,25 +253,25 @@ class Passes:
 
     @property
     def has_journal(self) -> bool:
-        """Whether a replay has a journal, and so shows the script its original losses."""
+        """Whether replay reads from a journal, so that the script sees its original losses."""
         return self._replay.journal.end != OPEN
 
     @property
     def may_move_rows(self) -> bool:
-        """Whether rows may move in the next pass, which may begin a step."""
+        """Whether samples may be offloaded in the next forward pass, which may belong to a new step."""
         division = self._division
         is_wanted = division.may_move_soon or len(self._group.members) != self._ranks.size
         return self.rows.is_active or self._ranks.is_extra_worker or (is_wanted and division.allows_rows)
 
     @contextlib.contextmanager
     def lightning_step(self, module: nn.Module) -> Iterator[None]:
-        """Intercept a LightningModule's `forward` and that of its children in a block, so that their rows can move."""
+        """Intercept `forward` of a LightningModule and its children in this context, to load-balance their calls."""
         model = next((one for one in self._models if one.module is module), None)
         with contextlib.nullcontext() if model is None else self.rows.taking_calls(model, with_children=True):
             yield
 
     def prepare_manual_backward(self, ddp: Any, loss: Tensor) -> None:
-        """Prepare the all-reduce of a backward pass that a LightningModule makes inside DDP's forward pass."""
+        """Prepare the all-reduce for Lightning's manual optimization, which runs backward inside DDP's forward."""
         model = self._models.find(ddp)
         assert model is not None
         model.rebuild_buckets()
@@ -285,9 +296,9 @@ class Passes:
     # ---- backward passes
 
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool) -> None:
-        """Make a backward pass; see `Strategy.backward`."""
+        """Run the script's backward pass, or skip it during replay. See `Strategy.backward` for the arguments."""
         replay = self._replay
-        if self._is_in_further_batch:
+        if self._is_in_extra_batch:
             with self._watching_gradients([]), self._faults.backward_pass():
                 run()
             return
@@ -302,7 +313,7 @@ class Passes:
                 else:
                     run()
                 self._finish_all_reduces()
-        if not self.forwarded and not reduced:  # it has not gone through DDP
+        if not self.forwarded and not reduced:  # this backward pass involved no DDP model
             return
         replay.can_skip &= bool(self.forwarded) and not self.is_in_forward
         if not reduced:
@@ -317,36 +328,37 @@ class Passes:
         if reduced and self._machine.trains:
             with self._faults.backward_pass():
                 self._member.read_reports()
-            self._local_gradients.forget(reduced)  # a correction may have had passes of its own
+            # A gradient correction in `read_reports` may have run backward passes.
+            self._local_gradients.forget(reduced)
 
-    def _watching_gradients(self, summed: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
-        may_move = self._division.may_move_soon  # values need a wait for the device
-        return self._local_gradients.in_backward(list(self._models), summed, with_values=may_move)
+    def _watching_gradients(self, reduced: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
+        may_balance = self._division.may_move_soon  # comparing gradient values costs a device synchronization
+        return self._local_gradients.in_backward(list(self._models), reduced, with_values=may_balance)
 
     def _end_batch(self) -> None:
         self.forwarded = []
         self._member.end_backward()
 
     def skip_batch(self, rows: int) -> None:
-        """Count a batch of this rank that another one computes."""
+        """Count a micro-batch of this rank that has been offloaded to another rank."""
         self._replay.batches.begin_batch()
         self._division.count_batch(rows)
         self._end_batch()
 
     @contextlib.contextmanager
     def further_batch(self) -> Iterator[None]:
-        """Let the passes in a block be those of a batch that is counted elsewhere."""
-        self._is_in_further_batch = True
+        """Mark a context that computes an offloaded micro-batch, whose passes do not count as the script's own."""
+        self._is_in_extra_batch = True
         try:
             with self._replay.unwatched:
                 yield
         finally:
-            self._is_in_further_batch = False
+            self._is_in_extra_batch = False
 
     # ---- collective operations
 
     def operation_of_ddp(self, group: GroupState, call: CollectiveCall) -> ScriptWork | None:
-        """Begin an operation if it is one of DDP's own, and otherwise return None."""
+        """Start a collective if it is DDP's gradient all-reduce or bucket-order broadcast. Otherwise return None."""
         model = self.hook_model or next((one for one in self._models if one.group == group.name), None)
         if model is not None and call.name == "all_reduce" and self._faults.is_in_backward:
             return ScriptWork(call) if self._is_ordering_buckets else self._all_reduce_gradients(model, call)
@@ -356,7 +368,7 @@ class Passes:
         return None
 
     def _all_reduce_gradients(self, model: DDPModel, call: CollectiveCall) -> ScriptWork:
-        """Begin an all-reduce of DDP or of its communication hook."""
+        """Start a gradient all-reduce that DDP or its communication hook has issued."""
         machine = self._machine
         is_first = not self._member.reduced
         if is_first and machine.role is Role.REJOINING and not self._ranks.is_extra_worker:
@@ -364,56 +376,58 @@ class Passes:
         if model not in self._member.reduced:
             self._member.reduced.append(model)
             self._with_unsent_buffers.append(model)
-            # The job may have been restarted because this step ran out of memory beside the backups. So it runs without
-            # them, and its peak then decides whether later steps have room.
+            # The job may have been restarted because the gradient backups made this step run out of memory. So the
+            # first step after a resume makes no backups, and its peak memory decides whether later steps do.
             model.begin_sum(may_back_up=machine.updates != self._member.checkpoints.resumed_at)
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
-        self._is_cut_due |= is_first
-        if model.has_begun_all_buckets and not is_first:  # a GPU then copies the entries before the commit
-            self._cut_journal()
+        self._is_journal_pass_open |= is_first
+        # End the pass now, so that the GPU copies the journal entries to the host before the commit.
+        if model.has_begun_all_buckets and not is_first:
+            self._end_journal_pass()
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
         if not model.defers:
             self._finish_all_reduces()
-        elif not self._is_finish_queued:  # DDP queues its own wait after its last all-reduce, and so behind this one
+        # DDP queues its callback that waits for the results only after its last all-reduce, so ours runs first.
+        elif not self._is_finish_queued:
             self._is_finish_queued = True
-            torch.autograd.Variable._execution_engine.queue_callback(self._end_graph)
+            torch.autograd.Variable._execution_engine.queue_callback(self._on_autograd_end)
         return work
 
-    def _end_graph(self) -> None:
-        """Commit the all-reduces if DDP is about to wait for them, and not at the end of a reentrant checkpoint."""
+    def _on_autograd_end(self) -> None:
+        """Commit the all-reduces at the end of the whole backward pass, but not after a reentrant checkpoint's pass."""
         self._is_finish_queued = False
         if any(model.has_begun_all_buckets for model in self._member.reduced):
             self._finish_all_reduces()
 
-    def _cut_journal(self) -> None:
-        """End the pass in the journal once, and late, because a backward pass may change buffers too."""
-        if self._is_cut_due:
-            self._is_cut_due = False
+    def _end_journal_pass(self) -> None:
+        """Record the end of the pass in the journal, once. Call it late, since backward may also modify buffers."""
+        if self._is_journal_pass_open:
+            self._is_journal_pass_open = False
             self._replay.end_pass(sums=True)
 
     def _finish_all_reduces(self) -> None:
-        self._cut_journal()
-        # The buffers go last, so that their copy takes no memory beside the activations.
+        self._end_journal_pass()
+        # Broadcast the buffers last, so that their copy is allocated only after the activations have been freed.
         models, self._with_unsent_buffers = self._with_unsent_buffers, []
         deliveries = [
             deliver for model in models for deliver in model.begin_to_sync_buffers(self._group, self._ranks.rank)
         ]
-        if has_sums := self._group.has_pending:
+        if has_pending := self._group.has_pending:
             self.rows.note_operation()
         self._group.finish()
         for deliver in deliveries:
             deliver()
-        if has_sums:
+        if has_pending:
             self._machine.on_all_reduce()
 
     def note_operation(self, call: CollectiveCall, is_for_log: bool) -> bool:
-        """Tell the balancing of an operation of the script, and return whether the other ranks call it too."""
+        """Notify the load balancer of a collective in the script, and return whether the other ranks call it too."""
         self.rows.guard.forbid(f"calls torch.distributed.{call.name} in its pass")
         self._division.plan.communicates_in_backward |= self._faults.is_in_backward
         self.rows.note_operation()
         return self.accumulated_batches.note_operation(call, is_for_log)
 
     def close(self) -> None:
-        """End the connections."""
+        """Close the connections used for load balancing."""
         self.rows.close()

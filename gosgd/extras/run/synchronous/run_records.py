@@ -1,4 +1,4 @@
-"""What a script's training with `balanced_sync` tells the launcher, and writes to the run directory."""
+"""Reports a script's `balanced_sync` training to the launcher, the terminal and the run directory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _log = logging.getLogger("gosgd")
 
 
 class RunRecords:
-    """Reports the progress of one process, its messages and its end."""
+    """Reports one process's progress, log messages and reason for exiting."""
 
     def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
         self._run = files.run
@@ -45,15 +45,16 @@ class RunRecords:
         self._began_at = math.inf
         self._first_step: int | None = None
         self._steps = self._samples = 0
-        self._figures: Callable[[], dict[str, Any]] = dict
+        self._get_metrics: Callable[[], dict[str, Any]] = dict
 
     # ---- progress
 
     def begin(self) -> None:
-        """Show this worker to the launcher, which reads its steps from shared memory as for every method."""
+        """Register this worker with the launcher, which reads its step count from shared memory as for any method."""
         self._began_at = self._job.started_at()
         if self._job.hosts is not None:
-            with contextlib.suppress(OSError):  # other hosts then write a checkpoint too
+            # If this fails, other hosts assume that the run directory is not shared, and write their own checkpoints.
+            with contextlib.suppress(OSError):
                 self._marks.spill.mkdir(mode=0o700, exist_ok=True)
         if not self._ranks.group.index:
             self._transport = SharedMemory(self._job.directory, self._job.rank, VectorSpec(1, torch.float32))
@@ -68,7 +69,7 @@ class RunRecords:
             )
 
     def earlier_deaths(self) -> dict[int, int]:
-        """Return how often each rank had died before all started again."""
+        """Return the number of failures of each rank before the last restart of the whole job."""
         deaths, size = self._marks.earlier_deaths(), self._ranks.group.size
         return {rank: deaths[rank // size] for rank in range(self._ranks.size) if rank // size in deaths}
 
@@ -79,17 +80,17 @@ class RunRecords:
         self._steps = steps
         if self._transport is None:
             return
-        part = account.parts.get(self._ranks.rank, 0)
+        local_batch_size = account.parts.get(self._ranks.rank, 0)
         self._transport.status.set_steps(steps, steps - self._first_step)
-        self._transport.status.set_local_batch_size(part)
-        self._figures = functools.partial(account.figures, self._ranks.rank)
+        self._transport.status.set_local_batch_size(local_batch_size)
+        self._get_metrics = functools.partial(account.figures, self._ranks.rank)
         if steps % self._run.run.log_every == 0:
             self._records.announce(samples_per_step=sum(account.parts.values()) // self._job.workers)
             self._write_metrics()
 
     def _write_metrics(self) -> None:
         if self._transport is not None:
-            self._records.write_line(self._steps, self._transport.status.process_steps, self._steps, self._figures)
+            self._records.write_line(self._steps, self._transport.status.process_steps, self._steps, self._get_metrics)
 
     def _summary(self, interrupted: bool) -> RunSummary:
         summary = empty_summary(self._run.name, BALANCED, self._job.workers, self._directory)
@@ -99,16 +100,16 @@ class RunRecords:
         summary["interrupted"] = interrupted
         return summary
 
-    # ---- lines for the user
+    # ---- log messages
 
     def log(self, line: str, level: int = NOTE, key: str = "") -> None:
-        """Show a line on the terminal. Of the lines with one `key`, the job shows the first."""
+        """Log a message to the terminal. If several messages share a `key`, only the first is logged."""
         if not key or (key not in self._logged and self._job.directory.claim(f"said-{key}")):
             _log.log(level, "%s", line)
         self._logged.add(key)
 
     def log_once(self, line: str) -> None:
-        """Show a line on the terminal, unless a process of this host has."""
+        """Log a message to the terminal, unless a process on this host has already logged it."""
         self.log(line, key=f"{zlib.crc32(line.encode()):x}")
 
     def mark_plain(self, why: str) -> None:
@@ -118,10 +119,10 @@ class RunRecords:
             f"the script runs as under torchrun, without load balancing or fault tolerance, because {why}", key="plain"
         )
 
-    # ---- the end
+    # ---- shutdown
 
     def stop(self, has_saved: bool) -> NoReturn:
-        """End the script after a signal. It would otherwise save an unfinished model as its result."""
+        """Exit the script after a stop signal. If it continued, it would save an unfinished model as its result."""
         self._ranks.board.put("stopped")
         self._write_metrics()
         self._records.write_summary(self._summary(interrupted=True))
@@ -130,31 +131,31 @@ class RunRecords:
 
     @property
     def can_start_all_again(self) -> bool:
-        """Whether one launcher has started all processes of the job."""
+        """Whether all ranks can be restarted together, which requires that a single launcher started them all."""
         return self._marks.has_one_launcher() and not (self._ranks.has_extra_workers or self._ranks.is_extra_worker)
 
     @property
     def may_be_new_start(self) -> bool:
-        """Whether this job may follow a request for a new start. With several launchers the user makes that start."""
+        """Whether this job may be a requested restart of all ranks. With several launchers, users restart by hand."""
         return self._marks.is_new_start() or not self._marks.has_one_launcher()
 
     def start_all_again(self, has_saved: bool) -> NoReturn:
-        """End the script, and ask the launcher to start all ranks from the checkpoint."""
+        """Exit the script, and ask the launcher to restart all ranks from the checkpoint."""
         self._marks.ask_for_new_start(is_planned=has_saved)
         raise Stopped(1)
 
     def end_if_all_start_again(self) -> None:
-        """End the script if another rank has asked for a new start from its checkpoint."""
+        """Exit the script if another rank has requested a restart of all ranks from its checkpoint."""
         if self._marks.new_start() is not None:
             raise Stopped(1)
 
     @property
     def has_stopped(self) -> bool:
-        """Whether a member has left after a signal."""
+        """Whether any rank has exited because of a stop signal."""
         return self._ranks.board.has("stopped")
 
     def complete(self, lines: Sequence[str], interrupted: bool = False) -> None:
-        """Keep the summary, and show the last lines."""
+        """Write the final metrics, store the run summary, log `lines`, and tell the launcher that training is done."""
         self._write_metrics()
         self._marks.keep_summary(self._summary(interrupted))
         for line in lines:
@@ -162,7 +163,7 @@ class RunRecords:
         self.leave(StopReason.ALL_STEPS_DONE)
 
     def leave(self, finish: StopReason) -> None:
-        """Tell the launcher that this worker makes no more steps."""
+        """Tell the launcher that this worker takes no more steps."""
         if self._transport is not None:
             self._transport.status.set_stop_reason(finish)
             self._transport.status.become_gone()

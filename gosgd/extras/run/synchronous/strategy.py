@@ -1,4 +1,4 @@
-"""The strategy of `balanced_sync`: DDP's own steps, in which work moves to fast ranks and dead ones return."""
+"""The `balanced_sync` strategy: ordinary DDP steps, plus load balancing and restarts of failed ranks."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ from gosgd.launch.diagnosis.findings import Finding
 from gosgd.utils.errors import UserError
 
 _LINEAR_HOOKS = (default_hooks.allreduce_hook, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
-_UNFOLLOWED_OPTIONS = ("delay_all_reduce_named_params", "mixed_precision", "skip_all_reduce_unused_params")
+_UNSUPPORTED_DDP_OPTIONS = ("delay_all_reduce_named_params", "mixed_precision", "skip_all_reduce_unused_params")
 
 
 class Synchronous(Strategy):
-    """Decides whether gosgd can follow a script, and passes its events on to `Passes` and `ScriptMember`.
+    """Forwards a script's events to `Passes` and `ScriptMember`, or runs an unsupported script as under torchrun.
 
     Attributes:
-        has_updated_without_ddp: whether an optimizer has made a step before there was a model in DDP.
+        has_updated_without_ddp: whether an optimizer took a step before any model was wrapped in DDP.
     """
 
     def __init__(self, process: ScriptProcess, files: RunFiles, logs: LogFiles) -> None:
@@ -82,8 +82,8 @@ class Synchronous(Strategy):
         self._unwatched = self._replay.unwatched
         self._updating = contextlib.ExitStack()
         self._passes = Passes(context, self._member)
-        self._uses = RoutineUses(2)
-        self._is_marked_plain = self.has_updated_without_ddp = False
+        self._routine_uses = RoutineUses(2)
+        self._has_reported_fallback = self.has_updated_without_ddp = False
         ranks.set_wait_for_restart(options.wait_for_restart_s)
 
     def _is_near_end_of_replay(self) -> bool:
@@ -121,13 +121,13 @@ class Synchronous(Strategy):
     def step_of_loss(self, updates: int) -> int | None:
         if not self._machine.is_followed:
             return updates
-        is_of_script = self._machine.trains and not self._passes.rows.guard.is_in_part
-        return self._machine.updates if is_of_script else None
+        is_script_loss = self._machine.trains and not self._passes.rows.guard.is_in_part
+        return self._machine.updates if is_script_loss else None
 
-    # ---- scripts that gosgd cannot follow
+    # ---- unsupported scripts, which run as under torchrun
 
-    def _become_plain(self, why: str) -> None:
-        """Leave the rest of the script to torch. All ranks call this at the same place."""
+    def _fall_back_to_torch(self, why: str) -> None:
+        """Run the rest of the script as under torchrun. All ranks must call this at the same point in the script."""
         machine = self._machine
         if self.is_plain:
             return
@@ -136,7 +136,7 @@ class Synchronous(Strategy):
         if not machine.can_become_plain:
             raise LostRankError(f"rank {self._ranks.rank} cannot fast-forward through its earlier steps, because {why}")
         if machine.role is Role.STARTING:
-            self._group.close()  # its communicator would only take memory
+            self._group.close()  # the group is no longer needed, and its communicator uses memory
         machine.on_unsupported_feature()
         self._member.checkpoints.release()
         self._run.mark_plain(why)
@@ -144,10 +144,10 @@ class Synchronous(Strategy):
         self._process.collectives.agree_anew()
 
     def note_other_parallelism(self, name: str) -> None:
-        self._become_plain(f"it uses {name}")
+        self._fall_back_to_torch(f"it uses {name}")
 
     def note_join(self) -> None:
-        self._become_plain("DDP's join lets its ranks take different numbers of steps")
+        self._fall_back_to_torch("DDP's join lets its ranks take different numbers of steps")
 
     def note_cuda_graph(self, may_contain_step: bool) -> None:
         self._division.forbid_moves(
@@ -155,34 +155,36 @@ class Synchronous(Strategy):
         )
         if not (may_contain_step and self._machine.trains and self._machine.is_in_step and self._machine.has_updated):
             return
-        # The commit of an all-reduce waits for the device, and a replay of the graph would not be seen.
-        self._become_plain("it captures a CUDA graph between its steps")
+        # A step cannot be captured: committing an all-reduce synchronizes with the device, and gosgd would not notice
+        # replays of the CUDA graph.
+        self._fall_back_to_torch("it captures a CUDA graph between its steps")
         for model in self._models:
             for group in (ddp.process_group, None) if (ddp := model.ddp()) is not None else ():
-                # The first operation builds torch's own group, and the second connects it. No capture allows that.
+                # Warm up before the capture, which allows neither of these: the first all-reduce creates torch's native
+                # process group, and the second connects it.
                 for _ in range(2):
                     dist.all_reduce(torch.zeros(1, device=model.device), group=group)
 
     def note_training_without_ddp(self) -> None:
         """Tell the launcher and the user that the script runs as under torchrun, unless it builds a DDP later."""
-        if not self._is_marked_plain and not self.is_plain:
-            self._is_marked_plain = True
+        if not self._has_reported_fallback and not self.is_plain:
+            self._has_reported_fallback = True
             self._run.mark_plain("it trains without DistributedDataParallel")
             self._logs.begin_training(continues=False)
 
-    def _begin_to_follow(self) -> None:
+    def _begin_managed_training(self) -> None:
         if self.has_updated_without_ddp:
             self._marks.unmark_plain()
             self._process.collectives.agree_anew()
-        self._is_marked_plain = self.has_updated_without_ddp = False
+        self._has_reported_fallback = self.has_updated_without_ddp = False
 
     def withdraw(self) -> None:
-        """Leave the process to another strategy, before any training."""
-        self._begin_to_follow()
+        """Hand the process over to another strategy. Only valid before training has started."""
+        self._begin_managed_training()
         self._ranks.behind_until, self._ranks.waiting = START, contextlib.nullcontext
         self._logs.stop_following()
 
-    # ---- the script's own work
+    # ---- module and function calls, which the journal records or replays
 
     def unwatched(self) -> AbstractContextManager[None]:
         return self._unwatched
@@ -209,19 +211,19 @@ class Synchronous(Strategy):
     def build_ddp(self, construct: Function, ddp: Any, options: dict[str, Any]) -> None:
         module, collectives = options["module"], self._process.collectives
         if not is_data_parallel(module, options.get("process_group"), options.get("device_mesh")):
-            self._become_plain("its DDP covers only some ranks, or wraps a sharded model")
-        if unfollowed := [name for name in _UNFOLLOWED_OPTIONS if options.get(name)]:
-            self._become_plain(f"its DDP has the option {unfollowed[0]}")
+            self._fall_back_to_torch("its DDP covers only some ranks, or wraps a sharded model")
+        if unsupported := [name for name in _UNSUPPORTED_DDP_OPTIONS if options.get(name)]:
+            self._fall_back_to_torch(f"its DDP has the option {unsupported[0]}")
         if self.is_plain:
             construct(ddp, **options)
             return
-        self._begin_to_follow()
+        self._begin_managed_training()
         self._machine.on_step_left()
         if options.get("init_sync", True):
             take_weights_of_rank_0(module, with_buffers=options.get("broadcast_buffers") is not False)
-        # A group of its own tells the all-reduces of gradients from the script's operations.
-        whole, backend = collectives.default_group, dist.get_backend(options.get("process_group"))
-        group = dist.new_group(None, timedelta(seconds=whole.timeout_s), backend, whole.options)
+        # Give DDP a dedicated process group, to tell its gradient all-reduces from the script's own collectives.
+        default_group, backend = collectives.default_group, dist.get_backend(options.get("process_group"))
+        group = dist.new_group(None, timedelta(seconds=default_group.timeout_s), backend, default_group.options)
         with self._unwatched:
             construct(ddp, **options | {"process_group": group, "device_mesh": None, "init_sync": False})
             self._passes.add_model(ddp, collectives.newest_group)
@@ -229,7 +231,7 @@ class Synchronous(Strategy):
     def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
         model = self._models.find(ddp)
         if model is not None and not (state is None or isinstance(state, dist.ProcessGroup)):
-            self._become_plain("DDP's communication hook has a state, which a restarted worker would lack")
+            self._fall_back_to_torch("DDP's communication hook has a state, which a restarted worker would lack")
         if model is None or self.is_plain:
             register(ddp, state, hook)
             return
@@ -238,33 +240,33 @@ class Synchronous(Strategy):
             self._division.request_equal_split("DDP has a custom communication hook, which may not be linear")
 
         @functools.wraps(hook)
-        def sum_bucket(state: Any, bucket: Any) -> Any:
+        def reduce_bucket(state: Any, bucket: Any) -> Any:
             self._passes.hook_model = model
             try:
                 return hook(state, bucket)
             finally:
                 self._passes.hook_model = None
 
-        register(ddp, state, sum_bucket)
+        register(ddp, state, reduce_bucket)
 
     def sends_buffers(self, ddp: Any) -> bool:
-        """Return True for a model that gosgd follows, whose buffers have come with the last gradients."""
+        """Return whether to skip DDP's buffer broadcast, because the buffers already came with the last all-reduce."""
         if (model := self._models.find(ddp)) is None:
             return False
         if hasattr(ddp, "buffer_hook"):
-            self._become_plain("DDP has a hook for its buffers")
+            self._fall_back_to_torch("DDP has a hook for its buffers")
         with self._unwatched:
             model.buffers.take_received()
         return not self.is_plain
 
     def before_use(self, module: nn.Module | None, frame: FrameType, evaluates: bool = False) -> None:
         machine, member = self._machine, self._member
-        is_other = module is not None and not any(module is model.module for model in self._models)
+        is_other_module = module is not None and not any(module is model.module for model in self._models)
         if (
             not machine.is_followed
             or self._passes.is_in_forward
-            or is_other
-            or self._uses.is_routine(frame, machine.updates)
+            or is_other_module
+            or self._routine_uses.is_routine(frame, machine.updates)
         ):
             return
         self._clock.is_timed = False
@@ -278,7 +280,7 @@ class Synchronous(Strategy):
                 recorder.name_line()
 
     def before_new_file(self) -> None:
-        """Load trained weights, or warn, before a replaying script saves tensors to a file that does not exist yet."""
+        """Before a replaying script saves tensors to a new file, load the trained weights or log a warning."""
         if self._machine.is_followed:
             with self._unwatched:
                 self._member.weights.before_new_file()
@@ -309,7 +311,7 @@ class Synchronous(Strategy):
         model = None if self.is_plain else self._models.find(ddp)
         if model is None:
             return Forward()
-        self._updating.close()  # the last update may have raised an error
+        self._updating.close()  # still open if the previous optimizer step raised an exception
         with self._unwatched:
             if torch.is_grad_enabled():
                 self._clock.data.begin_forward()
@@ -340,17 +342,17 @@ class Synchronous(Strategy):
             self._begin_update(optimizer)
             return None
 
-        def with_report() -> Any:
-            """Begin the update only after the closure, in which Lightning makes its forward and backward pass."""
+        def closure_then_begin_update() -> Any:
+            """Begin the optimizer step only after the closure, in which Lightning runs forward and backward."""
             self._machine.on_optimizer(is_running=False)
             loss = closure()
             self._begin_update(optimizer)
             return loss
 
-        return with_report
+        return closure_then_begin_update
 
     def _begin_update(self, optimizer: Optimizer) -> None:
-        """Add an optimizer to the script's state. In a replay, drop its gradients so that its step changes nothing."""
+        """Register the optimizer for checkpoints. During replay, clear its gradients so that its step is a no-op."""
         machine = self._machine
         if machine.role is Role.STARTING and not self._models:
             self.has_updated_without_ddp = True
@@ -368,7 +370,9 @@ class Synchronous(Strategy):
         if self._machine.is_in_optimizer:
             self._machine.on_optimizer(is_running=False)
             if self._machine.updates < 2 and not can_be_sent(optimizer):
-                self._become_plain(f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker")
+                self._fall_back_to_torch(
+                    f"the state of {type(optimizer).__name__} cannot be sent to a restarted worker"
+                )
             self._member.count_update()
             self._clock.data.end_computation()
         self._updating.close()
@@ -385,7 +389,7 @@ class Synchronous(Strategy):
         step()
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
-        """Keep or load the weights at the end of an epoch, after which a script may read its model in any way."""
+        """Snapshot or load the weights at the end of an epoch, since the script may then read them unnoticed."""
         current = self._replay.batches.current
         if self._machine.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:
@@ -410,12 +414,12 @@ class Synchronous(Strategy):
     def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         machine = self._machine
         if self._machine.is_in_optimizer:
-            self._become_plain(f"its optimizer calls torch.distributed.{call.name}")
+            self._fall_back_to_torch(f"its optimizer calls torch.distributed.{call.name}")
         if not machine.is_followed:
             return Situation(is_plain=self.is_plain or self.has_updated_without_ddp)
         self._member.joining.check_membership()
-        is_number = call.name in ("all_gather", "all_reduce") and call.inputs[0].numel() == 1
-        is_for_log = self._machine.is_in_step and is_number and is_trainers_own(frame)
+        is_scalar = call.name in ("all_gather", "all_reduce") and call.inputs[0].numel() == 1
+        is_for_log = self._machine.is_in_step and is_scalar and is_trainers_own(frame)
         if not self._passes.note_operation(call, is_for_log):
             return None
         return Situation(self._machine.is_in_step, machine.is_member, is_for_log, waits_for_restart=True)
@@ -439,7 +443,7 @@ class Synchronous(Strategy):
         with contextlib.nullcontext() if self.is_plain else follow:
             yield
 
-    # ---- the end
+    # ---- shutdown
 
     def complete(self) -> None:
         if self.has_updated_without_ddp:
@@ -452,7 +456,8 @@ class Synchronous(Strategy):
         checkpoints, rows = self._member.checkpoints, self._passes.rows
         if not self._machine.trains:
             return False
-        # An exception in a pass with moved rows counts as ours until it returns with equal parts.
+        # Blame load balancing for any exception in a load-balanced pass. If the script is at fault, the exception
+        # recurs after the restart, with an even split.
         failure = rows.describe_failure(error) if rows.is_active and self._passes.forwarded else ""
         if failure:
             self._marks.mark_failed_rows(failure)
@@ -460,11 +465,11 @@ class Synchronous(Strategy):
             return False
         if isinstance(error, MovedWorkError):
             return checkpoints.save_to_restart_all(f"the batch must be split evenly, because {error}", str(error))
-        if failure and not self._run.can_start_all_again:  # this rank is restarted as after a death
+        if failure and not self._run.can_start_all_again:  # restart only this rank, as after a worker failure
             return False
-        if is_out_of_memory(error) and (obstacle := rows.lacks_memory()) is not None:
+        if is_out_of_memory(error) and (disable_reason := rows.lacks_memory()) is not None:
             reason = f"rank {self._ranks.rank} has run out of memory while computing other ranks' samples"
-            return checkpoints.save_to_restart_all(reason, obstacle)
+            return checkpoints.save_to_restart_all(reason, disable_reason)
         if is_out_of_memory(error) and any(model.restoration.has_backups for model in self._models):
             return checkpoints.save_to_restart_all(
                 f"rank {self._ranks.rank} needs the memory that its gradient backup uses"

@@ -1,4 +1,4 @@
-"""What `balanced_sync` replaces in transformers' Trainer, and in TRL's `SFTTrainer`, while it trains."""
+"""The patches that `balanced_sync` applies to transformers' Trainer and TRL's `SFTTrainer` during training."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from gosgd.extras.run.synchronous.passes import Passes
 from gosgd.extras.run.synchronous.restart.state_machine import StateMachine
 from gosgd.utils.patches import patched, warn_if_missing
 
-_KNOWN_STEPS = ("transformers.trainer", "trl.trainer.sft_trainer")
+_SUPPORTED_TRAINER_MODULES = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, machine: StateMachine, passes: Passes, trainer: Any) -> Iterator[None]:
-    """Count tokens among the ranks that train, move batches, and keep a restarted script from saving again."""
+    """Patch a Trainer to count tokens over the live ranks, balance micro-batches, and not save again during replay."""
     handler = trainer.callback_handler
 
     def count_items(original: Any, *arguments: Any, **options: Any) -> Any:
@@ -41,42 +41,47 @@ def following(process: ScriptProcess, machine: StateMachine, passes: Passes, tra
         return original(args, state, *arguments, **options)
 
     def log(original: Any, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
-        if process.replays and passes.has_journal:  # the numbers are true, and each log takes those that it lacks
+        # The journal supplies the original losses, and each log file adds only the entries that it is missing.
+        if process.replays and passes.has_journal:
             return original(args, state, control, logs, **options)
         return note_logs(process, original, args, state, control, logs, **options)
 
-    of_trainer = {
+    trainer_patches = {
         "_save_checkpoint": functools.partial(save_checkpoint, process, trainer, trainer._save_checkpoint),
         "_get_num_items_in_batch": functools.partial(count_items, trainer._get_num_items_in_batch),
     }
-    of_handler = {
+    handler_patches = {
         "on_log": functools.partial(log, handler.on_log),
         "on_train_begin": functools.partial(begin, handler.on_train_begin),
     }
     with (
-        _MovingBatches(machine, passes, trainer).installed() if _has_known_step(trainer) else contextlib.nullcontext(),
-        patched("transformers", trainer, **of_trainer),
-        patched("transformers", handler, **of_handler),
+        _MicroBatchBalancer(machine, passes, trainer).installed()
+        if _has_stock_training_step(trainer)
+        else contextlib.nullcontext(),
+        patched("transformers", trainer, **trainer_patches),
+        patched("transformers", handler, **handler_patches),
     ):
         yield
 
 
 def _sum_over_ranks(count: Tensor) -> Tensor:
-    """All-reduce a count in place of the Trainer's gather, because a sum can go on without a lost rank."""
+    """Replace the Trainer's gather of a count with an all-reduce, which can continue without a failed rank."""
     total = count.clone()
     dist.all_reduce(total)
     return total
 
 
-def _has_known_step(trainer: Any) -> bool:
-    """Return whether it does not matter which rank computes a batch. A subclass may count its calls, for example."""
+def _has_stock_training_step(trainer: Any) -> bool:
+    """Return whether any rank may compute any micro-batch. An overridden method might count its calls, for example."""
     names = ("get_batch_samples", "training_step", "compute_loss")
-    is_known = all(getattr(getattr(trainer, name, None), "__module__", "") in _KNOWN_STEPS for name in names)
+    is_known = all(
+        getattr(getattr(trainer, name, None), "__module__", "") in _SUPPORTED_TRAINER_MODULES for name in names
+    )
     return is_known and not trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch")
 
 
-class _MovingBatches:
-    """Lets the Trainer leave some batches of a step to other ranks, or compute theirs after its first one."""
+class _MicroBatchBalancer:
+    """Makes a slow rank's Trainer skip offloaded micro-batches, and a fast rank's compute them after its first one."""
 
     def __init__(self, machine: StateMachine, passes: Passes, trainer: Any) -> None:
         self._machine = machine
@@ -85,18 +90,18 @@ class _MovingBatches:
         self._trainer = trainer
         self._get_batches, self._compute = trainer.get_batch_samples, trainer.training_step
         self._tokens_before = 0
-        self._has_helped = False
+        self._has_computed_offloaded = False
         self._model = trainer.model
-        self._redone_loss: Tensor | float = 0.0
+        self._recomputed_loss: Tensor | float = 0.0
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Replace the Trainer's methods in a block."""
+        """Patch the Trainer's methods for the duration of the context."""
         trainer = self._trainer
         methods = {"get_batch_samples": self._offer_batches, "training_step": self._training_step}
         if hasattr(trainer, "_finalize_training"):
             methods["_finalize_training"] = functools.partial(self._finalize, trainer._finalize_training)
-        self._batches.redo = self._redo
+        self._batches.redo = self._recompute
         accumulation = trainer.args.gradient_accumulation_steps
         with self._batches.with_accumulation(accumulation), patched("transformers", trainer, **methods):
             yield
@@ -112,21 +117,21 @@ class _MovingBatches:
         if not batches.begin_batch():
             self._passes.skip_batch(trainer.args.per_device_train_batch_size)
             return torch.zeros((), device=trainer.args.device)
-        self._model, self._redone_loss = model, 0.0
+        self._model, self._recomputed_loss = model, 0.0
         with batches.computing():
-            loss = self._compute(model, inputs, items) + self._redone_loss
+            loss = self._compute(model, inputs, items) + self._recomputed_loss
             for batch in batches.take():
-                loss = loss + self._compute_moved(batch)
+                loss = loss + self._compute_offloaded(batch)
         if batches.has_same_members and trainer.accelerator.sync_gradients and hasattr(trainer, "_total_train_tokens"):
-            # TRL has counted the batches of this rank once for every rank.
+            # TRL's token count is wrong, because the skipped gather made it count this rank's tokens once per rank.
             counted = sum(batches.values_of_members(trainer._total_train_tokens - self._tokens_before))
             trainer._total_train_tokens = self._tokens_before + counted // trainer.args.world_size
             trainer._metrics["train"]["num_tokens"] = [trainer._total_train_tokens]
         return loss
 
-    def _compute_moved(self, batch: MovedBatch) -> Any:
-        if not self._has_helped:
-            self._has_helped = True
+    def _compute_offloaded(self, batch: MovedBatch) -> Any:
+        if not self._has_computed_offloaded:
+            self._has_computed_offloaded = True
             warn_if_missing("transformers", self._trainer, "_finalize_training")
             if any(isinstance(one, nn.modules.batchnorm._BatchNorm) and one.training for one in self._model.modules()):
                 deviations.record(
@@ -136,17 +141,17 @@ class _MovingBatches:
         with self._passes.further_batch(), seeded_work(batch.number, self._trainer.args.device):
             return self._compute(self._model, dict(batch.inputs), self._trainer._prepare_input(batch.items))
 
-    def _redo(self, batch: MovedBatch, factor: float) -> None:
+    def _recompute(self, batch: MovedBatch, factor: float) -> None:
         accelerator = self._trainer.accelerator
         backward = accelerator.backward
         with (
             accelerator.no_sync(self._model),
             patched("accelerate", accelerator, backward=lambda loss, **options: backward(loss * factor, **options)),
         ):
-            self._redone_loss += self._compute_moved(batch) * (1 if factor > 0 else -1)
+            self._recomputed_loss += self._compute_offloaded(batch) * (1 if factor > 0 else -1)
 
     def _finalize(self, original: Any, *arguments: Any, **options: Any) -> Any:
-        """Average the ranks' unlogged losses before the Trainer ends, which reports its own for those of all."""
+        """Average the unlogged loss over the ranks, because the Trainer reports the local value as the global one."""
         if self._machine.is_member and self._batches.mode is Mode.BATCHES:
             losses = self._trainer._tr_loss
             losses.fill_(statistics.fmean(self._batches.values_of_members(losses.item())))

@@ -1,1 +1,1 @@
-"""One step of a script: its models, DDP's buckets and buffers, and the commit of each all-reduce."""
+"""The parts of a synchronous step: the DDP models, their buckets and buffers, and the fault-tolerant all-reduce."""

@@ -1,4 +1,4 @@
-"""The buffers of a module in DDP: those of the lowest rank travel with the gradients."""
+"""Broadcasts a DDP module's buffers from the lowest live rank, together with the gradient all-reduce."""
 
 from __future__ import annotations
 
@@ -9,86 +9,88 @@ from torch import Tensor
 
 from gosgd.extras.run.synchronous.step.step_group import StepGroup, broadcast_of
 
-_KEPT_BYTES = 2**20
+_MAX_DEFERRED_BYTES = 2**20
 
 
 class Buffers:
-    """Takes the place of DDP's broadcast of the buffers of one module."""
+    """Replaces DDP's buffer broadcast for one module."""
 
     def __init__(self) -> None:
         self._received: list[Callable[[], object]] = []
 
     def begin_broadcast(self, buffers: Sequence[Tensor], group: StepGroup, rank: int) -> Callable[[], None]:
-        """Send some buffers of one type with the gradients. Call the result after `StepGroup.finish`.
+        """Start broadcasting buffers of one dtype. Call the returned function after `StepGroup.finish`.
 
-        DDP would send them in its next forward pass, which may be an evaluation that a restarted rank is not part of.
-        Until then a rank has its own ones, unless they are large.
+        DDP would broadcast them in its next forward pass, but that may be an evaluation in which a restarted rank does
+        not take part. To match DDP, the received values are applied only in that forward pass. Large buffers are
+        overwritten immediately, to save memory.
         """
-        whole = _joined(buffers)
-        group.begin(broadcast_of([whole]), prepare_restore=lambda: lambda: _join_into(whole, buffers))
+        flat = _flatten(buffers)
+        group.begin(broadcast_of([flat]), prepare_restore=lambda: lambda: _flatten_into(flat, buffers))
 
         def deliver() -> None:
             if rank == min(group.members, default=rank):
                 return
-            if whole.nbytes <= _KEPT_BYTES:
-                self._keep(buffers, whole)
+            if flat.nbytes <= _MAX_DEFERRED_BYTES:
+                self._defer_copy(buffers, flat)
                 return
-            room, small = _KEPT_BYTES, []
+            bytes_left, small = _MAX_DEFERRED_BYTES, []
             for buffer, part in sorted(
-                zip(buffers, _parts(whole, buffers), strict=True), key=lambda one: one[0].nbytes
+                zip(buffers, _unflatten(flat, buffers), strict=True), key=lambda one: one[0].nbytes
             ):
-                if (room := room - buffer.nbytes) >= 0:
+                if (bytes_left := bytes_left - buffer.nbytes) >= 0:
                     small.append((buffer, part))
                 else:
                     buffer.data.copy_(part)
             if small:
-                self._keep([buffer for buffer, _ in small], _joined([part for _, part in small]))
+                self._defer_copy([buffer for buffer, _ in small], _flatten([part for _, part in small]))
 
         return deliver
 
-    def _keep(self, buffers: Sequence[Tensor], received: Tensor) -> None:
-        sent = _joined(buffers)
+    def _defer_copy(self, buffers: Sequence[Tensor], received: Tensor) -> None:
+        sent = _flatten(buffers)
 
-        def take() -> None:
-            """Copy the received values, unless the script has since changed the buffers on all ranks, as timm does."""
-            present = _joined(buffers)
-            _split_into(buffers, torch.where((present == sent).all(), received, present))
+        def apply_received() -> None:
+            """Apply the received values, unless the script has since set the buffers on all ranks, as timm does."""
+            current = _flatten(buffers)
+            _unflatten_into(buffers, torch.where((current == sent).all(), received, current))
 
-        self._received.append(take)
+        self._received.append(apply_received)
 
     def expect(self, take: Callable[[], object]) -> None:
-        """Let `take_received` call a function in place of a broadcast that a replay has skipped."""
+        """Register a function for `take_received` to call, in place of a broadcast that was skipped during replay."""
         self._received = [take]
 
     def take_received(self) -> None:
-        """Give the module the buffers of the lowest rank, where DDP would broadcast them."""
+        """Apply the buffers received from the lowest rank. Call this where DDP would broadcast them."""
         received, self._received = self._received, []
-        for take in received:
-            take()
+        for apply in received:
+            apply()
 
     def drop_received(self) -> None:
         """Discard the last broadcast, because a new one replaces it."""
         self._received = []
 
 
-def _joined(buffers: Sequence[Tensor]) -> Tensor:
-    """Return a copy as one vector. Views of batch normalization's many vectors and scalars would cost more than it."""
+def _flatten(buffers: Sequence[Tensor]) -> Tensor:
+    """Concatenate buffers into a new vector. Avoid views: for batch norm's many buffers they cost more than copying."""
     with torch.no_grad():
         if not any(map(Tensor.dim, buffers)):
             return torch.stack(list(buffers))
         return torch.cat([buffer if buffer.dim() == 1 else buffer.reshape(-1) for buffer in buffers])
 
 
-def _parts(whole: Tensor, buffers: Sequence[Tensor]) -> list[Tensor]:
+def _unflatten(flat: Tensor, buffers: Sequence[Tensor]) -> list[Tensor]:
     if not any(map(Tensor.dim, buffers)):
-        return list(whole.unbind())
-    parts = torch.split(whole, [buffer.numel() for buffer in buffers])
+        return list(flat.unbind())
+    parts = torch.split(flat, [buffer.numel() for buffer in buffers])
     return [part if buffer.dim() == 1 else part.view(buffer.shape) for part, buffer in zip(parts, buffers, strict=True)]
 
 
-def _join_into(whole: Tensor, buffers: Sequence[Tensor]) -> None:
-    torch._foreach_copy_(_parts(whole, buffers), [buffer.data for buffer in buffers])
+def _flatten_into(flat: Tensor, buffers: Sequence[Tensor]) -> None:
+    torch._foreach_copy_(_unflatten(flat, buffers), [buffer.data for buffer in buffers])
 
 
-def _split_into(buffers: Sequence[Tensor], whole: Tensor) -> None:
-    torch._foreach_copy_([buffer.data for buffer in buffers], _parts(whole, buffers))  # a graph may need their versions
+def _unflatten_into(buffers: Sequence[Tensor], flat: Tensor) -> None:
+    # Write through `.data`, so that the version counters that autograd checks stay unchanged.
+    torch._foreach_copy_([buffer.data for buffer in buffers], _unflatten(flat, buffers))

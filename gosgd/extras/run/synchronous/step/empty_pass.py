@@ -1,4 +1,4 @@
-"""A backward pass that computes nothing, and in which DDP all-reduces the gradients that its parameters have."""
+"""An empty backward pass, which computes nothing but makes DDP all-reduce the existing gradients."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from gosgd.extras.run.synchronous.step.models import DDPModel
 
 
 def make_empty_pass(models: Iterable[DDPModel]) -> None:
-    """Make DDP all-reduce the current gradients of some models, by a backward pass that adds nothing."""
+    """Make DDP all-reduce the models' current gradients, by running a backward pass that adds nothing to them."""
     due = [(model, model.summed_parameters()) for model in models]
-    if parameters := [one for _, its in due for one in its]:
+    if parameters := [one for _, model_parameters in due for one in model_parameters]:
         with torch.enable_grad():
-            root = _Touch.apply(*parameters)  # type: ignore[no-untyped-call]
-        for model, its in due:
-            if its:
+            root = _NoGradient.apply(*parameters)  # type: ignore[no-untyped-call]
+        for model, model_parameters in due:
+            if model_parameters:
                 model.prepare_all_reduce([root])
         with _without_hooks(parameters):
             torch.autograd.backward(root)
@@ -27,20 +27,20 @@ def make_empty_pass(models: Iterable[DDPModel]) -> None:
 
 @contextlib.contextmanager
 def _without_hooks(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Keep the script's hooks from being called in a block. They have seen their gradients."""
+    """Disable the script's gradient hooks in this context, because they have already run for these gradients."""
     kinds = ("_backward_hooks", "_post_accumulate_grad_hooks")
-    hooks = [(own, dict(own)) for one in parameters for kind in kinds if (own := getattr(one, kind))]
-    for own, _ in hooks:
-        own.clear()
+    hooks = [(registry, dict(registry)) for one in parameters for kind in kinds if (registry := getattr(one, kind))]
+    for registry, _ in hooks:
+        registry.clear()
     try:
         yield
     finally:
-        for own, before in hooks:
-            own.update(before)
+        for registry, saved in hooks:
+            registry.update(saved)
 
 
-class _Touch(torch.autograd.Function):
-    """Reaches parameters without a gradient, which is enough for DDP's hooks."""
+class _NoGradient(torch.autograd.Function):
+    """Connects parameters to a graph but gives them no gradient, which is enough to trigger DDP's hooks."""
 
     @staticmethod
     def forward(context: Any, *parameters: Tensor) -> Tensor:

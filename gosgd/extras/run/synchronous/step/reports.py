@@ -1,4 +1,4 @@
-"""What the members tell each other with every commit."""
+"""The report that each rank sends to all others when they commit a gradient all-reduce."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import NamedTuple
 
 
 class StepReport(NamedTuple):
-    """A member's times and requests since the last all-reduce of gradients. All fields travel as float64.
+    """One rank's timings and requests since the last gradient all-reduce. All fields are sent as float64.
 
     Attributes:
-        seconds: of the member's own work; 0 if they say nothing about its speed.
-        whole_s: these and all its waits.
-        samples: in its own batches.
-        rows: of its largest batch.
-        has_moved: whether it has given work away.
-        room: the batches whose activations fit into its memory at once; 0 until that is known.
-        limit: the `Mode` beyond which it has found a reason not to go.
-        ledger: see `MassLedger.checksum`.
-        position: its `Position.step`. Ranks may accumulate different numbers of batches.
-        applicant, generation: a process that has caught up; the rank is -1 if there is none.
-        stops: whether it has got a stop signal.
-        data_s: the part of `seconds` that it has spent on data.
-        setup_s: what the first move would cost it beside computation: watching an experiment, and compilations.
+        seconds: time spent working, excluding waits; 0 if the step is not representative of the rank's speed.
+        whole_s: elapsed time, including waits.
+        samples: number of samples in the rank's own batches.
+        rows: size of its largest batch.
+        has_moved: whether it has offloaded work to another rank.
+        room: how many batches' activations fit in its memory at once; 0 until measured.
+        limit: the most permissive load-balancing `Mode` that this rank still allows.
+        ledger: see `WorkLedger.checksum`.
+        position: its `Position.step`, which can differ because ranks may accumulate different numbers of batches.
+        applicant, generation: rank and restart count of a process that is ready to join; the rank is -1 if none is.
+        stops: whether it has received a stop signal.
+        data_s: the part of `seconds` spent on data loading.
+        setup_s: estimated start-up overhead of load balancing, for the sample-independence check and compilation.
     """
 
     seconds: float = 0.0
@@ -42,7 +42,7 @@ class StepReport(NamedTuple):
 
     @property
     def computation_s(self) -> float:
-        """The time of work without loading. It is never 0, although a GPU may compute while its host loads."""
+        """Working time minus data loading time, but at least 1% of it, since a GPU may compute while its host loads."""
         return max(self.seconds - self.data_s, 0.01 * self.seconds)
 
     def encode(self) -> bytes:
@@ -53,7 +53,7 @@ class StepReport(NamedTuple):
         return cls(*_LAYOUT.unpack(data))
 
     def plus(self, later: StepReport) -> StepReport:
-        """Return the report of the work in this one and a later one. A step may have several sums."""
+        """Merge this report with a later one of the same step, for steps with several all-reduces."""
         return later._replace(
             seconds=self.seconds and later.seconds and self.seconds + later.seconds,
             whole_s=self.whole_s + later.whole_s,
