@@ -1,1 +1,1 @@
-"""Measures the speed of each rank, decides whether to move work, and moves rows or whole batches."""
+"""Load balancing: measures each rank's speed, and offloads samples or micro-batches from slow to fast ranks."""

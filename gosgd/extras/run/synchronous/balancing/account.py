@@ -1,4 +1,4 @@
-"""Statistics for the terminal and the metrics: the speed, the part, the waits and the deaths of each rank."""
+"""Per-rank statistics for the terminal and the metrics: throughput, batch share, waiting time and failures."""
 
 from __future__ import annotations
 
@@ -10,18 +10,19 @@ from gosgd.extras.run.synchronous.balancing.comparison import Comparison
 from gosgd.extras.run.synchronous.step.reports import StepReport
 
 _COMPARED_STEPS = 3
-_LINK_STEPS, _LINK_S = 20, 10.0
-"""The steps and the seconds after which the time of the all-reduce is judged."""
-_SLOW, _LOST_S = 1.2, 0.3
-"""A rank is slow if its own batch takes this many times as long as the fastest one's, and it has lost this time."""
-_JUDGED_STEPS = 10
-_MOST_SLOW_RANKS = 3
+_MIN_ALL_REDUCE_STEPS, _MIN_ALL_REDUCE_S = 20, 10.0
+"""Minimum training duration, in steps and seconds, before the all-reduce's share of the step time is reported."""
+_SLOW_FACTOR, _MIN_LOST_S = 1.2, 0.3
+"""A rank is reported as slow if its time per batch exceeds the fastest rank's by this factor and these total seconds."""
+_MIN_TIMED_STEPS = 10
+_MAX_REPORTED_RANKS = 3
 
 
 class _UsualTime:
-    """Estimates the time of a rank for the script's own batch, from its time for another one.
+    """Estimates how long a rank would take for its own batch, from its time for a load-balanced batch.
 
-    A part of a step takes equally long for any batch. The steps just before and after the first move show how much.
+    Step time is not proportional to batch size, because a step has fixed costs. The estimate is therefore calibrated
+    with the steps just before and after load balancing starts.
     """
 
     def __init__(self) -> None:
@@ -41,11 +42,11 @@ class _UsualTime:
 
 
 class JobStatistics:
-    """The times of all ranks in the steps without an evaluation, a start or a change of the members.
+    """Timings of all ranks. Steps that include an evaluation, a start-up or a membership change are not timed.
 
     Attributes:
-        deaths: of each rank.
-        parts: the samples of each rank in the last step; empty if they are not known.
+        deaths: number of failures of each rank.
+        parts: number of samples that each rank computed in the last step; empty if unknown.
     """
 
     def __init__(self) -> None:
@@ -65,7 +66,7 @@ class JobStatistics:
         self._comparison = Comparison()
 
     def add(self, reports: Mapping[int, StepReport], batches: Mapping[int, float], initial_ranks: int) -> None:
-        """Add the times of a step. `batches` has the work of each member, as a multiple of a rank's own batch."""
+        """Add a step's timings. `batches` is each rank's workload, as a multiple of the script's batch size."""
         own = [one.samples for rank, one in reports.items() if rank < initial_ranks]
         usual, self._initial_ranks = sum(own) / len(own), initial_ranks
         self.parts = parts = {rank: round(usual * batches[rank]) for rank in reports}
@@ -83,7 +84,8 @@ class JobStatistics:
             self._usual[rank].add(one.seconds, batches[rank] or 1.0)
             self._data_s[rank] += one.data_s
             self._computation_s[rank] += max(0.0, self._usual[rank].seconds - one.data_s)
-        rest_s = step_s - max(one.seconds for one in reports.values())  # negative if that rank has begun earlier
+        # Negative if the slowest rank started its step earlier than the others.
+        rest_s = step_s - max(one.seconds for one in reports.values())
         self._steps += 1
         self._seconds += step_s
         self._link_s += max(0.0, rest_s)
@@ -91,24 +93,28 @@ class JobStatistics:
 
     @property
     def link_fraction(self) -> float:
-        """The part of the time in which even the slowest rank waits for the all-reduce; 0 until that is known."""
-        return self._link_s / self._seconds if self._steps >= _LINK_STEPS and self._seconds >= _LINK_S else 0.0
+        """The fraction of the time in which even the slowest rank waits for the all-reduce; 0 until measured."""
+        return (
+            self._link_s / self._seconds
+            if self._steps >= _MIN_ALL_REDUCE_STEPS and self._seconds >= _MIN_ALL_REDUCE_S
+            else 0.0
+        )
 
     def figures(self, rank: int) -> dict[str, float | None]:
-        """Return the entries of a rank's metrics, with the names that a YAML job has."""
+        """Return a rank's load-balancing metrics, under the same names as in a YAML job."""
         speed = self._samples[rank] / self._work_s[rank] if self._samples[rank] else None
         return {"part": self.parts.get(rank), "speed": speed, "waited_s": self._waited_s[rank]}
 
     def _slow_ranks(self) -> list[str]:
-        """Tell whether data or computation makes the slowest ranks slow, by their times for a batch of their own."""
-        steps = {rank: count for rank, count in self._rank_steps.items() if count >= _JUDGED_STEPS}
+        """Return a message for each of the slowest ranks that says whether data loading or computation is the cause."""
+        steps = {rank: count for rank, count in self._rank_steps.items() if count >= _MIN_TIMED_STEPS}
         times = {rank: (self._data_s[rank] / count, self._computation_s[rank] / count) for rank, count in steps.items()}
         order = sorted((rank for rank in times if rank < self._initial_ranks), key=lambda rank: sum(times[rank]))
         lines = []
-        for rank in order[:0:-1][:_MOST_SLOW_RANKS]:
+        for rank in order[:0:-1][:_MAX_REPORTED_RANKS]:
             (data_s, computation_s), (least_data_s, least_computation_s) = times[rank], times[order[0]]
             least_s = least_data_s + least_computation_s
-            if data_s + computation_s > max(_SLOW * least_s, least_s + _LOST_S / steps[rank]):
+            if data_s + computation_s > max(_SLOW_FACTOR * least_s, least_s + _MIN_LOST_S / steps[rank]):
                 cause = "data" if data_s - least_data_s > computation_s - least_computation_s else "computation"
                 lines.append(
                     f"rank {rank} is slow in its {cause}: a step needs {1000 * data_s:,.0f} ms for data loading and"
@@ -118,7 +124,7 @@ class JobStatistics:
         return lines
 
     def lines(self) -> list[str]:
-        """Describe the job for the terminal."""
+        """Return the lines of the summary that is printed at the end of the job."""
         lines = []
         for rank in sorted({*self._rank_steps, *self.deaths}):
             facts = []

@@ -1,7 +1,7 @@
-"""Moves accumulated batches from slow to fast members, if a trainer's batches cannot be cut into rows.
+"""Offloads whole micro-batches from slow to fast ranks, for trainers whose batches cannot be split by sample.
 
-The sum of the gradients does not depend on who computes a batch, so this is exact for any loss and any loader, and
-needs no memory.
+The summed gradient does not depend on which rank computes a micro-batch, so this is exact for any loss and any data
+loader, and needs no additional activation memory.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from gosgd.utils.errors import UserError
 
 
 class MovedBatch(NamedTuple):
-    """A batch that moves.
+    """A micro-batch that is offloaded to another rank.
 
     Attributes:
-        number: in the ledger, and the seed of its random numbers.
-        items: the count by which its rank would divide its loss.
+        number: its ID in the `WorkLedger`, which is also its random seed.
+        items: the Trainer's `num_items_in_batch` on the original rank, by which the loss is divided.
     """
 
     number: int
@@ -38,11 +38,11 @@ class MovedBatch(NamedTuple):
 
 
 class AccumulatedBatches:
-    """Sends and receives the accumulated batches of the current step.
+    """Sends and receives the offloaded micro-batches of the current step.
 
     Attributes:
-        has_moved: whether batches have moved in this step.
-        redo: computes a batch again, and adds its gradient times a factor. The trainer sets it.
+        has_moved: whether any micro-batch was offloaded in this step.
+        redo: recomputes a micro-batch and accumulates its gradient, scaled by a factor. Set by the Trainer patch.
     """
 
     def __init__(
@@ -53,16 +53,16 @@ class AccumulatedBatches:
         self._group = group
         self._ledger = ledger
         self._log = log
-        self._offered: list[tuple[dict[str, Any], Any]] = []
-        self._taken: list[MovedBatch] = []
+        self._local_batches: list[tuple[dict[str, Any], Any]] = []
+        self._received: list[MovedBatch] = []
         self._members: dict[int, GroupMember] = {}
-        self._given = self._number = 0
+        self._offloaded_count = self._batch_count = 0
         self._is_computing = self.has_moved = False
         self.redo: Callable[[MovedBatch, float], None] = lambda batch, factor: None
 
     @contextlib.contextmanager
     def with_accumulation(self, batches: int) -> Iterator[None]:
-        """Allow batches to move in a block, in which a trainer accumulates `batches` of them for each step."""
+        """Allow micro-batches to be offloaded in this context, where a trainer accumulates `batches` per step."""
         self._division.accumulation = batches
         try:
             yield
@@ -71,34 +71,34 @@ class AccumulatedBatches:
 
     @property
     def mode(self) -> Mode:
-        """Whether rows, accumulated batches or nothing can move in the job."""
+        """What the job can currently offload: samples, micro-batches or nothing."""
         return self._division.plan.mode
 
     # ---- one step, in the order of the calls
 
     def offer(self, batches: Sequence[Any], items: Any) -> None:
-        """Store this rank's batches for the next step, so that `move` can send some of them."""
+        """Store this rank's micro-batches for the next step, so that `move` can offload some of them."""
         is_usual = len(batches) == self._division.accumulation and all(isinstance(one, Mapping) for one in batches)
-        self._offered = [(dict(batch), items) for batch in batches] if is_usual else []
-        self._taken, self._given, self._number, self.has_moved = [], 0, 0, False
+        self._local_batches = [(dict(batch), items) for batch in batches] if is_usual else []
+        self._received, self._offloaded_count, self._batch_count, self.has_moved = [], 0, 0, False
 
     def move(self) -> None:
-        """Send and receive batches. All members call this at the beginning of a step."""
-        plan, own = self._division.plan, self._ranks.rank
+        """Exchange the offloaded micro-batches. All ranks must call this at the start of a step."""
+        plan, own_rank = self._division.plan, self._ranks.rank
         if plan.mode is not Mode.BATCHES or not plan.transfers:
             return
-        count = sum(one.units for one in plan.transfers if one.owner == own)
-        given = [MovedBatch(self._ledger.new_number(), *offered) for offered in self._offered[1 : 1 + count]]
-        records = self._group.gather_bytes(_packed(given if self._offered else None))
-        surplus = {rank: _unpacked(record) for rank, record in records.items()}
+        count = sum(one.units for one in plan.transfers if one.owner == own_rank)
+        offloaded = [MovedBatch(self._ledger.new_number(), *offered) for offered in self._local_batches[1 : 1 + count]]
+        records = self._group.gather_bytes(_serialize(offloaded if self._local_batches else None))
+        surplus = {rank: _deserialize(record) for rank, record in records.items()}
         if surplus.keys() != plan.parts.keys() or None in surplus.values():
             return
         queues = {rank: iter(batches or ()) for rank, batches in surplus.items()}
         moved = [(one.helper, next(queues[one.owner])) for one in plan.transfers for _ in range(one.units)]
-        self._taken = [batch for helper, batch in moved if helper == own]
-        for batch in (*given, *self._taken):
-            self._ledger.add(MovedWork(batch.number, bool(given), None, functools.partial(self.redo, batch)))
-        self._given, self._members = len(given), dict(self._group.members)
+        self._received = [batch for helper, batch in moved if helper == own_rank]
+        for batch in (*offloaded, *self._received):
+            self._ledger.add(MovedWork(batch.number, bool(offloaded), None, functools.partial(self.redo, batch)))
+        self._offloaded_count, self._members = len(offloaded), dict(self._group.members)
         self.has_moved = True
         self._division.note_move()
         batches = plan.units * len(plan.parts)
@@ -109,13 +109,13 @@ class AccumulatedBatches:
         self._log(line, key="moved-batches")
 
     def begin_batch(self) -> bool:
-        """Advance to this rank's next batch, and return False if a helper computes it."""
-        self._number += 1
-        return not 1 < self._number <= 1 + self._given
+        """Advance to this rank's next micro-batch, and return False if it has been offloaded."""
+        self._batch_count += 1
+        return not 1 < self._batch_count <= 1 + self._offloaded_count
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
-        """Mark a block in which the trainer computes batches, where collective operations keep them from moving."""
+        """Mark the context in which the trainer computes micro-batches. A collective in it rules out offloading."""
         self._is_computing = True
         try:
             yield
@@ -123,15 +123,15 @@ class AccumulatedBatches:
             self._is_computing = False
 
     def take(self) -> list[MovedBatch]:
-        """Return the batches of other ranks, once."""
-        taken, self._taken = self._taken, []
+        """Return the micro-batches received from other ranks. Later calls in the same step return an empty list."""
+        taken, self._received = self._received, []
         return taken
 
     def note_operation(self, call: CollectiveCall, is_for_log: bool) -> bool:
-        """Return whether all ranks call a collective operation equally often. One in the loss forbids moves.
+        """Return whether all ranks take part in this collective. A collective in the loss disables offloading.
 
         Raises:
-            MovedWorkError: they do not, and the script needs its result.
+            MovedWorkError: the loss needs the collective, but micro-batches were already offloaded in this step.
         """
         if not self._is_computing:
             return True
@@ -144,26 +144,26 @@ class AccumulatedBatches:
 
     @property
     def has_same_members(self) -> bool:
-        """Whether batches have moved in this step, and no member has come or gone since."""
+        """Whether micro-batches were offloaded in this step, and no rank has joined or left since."""
         return self.has_moved and self._group.members == self._members
 
     def values_of_members(self, own: Any) -> list[Any]:
-        """All-gather a small JSON value among the members."""
+        """All-gather a small JSON-serializable value among the live ranks."""
         return self._group.gather(own)
 
 
-def _packed(batches: list[MovedBatch] | None) -> bytes:
-    """Return a record of batches. None stands for a short step, or for batches that cannot be sent."""
+def _serialize(batches: list[MovedBatch] | None) -> bytes:
+    """Serialize micro-batches. None is sent if the step has too few of them, or if they cannot be serialized."""
     try:
         tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
     except UserError:
         tree, tensors = to_tree(None)
-    # gloo does not authenticate the sender, so this is no pickle. safetensors refuses tensors that share memory.
+    # Avoid pickle, because gloo does not authenticate the sender. Copy, because safetensors rejects shared storage.
     copies = {name: cast(Tensor, one).detach().to("cpu", copy=True).contiguous() for name, one in tensors.items()}
     return json.dumps(tree).encode() + b"\n" + safetensors.torch.save(copies)
 
 
-def _unpacked(record: bytearray) -> list[MovedBatch] | None:
+def _deserialize(record: bytearray) -> list[MovedBatch] | None:
     tree, _, tensors = bytes(record).partition(b"\n")
     batches = from_tree(json.loads(tree), safetensors.torch.load(tensors))
     return None if batches is None else [MovedBatch(*batch) for batch in batches]

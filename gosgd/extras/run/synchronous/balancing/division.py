@@ -1,8 +1,9 @@
-"""Chooses each member's part of the work of a step, by its speed or in a fixed ratio.
+"""Chooses each rank's share of a step's work, from the measured speeds or from a fixed ratio.
 
-All members take each decision from the same reports, at the beginning of a step. So they need no further message.
+All ranks make the same decision from the same reports at the start of each step, so no extra communication is needed.
 
-    rows move --they cannot be cut, and a Trainer accumulates--> its batches move --an obstacle--> nothing moves
+By default, slow ranks offload individual samples. If batches cannot be split and a Trainer uses gradient accumulation,
+they offload whole micro-batches instead. If that is impossible too, load balancing is disabled.
 """
 
 from __future__ import annotations
@@ -20,16 +21,19 @@ from gosgd.extras.run.synchronous.step.reports import StepReport
 from gosgd.gossip.methods.balanced_sync.split import Split, SplitOption, SplitState
 
 KEPT_BATCHES = 2
-"""The accumulated batches that never move: the first begins the step, and the last has DDP's all-reduce."""
+"""Micro-batches per step that are never offloaded: the first starts the step, and the last runs DDP's all-reduce."""
 EQUAL_PARTS = "equal-parts"
-"""The record with the reason why no row moves."""
+"""Name of the file on the board that holds the reason why samples cannot be offloaded."""
 _FINE_UNITS = 1024
-"""The units into which a batch is divided if its rows are not known, or are too few for the ratio."""
-_NORMALIZED_ROWS = 8
+"""Number of work units per batch if the split ratio is fixed, or if the batch size is unknown or too small to split."""
+_MIN_BATCH_NORM_SAMPLES = 8
 
 
 class Mode(IntEnum):
-    """What can move between the members. A job only goes on to later ones."""
+    """What ranks can offload: samples (`ROWS`), micro-batches (`BATCHES`) or nothing (`EQUAL`).
+
+    While a model trains, the mode only ever advances to a more restrictive one.
+    """
 
     ROWS = 0
     BATCHES = 1
@@ -37,11 +41,11 @@ class Mode(IntEnum):
 
 
 class MovedWorkError(RuntimeError):
-    """The script needs equal parts, and work of the current step has moved already. The text says why."""
+    """The script turned out to need an even split after work was offloaded in this step. The message says why."""
 
 
 class Transfer(NamedTuple):
-    """A helper computes some units of an owner's work."""
+    """An assignment of `units` of work from the slow rank `owner` to the fast rank `helper`."""
 
     owner: int
     helper: int
@@ -50,17 +54,18 @@ class Transfer(NamedTuple):
 
 @dataclass
 class Plan:
-    """The state of the division of work, which is equal on all members. One that joins gets a copy.
+    """The load balancer's state, which is identical on all ranks. A joining rank receives a copy.
 
     Attributes:
-        units: into which the work of each rank is counted: rows of a batch, or batches of a step.
-        parts: the units that each member computes in the current step; empty if each computes its own.
-        recomputing: the helpers that have no room for the activations of further rows.
-        short_of_memory: the ranks that have run out of memory with such activations, in an earlier job.
-        has_extra_workers: whether a member has no samples of its own.
-        communicates_in_backward: whether the script does, so that no helper can wait for an owner before its pass.
-        reports: of the current step so far.
-        link_s: the part of a step with equal parts in which even the slowest member does not compute.
+        units: the size of one rank's own workload, in samples per batch or in micro-batches per step.
+        parts: the number of units that each rank computes in the current step; empty for an even split.
+        recomputing: fast ranks that lack memory for additional activations, and recompute them during backward.
+        short_of_memory: ranks that ran out of memory with such activations before the job was restarted.
+        has_extra_workers: whether a worker has joined that has no samples of its own.
+        communicates_in_backward: whether the script calls collectives during backward. A fast rank then cannot wait for
+            a slow rank's gradients before its own backward pass.
+        reports: each rank's merged reports of the current step so far.
+        link_s: the time per evenly split step in which even the slowest rank is not computing.
     """
 
     mode: Mode = Mode.ROWS
@@ -80,32 +85,32 @@ class Plan:
 
     @property
     def follows_speeds(self) -> bool:
-        """Whether the measured speeds decide the parts. Otherwise they are equal, unless the ratio is fixed."""
+        """Whether the split follows the measured speeds. Otherwise it is even, unless the user fixed a ratio."""
         return (self.lag.is_certain and not self.lag.equal_steps_due) or self.has_extra_workers
 
     @property
     def moves_rows(self) -> bool:
-        """Whether rows may move in the current step."""
+        """Whether samples may be offloaded in the current step."""
         return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_extra_workers)
 
     @property
     def reduces_late(self) -> bool:
-        """Whether DDP all-reduces after the backward pass, because a helper computes its own rows first."""
+        """Whether the all-reduce waits until after backward, because fast ranks backpropagate their own batch first."""
         return self.moves_rows and (bool(self.recomputing) or self.has_extra_workers or self.communicates_in_backward)
 
 
 class Division:
-    """Collects the members' step times, and derives the same `Plan` from them on every rank.
+    """Collects the ranks' step times, and derives the same `Plan` from them on every rank.
 
     Args:
-        log: shows a line on the terminal, once in the job.
+        log: logs a message to the terminal, once per job.
 
     Attributes:
-        obstacle: the newest reason against moving work that this rank has found, or an empty text.
-        accumulation: the batches of each rank in a step; 0 unless a trainer can compute those of other ranks.
-        has_batch_norm: whether a model normalizes over the batch, whose parts must then not be too small.
+        obstacle: the latest reason that this rank has found to restrict load balancing, or an empty string.
+        accumulation: micro-batches per rank and step; 0 unless the trainer supports offloading them.
+        has_batch_norm: whether a model uses batch normalization, which needs a minimum number of samples per pass.
         setup_s: see `StepReport`.
-        work: this rank's entries for the next report.
+        work: this rank's counts for its next report.
     """
 
     def __init__(self, ranks: Ranks, option: SplitOption, log: Callable[[str], None]) -> None:
@@ -114,7 +119,7 @@ class Division:
         self._split = Split(option)
         self._log = log
         self._limit = Mode.ROWS
-        self._has_logged = self._are_batches_forbidden = self._are_moves_forbidden = False
+        self._has_logged = self._are_micro_batches_pinned = self._is_disabled_for_all_models = False
         self.is_fixed = not isinstance(option, str)
         self.plan = Plan()
         self.obstacle = ""
@@ -127,10 +132,10 @@ class Division:
             self.plan.mode, self._has_logged = Mode.EQUAL, True
 
     def request_equal_split(self, reason: str, allows_batches: bool = False) -> None:
-        """Stop moving rows, for a reason that the user will see. The others learn of it at the next commit.
+        """Stop offloading samples, for a `reason` shown to the user. Other ranks learn of it at the next all-reduce.
 
         Args:
-            allows_batches: whether another rank could still compute a full batch.
+            allows_batches: whether whole micro-batches may still be offloaded.
         """
         limit = Mode.BATCHES if allows_batches and self.can_move_batches else Mode.EQUAL
         if limit > max(self._limit, self.plan.mode):
@@ -138,44 +143,45 @@ class Division:
             self._ranks.board.put(EQUAL_PARTS, reason.encode())
 
     def forbid_moves(self, reason: str) -> None:
-        """Request equal parts for all models of the script."""
-        self._are_moves_forbidden = True
+        """Disable load balancing for the current model and all later ones."""
+        self._is_disabled_for_all_models = True
         self.request_equal_split(reason)
 
     def begin_other_model(self) -> None:
-        """Forget the obstacles, because the script goes on with another model. All members call this together."""
-        if not self._are_moves_forbidden:
-            self._limit, self.obstacle, self._are_batches_forbidden = Mode.ROWS, "", False
+        """Re-enable load balancing, because the script has built another model. All ranks must call this together."""
+        if not self._is_disabled_for_all_models:
+            self._limit, self.obstacle, self._are_micro_batches_pinned = Mode.ROWS, "", False
             self._ranks.board.remove(EQUAL_PARTS)
-        if self._option != "equal":  # the plan stays the same on all members, whatever this one knows
+        # The plan must stay identical on all ranks, so its reset ignores what only this rank knows.
+        if self._option != "equal":
             self.plan.reports = {rank: one._replace(limit=Mode.ROWS) for rank, one in self.plan.reports.items()}
             self.plan.mode, self.plan.rows, self.plan.communicates_in_backward = Mode.ROWS, 0, False
             self.has_batch_norm = False
 
     def forbid_batches(self, reason: str) -> None:
-        """Rule out moving accumulated batches, and request equal parts if they were all that could move."""
-        self._are_batches_forbidden = True
+        """Rule out offloading micro-batches, and disable load balancing if that was the only option left."""
+        self._are_micro_batches_pinned = True
         if Mode.BATCHES in (self._limit, self.plan.mode):
             self.request_equal_split(reason)
 
     @property
     def allows_rows(self) -> bool:
-        """Whether nothing is known against moving rows."""
+        """Whether offloading individual samples is still allowed."""
         return max(self._limit, self.plan.mode) is Mode.ROWS
 
     @property
     def may_move_soon(self) -> bool:
-        """Whether work may move in one of the next steps."""
+        """Whether load balancing is active or may start within the next few steps."""
         return (self.is_fixed or bool(self.plan.lag.steps)) and self.plan.mode is not Mode.EQUAL
 
     @property
     def can_move_batches(self) -> bool:
-        """Whether accumulated batches could move in place of rows."""
-        return self.accumulation > KEPT_BATCHES and not self._are_batches_forbidden
+        """Whether whole micro-batches could be offloaded instead of samples."""
+        return self.accumulation > KEPT_BATCHES and not self._are_micro_batches_pinned
 
     @property
     def kept_fraction(self) -> float:
-        """The fraction of its batch that this rank computes itself in one pass. With a fixed ratio no more may fit."""
+        """The fraction of its batch that this rank computes in one pass. A fixed ratio caps it, as more may not fit."""
         plan, rank = self.plan, self._ranks.rank
         planned = (
             min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_extra_worker else 1.0
@@ -185,35 +191,41 @@ class Division:
         return min(planned, self._option[rank] * len(self._option) / sum(self._option))
 
     def smallest_part(self, rows: int, has_batch_norm: bool = False) -> int:
-        """Return the fewest rows of a pass. A single row has special cases, so it is allowed only in small batches."""
-        return _NORMALIZED_ROWS if self.has_batch_norm or has_batch_norm else 1 if rows < _NORMALIZED_ROWS else 2
+        """Return the minimum samples per pass. Size 1 hits special cases in models, so only small batches allow it."""
+        return (
+            _MIN_BATCH_NORM_SAMPLES
+            if self.has_batch_norm or has_batch_norm
+            else 1
+            if rows < _MIN_BATCH_NORM_SAMPLES
+            else 2
+        )
 
     # ---- one step
 
     def count_batch(self, rows: int) -> None:
-        """Add a batch of this rank to its next report."""
+        """Count a batch of `rows` samples in this rank's next report."""
         self.work = self.work._replace(samples=self.work.samples + rows, rows=max(self.work.rows, rows))
 
     def note_move(self) -> None:
-        """Mark in the next report that work of this rank has moved."""
+        """Record in the next report that work was offloaded in this step."""
         self.work = self.work._replace(has_moved=True)
 
     def note_room(self, batches: float) -> None:
-        """Store for the reports how many batches' activations fit into this rank's memory."""
+        """Record for the reports how many batches' activations fit in this rank's memory."""
         self.work = self.work._replace(room=batches)
 
     def report(self) -> StepReport:
-        """Return what the others need for the next decision."""
+        """Return this rank's input to the next load-balancing decision."""
         return self.work._replace(limit=self._limit, setup_s=self.setup_s)
 
     def add_reports(self, reports: Mapping[int, StepReport]) -> None:
-        """Add the reports of a commit to those of the current step, and reset this rank's counts."""
+        """Merge the reports of an all-reduce into those of the current step, and reset this rank's counts."""
         earlier = self.plan.reports
         self.plan.reports = {rank: earlier[rank].plus(one) if rank in earlier else one for rank, one in reports.items()}
         self.forget_work()
 
     def forget_work(self) -> None:
-        """Reset this rank's counts of samples and moved work."""
+        """Reset this rank's counts of samples and offloaded work."""
         self.work = StepReport(room=self.work.room)
 
     def end_step(self) -> None:
@@ -224,16 +236,16 @@ class Division:
             self._observe(reports)
 
     def begin_step(self, members: Collection[int], may_move: bool) -> None:
-        """End the last step, and choose the parts of the next one."""
+        """Finish the previous step, and choose each rank's share of the next one."""
         plan, ranks, reports = self.plan, sorted(members), self.plan.reports
         self.end_step()
         plan.mode = Mode(max([plan.mode, *(int(one.limit) for one in reports.values())]))
         plan.has_extra_workers = ranks[-1] >= self._ranks.size
         is_wanted = self.is_fixed or plan.follows_speeds
         if is_wanted and self.obstacle and not self._has_logged:
-            self._log_obstacle()
+            self._log_disable_reason()
         is_possible = may_move and plan.mode is not Mode.EQUAL and len(ranks) > 1 and ranks[0] < self._ranks.size
-        plan.parts = self._parts(ranks) if is_wanted and is_possible else {}
+        plan.parts = self._compute_shares(ranks) if is_wanted and is_possible else {}
         plan.transfers = _transfers({rank: part - self._own_units(rank) for rank, part in plan.parts.items()})
         if not plan.transfers:
             plan.parts = {}
@@ -274,7 +286,7 @@ class Division:
         self._split.observe(list(reports), parts, seconds, self._smallest_units(), step_s - plan.link_s)
         if not (
             plan.lag.is_certain or plan.has_extra_workers
-        ):  # the next steps have equal parts, and cannot judge a change
+        ):  # the next steps still use an even split, so they cannot evaluate a new split
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:
@@ -283,7 +295,7 @@ class Division:
             units = self.accumulation
         else:
             units = _FINE_UNITS if self.is_fixed or plan.rows < 2 * self.smallest_part(plan.rows) else plan.rows
-        if units != plan.units:  # the measurements are seconds for a unit
+        if units != plan.units:  # speeds are measured in seconds per unit, so a new unit invalidates them
             plan.units, plan.split = units, SplitState(in_effect=plan.split.in_effect)
             self._split.state = plan.split
 
@@ -292,21 +304,21 @@ class Division:
             return KEPT_BATCHES
         return self.smallest_part(self.plan.rows) if self.plan.units == self.plan.rows else 1
 
-    def _parts(self, ranks: Sequence[int]) -> dict[int, int]:
+    def _compute_shares(self, ranks: Sequence[int]) -> dict[int, int]:
         self._choose_units()
         smallest, initial_ranks = self._smallest_units(), [rank for rank in ranks if rank < self._ranks.size]
         if self.plan.units <= smallest or (self.plan.mode is Mode.BATCHES and self.plan.has_extra_workers):
             return {}
         parts = dict(zip(ranks, self._split.parts(self.plan.units * len(initial_ranks), ranks, smallest), strict=True))
-        for rank in initial_ranks:  # each has to run the script's step
+        for rank in initial_ranks:  # every initial rank must still run the script's own step
             while parts[rank] < smallest:
                 parts[max(parts, key=parts.__getitem__)] -= 1
                 parts[rank] += 1
         return parts
 
-    # ---- lines for the user
+    # ---- log messages
 
-    def _log_obstacle(self) -> None:
+    def _log_disable_reason(self) -> None:
         self._has_logged = True
         if self._limit is Mode.BATCHES:
             self._log(f"batches: fast workers take over whole micro-batches, because {self.obstacle}")
@@ -314,7 +326,7 @@ class Division:
             self._log(f"batches: load balancing is off, because {self.obstacle}; the slowest worker sets the pace")
 
     def describe(self, own: int) -> str:
-        """Return the parts of the current step, if each rank has `own` rows or batches."""
+        """Describe the current split for a log message, given `own` samples or micro-batches per rank."""
         plan = self.plan
         return ", ".join(
             f"{math.floor(own * part / plan.units + 0.5)} on rank {rank}" for rank, part in plan.parts.items()
@@ -322,15 +334,15 @@ class Division:
 
 
 def _transfers(surplus: Mapping[int, int]) -> list[Transfer]:
-    """Pair the ranks that compute fewer units than their own with those that compute more. None does both."""
-    room = {rank: units for rank, units in surplus.items() if units > 0}
+    """Match ranks that offload work (negative `surplus`) with ranks that take on work. No rank does both."""
+    spare = {rank: units for rank, units in surplus.items() if units > 0}
     transfers = []
     for owner, units in surplus.items():
-        left = -units
-        while left > 0:
-            helper = max(room, key=room.__getitem__)
-            taken = min(left, room[helper])
+        remaining = -units
+        while remaining > 0:
+            helper = max(spare, key=spare.__getitem__)
+            taken = min(remaining, spare[helper])
             transfers.append(Transfer(owner, helper, taken))
-            room[helper] -= taken
-            left -= taken
+            spare[helper] -= taken
+            remaining -= taken
     return transfers

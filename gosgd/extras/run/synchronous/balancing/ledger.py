@@ -1,8 +1,9 @@
-"""Makes each row count once in an all-reduce of gradients, although ranks die with the work of others.
+"""Ensures that each sample counts exactly once in the gradient, even if a rank fails during load balancing.
 
-Owner and helper both note the work that has moved, each with a way to compute it again. The checksums in their reports
-cancel if every note has its counterpart among the members. Otherwise the owner adds what no helper has computed, the
-helper takes back what no owner has asked for, and the members sum these corrections.
+The owner rank, which offloads work, and the helper rank, which computes it, both record that work with a function that
+recomputes it. The checksums in the ranks' reports sum to zero if every entry has its counterpart on a live rank.
+Otherwise the owner rank adds the gradients that no helper computed, the helper rank subtracts those whose owner is
+missing, and the ranks all-reduce the corrected gradients.
 """
 
 from __future__ import annotations
@@ -22,17 +23,17 @@ from gosgd.extras.run.synchronous.step.reports import StepReport
 from gosgd.extras.run.synchronous.step.step_group import StepGroup, sum_of
 
 _NUMBER_BYTES = 6
-"""A float64 holds such a number exactly."""
+"""Size of a work ID. Reports are sent as float64, which represents integers of this size exactly."""
 _MODULUS = 1 << 8 * _NUMBER_BYTES
 
 
 class MovedWork(NamedTuple):
-    """Work whose gradient belongs to one rank, and is computed by another.
+    """A ledger entry for samples that belong to one rank but are computed by another.
 
     Attributes:
-        number: is the same for both.
-        model: the number of the model in DDP; None for any.
-        redo: adds the gradient times a factor to that of this rank.
+        number: the ID of the work, which is the same on both ranks.
+        model: the `DDPModel.number` of the model; None if the work may involve any model.
+        redo: recomputes the gradient, scales it by a factor, and adds it to this rank's gradient.
     """
 
     number: int
@@ -42,12 +43,12 @@ class MovedWork(NamedTuple):
 
     @property
     def signed_number(self) -> int:
-        """The number for the owner, and its negative for the helper."""
+        """The ID, negated on the rank that computes the work, so that the two ranks' entries cancel."""
         return self.number if self.is_own else -self.number
 
 
 class WorkLedger:
-    """Lists the work that has moved since the last all-reduce, to correct the gradient if a partner has died."""
+    """Records the work offloaded since the last all-reduce, to correct the gradient if one of the two ranks fails."""
 
     def __init__(self, ranks: Ranks, group: StepGroup) -> None:
         self._ranks = ranks
@@ -56,17 +57,17 @@ class WorkLedger:
         self._count = itertools.count()
 
     def new_number(self) -> int:
-        """Return a number that no other work of the job has. It also serves as a seed, and so repeats with the job."""
+        """Return an ID that is unique within the job. It is deterministic, because it also serves as a random seed."""
         own = self._ranks.own
-        facts = torch.initial_seed(), self._ranks.rank, own.generation, own.position, next(self._count)
-        return int.from_bytes(hashlib.blake2b(repr(facts).encode(), digest_size=_NUMBER_BYTES).digest(), "big")
+        identity = torch.initial_seed(), self._ranks.rank, own.generation, own.position, next(self._count)
+        return int.from_bytes(hashlib.blake2b(repr(identity).encode(), digest_size=_NUMBER_BYTES).digest(), "big")
 
     def add(self, entry: MovedWork) -> None:
-        """Add moved work to the list that the next commit checks."""
+        """Record offloaded work, to be checked at the next gradient all-reduce."""
         self._entries.append(entry)
 
     def clear(self, models: Collection[int] | None = None) -> None:
-        """Forget the work for some models or for all, because their gradients are summed or discarded."""
+        """Drop the entries of the given models (default: all), after their gradients were reduced or discarded."""
         kept = (
             one for one in self._entries if models is not None and one.model is not None and one.model not in models
         )
@@ -75,35 +76,38 @@ class WorkLedger:
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def _of(self, models: Collection[int]) -> list[MovedWork]:
+    def _entries_for(self, models: Collection[int]) -> list[MovedWork]:
         return [one for one in self._entries if one.model is None or one.model in models]
 
     def checksum(self, models: Collection[int]) -> int:
-        """Return this rank's term of a sum that is 0 if all work for some models has its counterpart."""
-        return sum(one.signed_number for one in self._of(models)) % _MODULUS
+        """Return this rank's checksum for the models. The ranks' checksums sum to 0 if all entries are matched."""
+        return sum(one.signed_number for one in self._entries_for(models)) % _MODULUS
 
     def settle(self, models: Collection[int], parameters: Sequence[Tensor], reports: Iterable[StepReport]) -> None:
-        """Clear the list for some models after their all-reduce, and correct `.grad` if a counterpart was missing."""
-        entries = self._of(models)
+        """After the models' all-reduce, drop their entries, and correct `.grad` if any rank has an unmatched entry."""
+        entries = self._entries_for(models)
         self.clear(models)
         if sum(int(one.ledger) for one in reports) % _MODULUS:
-            self._correct(entries, parameters)
+            self._correct_gradients(entries, parameters)
 
-    def _correct(self, entries: Sequence[MovedWork], parameters: Sequence[Tensor]) -> None:
-        group, size = self._group, self._ranks.size
-        noted = self._union({one.signed_number for one in entries})
+    def _correct_gradients(self, entries: Sequence[MovedWork], parameters: Sequence[Tensor]) -> None:
+        group, world_size = self._group, self._ranks.size
+        recorded = self._union_over_ranks({one.signed_number for one in entries})
         members = dict(group.members)
         if not members:
             return
-        # The group multiplies a sum by size / initial_ranks. So the members' equal gradients keep their value.
-        initial_ranks = sum(rank < size for rank in members)
+        # All ranks already hold the same reduced gradient. Pre-scale it so that it keeps its value in the all-reduce
+        # below, which sums over the members and multiplies by world_size / initial_ranks.
+        initial_ranks = sum(rank < world_size for rank in members)
         for parameter in parameters:
             if parameter.grad is not None:
-                parameter.grad.mul_(initial_ranks / (size * len(members)))
+                parameter.grad.mul_(initial_ranks / (world_size * len(members)))
         for one in entries:
-            if -one.signed_number not in noted:
-                one.redo((1 if one.is_own else -1) / size)
-        for index in sorted(self._union({index for index, one in enumerate(parameters) if one.grad is not None})):
+            if -one.signed_number not in recorded:
+                one.redo((1 if one.is_own else -1) / world_size)
+        for index in sorted(
+            self._union_over_ranks({index for index, one in enumerate(parameters) if one.grad is not None})
+        ):
             parameter = parameters[index]
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
@@ -113,5 +117,5 @@ class WorkLedger:
                 "another rank failed while a step's gradient was being recovered, so that gradient is not exact"
             )
 
-    def _union(self, own: set[int]) -> set[int]:
+    def _union_over_ranks(self, own: set[int]) -> set[int]:
         return own.union(*map(json.loads, self._group.gather_bytes(json.dumps(list(own)).encode()).values()))

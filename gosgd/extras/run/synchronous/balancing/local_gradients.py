@@ -1,4 +1,7 @@
-"""Notices a script that uses its gradients before DDP has summed them. With moved work they are not its own."""
+"""Detects changes to gradients or weights before DDP's all-reduce, which are incompatible with load balancing.
+
+Until the all-reduce, a rank's gradient covers the samples that it computed, rather than its own batch.
+"""
 
 from __future__ import annotations
 
@@ -12,78 +15,80 @@ from torch import Tensor
 
 from gosgd.extras.run.synchronous.step.models import DDPModel
 
-_TENSORS, _ELEMENTS = 4, 16
+_SAMPLED_TENSORS, _SAMPLED_ELEMENTS = 4, 16
 
 
 class EarlyChange(Enum):
-    """What a script has changed between a backward pass and its all-reduce. The values are words for the user."""
+    """What a script modified between a backward pass and its all-reduce. The values appear in log messages."""
 
     WEIGHTS = "its weights before DDP has summed the gradients"
     GRADIENTS = "its gradients before DDP has summed them"
 
 
-class _TensorSample(NamedTuple):
-    """Some gradients or weights. A change through `data` shows only in their values."""
+class _Fingerprint(NamedTuple):
+    """Version counters and a few values of some tensors. The values reveal writes through `.data`."""
 
     versions: list[tuple[int, int]]
     values: Tensor | None
 
     @classmethod
-    def of(cls, tensors: list[Tensor], with_values: bool) -> _TensorSample:
+    def of(cls, tensors: list[Tensor], with_values: bool) -> _Fingerprint:
         dense = [one.detach() for one in tensors if with_values and one.layout == torch.strided]
-        values = torch.cat([one[(0,) * (one.dim() - 1)].reshape(-1)[:_ELEMENTS] for one in dense]) if dense else None
+        values = (
+            torch.cat([one[(0,) * (one.dim() - 1)].reshape(-1)[:_SAMPLED_ELEMENTS] for one in dense]) if dense else None
+        )
         return cls([(id(one), one._version) for one in tensors], values)
 
     def differs(self, tensors: list[Tensor]) -> bool:
-        now = _TensorSample.of(tensors, self.values is not None)
+        now = _Fingerprint.of(tensors, self.values is not None)
         if now.versions != self.versions or now.values is None or self.values is None:
             return now.versions != self.versions
         return not torch.equal(now.values.nan_to_num(), self.values.nan_to_num())
 
 
 class LocalGradients:
-    """Samples some gradients and weights after a backward pass under `no_sync`, to notice changes of them."""
+    """Fingerprints a few gradients and weights after a backward pass under `no_sync`, to detect later changes."""
 
     def __init__(self) -> None:
-        self._unsummed: dict[DDPModel, tuple[_TensorSample, _TensorSample]] = {}
+        self._unreduced: dict[DDPModel, tuple[_Fingerprint, _Fingerprint]] = {}
 
     @contextlib.contextmanager
     def in_backward(self, models: list[DDPModel], summed: list[DDPModel], with_values: bool) -> Iterator[None]:
-        """Sample the gradients and weights of each model that gets gradients in a block without an all-reduce."""
-        before = [_TensorSample.of(_gradients(model), with_values=False) for model in models]
+        """Wrap a backward pass, and fingerprint each model that received gradients in it but was not all-reduced."""
+        before = [_Fingerprint.of(_sampled_gradients(model), with_values=False) for model in models]
         yield
         self.forget(summed)
         for model, sample in zip(models, before, strict=True):
-            if model not in summed and sample.differs(gradients := _gradients(model)):
-                self._unsummed[model] = (
-                    _TensorSample.of(gradients, with_values),
-                    _TensorSample.of(_weights(model), with_values),
+            if model not in summed and sample.differs(gradients := _sampled_gradients(model)):
+                self._unreduced[model] = (
+                    _Fingerprint.of(gradients, with_values),
+                    _Fingerprint.of(_sampled_weights(model), with_values),
                 )
 
     def forget(self, models: list[DDPModel]) -> None:
-        """Stop watching some models, whose gradients have been all-reduced."""
+        """Stop watching these models, because their gradients have been all-reduced."""
         for model in models:
-            self._unsummed.pop(model, None)
+            self._unreduced.pop(model, None)
 
     def check(self) -> tuple[EarlyChange | None, list[DDPModel]]:
-        """Return what the script has changed since that pass, and the models whose gradients it has discarded."""
+        """Return what the script modified since the backward pass, and the models whose gradients it has zeroed."""
         discarded = []
-        for model, (gradients, weights) in list(self._unsummed.items()):
-            has_new_weights, present = weights.differs(_weights(model)), _gradients(model)
-            if not has_new_weights and not gradients.differs(present):
+        for model, (gradients, weights) in list(self._unreduced.items()):
+            has_new_weights, current = weights.differs(_sampled_weights(model)), _sampled_gradients(model)
+            if not has_new_weights and not gradients.differs(current):
                 continue
-            del self._unsummed[model]
+            del self._unreduced[model]
             if has_new_weights:
                 return EarlyChange.WEIGHTS, []
-            if any(one.any() for one in present if one.layout == torch.strided):
+            if any(one.any() for one in current if one.layout == torch.strided):
                 return EarlyChange.GRADIENTS, []
             discarded.append(model)
         return None, discarded
 
 
-def _weights(model: DDPModel) -> list[Tensor]:
-    return [*model.synchronized[:_TENSORS], *model.synchronized[_TENSORS:][-_TENSORS:]]
+def _sampled_weights(model: DDPModel) -> list[Tensor]:
+    return [*model.synchronized[:_SAMPLED_TENSORS], *model.synchronized[_SAMPLED_TENSORS:][-_SAMPLED_TENSORS:]]
 
 
-def _gradients(model: DDPModel) -> list[Tensor]:
-    return [one.grad for one in _weights(model) if one.grad is not None]
+def _sampled_gradients(model: DDPModel) -> list[Tensor]:
+    return [one.grad for one in _sampled_weights(model) if one.grad is not None]

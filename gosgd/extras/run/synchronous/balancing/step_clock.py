@@ -1,4 +1,4 @@
-"""The speed of a rank of a script."""
+"""Times each step of a script's rank, to measure the rank's speed."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
 
 
 class StepClock:
-    """Measures a rank's own work between two all-reduces: all but its waits for other ranks.
+    """Measures a rank's working time between two all-reduces, excluding waits for other ranks.
 
     Attributes:
-        is_timed: False if the time since the last sum has more in it than a step.
-        data: the part of the work that is for data.
+        is_timed: False if the time since the last all-reduce includes more than a normal step, such as an evaluation.
+        data: measures the part of the working time that is spent on data loading.
     """
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class StepClock:
         self.measure_on(CPU)
 
     def measure_on(self, device: torch.device) -> None:
-        """Replace the timer by one for a device. The current step is then not timed."""
+        """Switch to a timer for `device`. The current step is then not timed."""
         self._timer = WorkTimer(device)
         self._began_at = time.perf_counter()
         self.is_timed = False
@@ -35,7 +35,7 @@ class StepClock:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Leave the time of a block out."""
+        """Exclude the time spent in this context from the working time."""
         is_measured = self.is_timed and not self._pauses
         self._pauses += 1
         if is_measured:
@@ -48,7 +48,7 @@ class StepClock:
                 self._timer.start()
 
     def seconds(self) -> tuple[float, float]:
-        """Return the time of the work so far, or 0 if it is not timed, and the whole time. Call it in a pause."""
+        """Return the working time (0 if the step is not timed) and the elapsed time. Call this inside `paused`."""
         return self._timer.seconds() if self.is_timed else 0.0, time.perf_counter() - self._began_at
 
     def restart(self, is_timed: bool = True) -> None:

@@ -14,7 +14,7 @@ class StepReport(NamedTuple):
         whole_s: elapsed time, including waits.
         samples: number of samples in the rank's own batches.
         rows: size of its largest batch.
-        has_moved: whether it has offloaded work to another rank.
+        has_moved: whether it has offloaded samples, or any rank has offloaded micro-batches.
         room: how many batches' activations fit in its memory at once; 0 until measured.
         limit: the most permissive load-balancing `Mode` that this rank still allows.
         ledger: see `WorkLedger.checksum`.
