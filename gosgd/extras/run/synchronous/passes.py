@@ -388,8 +388,8 @@ class Passes:
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
         if not model.defers:
             self._finish_all_reduces()
-        # DDP queues its callback that waits for the results only after its last all-reduce, so ours runs first.
         elif not self._is_finish_queued:
+            # DDP queues its callback that waits for the results only after its last all-reduce, so ours runs first.
             self._is_finish_queued = True
             torch.autograd.Variable._execution_engine.queue_callback(self._on_autograd_end)
         return work

@@ -22,7 +22,7 @@ from gosgd.extras.run.synchronous.passes import Passes
 from gosgd.extras.run.synchronous.restart.state_machine import StateMachine
 from gosgd.utils.patches import patched, warn_if_missing
 
-_SUPPORTED_TRAINER_MODULES = ("transformers.trainer", "trl.trainer.sft_trainer")
+_STOCK_MODULES = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 
 @contextlib.contextmanager
@@ -74,9 +74,7 @@ def _sum_over_ranks(count: Tensor) -> Tensor:
 def _has_stock_training_step(trainer: Any) -> bool:
     """Return whether any rank may compute any micro-batch. An overridden method might count its calls, for example."""
     names = ("get_batch_samples", "training_step", "compute_loss")
-    is_known = all(
-        getattr(getattr(trainer, name, None), "__module__", "") in _SUPPORTED_TRAINER_MODULES for name in names
-    )
+    is_known = all(getattr(getattr(trainer, name, None), "__module__", "") in _STOCK_MODULES for name in names)
     return is_known and not trainer.accelerator.gradient_state.plugin_kwargs.get("sync_each_batch")
 
 

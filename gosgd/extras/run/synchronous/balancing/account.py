@@ -13,7 +13,10 @@ _COMPARED_STEPS = 3
 _MIN_ALL_REDUCE_STEPS, _MIN_ALL_REDUCE_S = 20, 10.0
 """Minimum training duration, in steps and seconds, before the all-reduce's share of the step time is reported."""
 _SLOW_FACTOR, _MIN_LOST_S = 1.2, 0.3
-"""A rank is reported as slow if its time per batch exceeds the fastest rank's by this factor and these total seconds."""
+"""A rank is reported as slow if a batch takes it `_SLOW_FACTOR` times as long as the fastest rank.
+
+It must also have lost `_MIN_LOST_S` seconds in total.
+"""
 _MIN_TIMED_STEPS = 10
 _MAX_REPORTED_RANKS = 3
 

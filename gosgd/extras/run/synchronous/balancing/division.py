@@ -284,9 +284,8 @@ class Division:
         if not plan.transfers and not plan.has_extra_workers:
             plan.link_s = step_s - max(seconds)
         self._split.observe(list(reports), parts, seconds, self._smallest_units(), step_s - plan.link_s)
-        if not (
-            plan.lag.is_certain or plan.has_extra_workers
-        ):  # the next steps still use an even split, so they cannot evaluate a new split
+        if not (plan.lag.is_certain or plan.has_extra_workers):
+            # The next steps still use an even split, so they cannot evaluate a new one.
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:

@@ -92,7 +92,7 @@ class WorkLedger:
 
     def _correct_gradients(self, entries: Sequence[MovedWork], parameters: Sequence[Tensor]) -> None:
         group, world_size = self._group, self._ranks.size
-        recorded = self._union_over_ranks({one.signed_number for one in entries})
+        recorded = self._gather_union({one.signed_number for one in entries})
         members = dict(group.members)
         if not members:
             return
@@ -106,7 +106,7 @@ class WorkLedger:
             if -one.signed_number not in recorded:
                 one.redo((1 if one.is_own else -1) / world_size)
         for index in sorted(
-            self._union_over_ranks({index for index, one in enumerate(parameters) if one.grad is not None})
+            self._gather_union({index for index, one in enumerate(parameters) if one.grad is not None})
         ):
             parameter = parameters[index]
             if parameter.grad is None:
@@ -117,5 +117,5 @@ class WorkLedger:
                 "another rank failed while a step's gradient was being recovered, so that gradient is not exact"
             )
 
-    def _union_over_ranks(self, own: set[int]) -> set[int]:
+    def _gather_union(self, own: set[int]) -> set[int]:
         return own.union(*map(json.loads, self._group.gather_bytes(json.dumps(list(own)).encode()).values()))

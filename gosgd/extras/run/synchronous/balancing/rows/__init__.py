@@ -1,5 +1,9 @@
-"""Lets a fast rank, the *helper*, compute some rows of a slow rank's passes, the *owner's*.
+"""Load balancing by sample: a fast rank computes some of the samples in a slow rank's batch.
 
-The owner's script gets whole outputs, and the helper adds the gradient of these rows to its own. So DDP's all-reduce is
-unchanged. The helper computes these rows during its own forward pass, so that the same autocast settings apply.
+The slow rank is called the *owner* of the samples, and the fast rank its *helper*. In identifiers, a *row* is a sample,
+a *part* is a range of samples in a split batch, and an *experiment* is the sample-independence check.
+
+The owner rank's script gets complete outputs, and the helper rank adds the gradient of the offloaded samples to its
+own, so DDP's all-reduce is unchanged. The helper rank computes the samples during its own forward pass, so that the
+same autocast settings apply.
 """

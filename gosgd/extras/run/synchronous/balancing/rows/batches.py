@@ -1,4 +1,4 @@
-"""Finds the rows in the inputs of a module, and takes some of them."""
+"""Finds the batch dimension in a module's inputs, and selects samples along it."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from torch import Tensor
 from gosgd.extras.run.trees import Tree
 
 Inputs = tuple[tuple[Any, ...], dict[str, Any]]
-"""The positional and the named arguments of a call."""
+"""The `(args, kwargs)` of a module call."""
 
-_LONGEST_RECORD = 4
-"""A longer list is more likely to have an item for each row than to be a pair such as (inputs, targets)."""
+_MAX_RECORD_LENGTH = 4
+"""A longer list probably has one item per sample, rather than being a record such as (inputs, targets)."""
 
 
 class Source(NamedTuple):
-    """A guess of which dimension or list of the inputs has the batch size.
+    """A guess of where to read the batch size from in a module's inputs.
 
     Attributes:
-        dim: of the tensors; None for the length of the first list.
-        cuts_lists: whether lists of that length have an item for each row.
+        dim: the batch dimension of the tensors; None to use the length of the first list instead.
+        cuts_lists: whether lists whose length equals the batch size have one item per sample, and are split too.
     """
 
     dim: int | None
@@ -32,18 +32,19 @@ class Source(NamedTuple):
 
 
 class Batch:
-    """The inputs of a call, with a guess of where their rows are. An experiment has to confirm it.
+    """A module's inputs with a guess of their batch dimensions, which the sample-independence check must confirm.
 
     Args:
-        dims: for each leaf the dimension of its rows, or None. By default that is one of the first two that fits.
+        dims: the batch dimension of each leaf, or None if it has none. By default, dimension 0 or 1 if its size
+            matches.
 
     Attributes:
-        rows: their number; 0 if the inputs have none.
+        rows: the batch size; 0 if the inputs have no batch dimension.
     """
 
     def __init__(self, inputs: Inputs, source: Source, dims: Sequence[int | None] | None = None) -> None:
         self.source = source
-        self.rows = rows = _count_rows(inputs, source.dim)
+        self.rows = rows = _guess_batch_size(inputs, source.dim)
 
         def has_rows(value: Any) -> bool:
             return (
@@ -59,7 +60,7 @@ class Batch:
 
     @property
     def structure(self) -> tuple[Any, ...] | None:
-        """The nesting and the types, without shapes. Equal ones share an experiment. None if `dims` do not fit."""
+        """The inputs' nesting and types, as the cache key of the independence check. None if `dims` do not match."""
         leaves = self.tree.leaves
         if len(leaves) != len(self.dims):
             return None
@@ -69,26 +70,26 @@ class Batch:
         return self.tree.skeleton, *kinds
 
     def pairs(self) -> Iterator[tuple[Any, int | None]]:
-        """Yield each leaf with the dimension of its rows."""
+        """Yield each leaf with its batch dimension."""
         return zip(self.tree.leaves, self.dims, strict=True)
 
     @property
     def inputs(self) -> Inputs:
-        """All rows, with the tensors of `tree` themselves."""
+        """The full inputs, built from the original tensors without copying them."""
         inputs: Inputs = self.tree.build(self.tree.leaves)
         return inputs
 
     def take(self, rows: range) -> Inputs:
-        """Return inputs with some of the rows."""
+        """Return the inputs restricted to a range of samples."""
         inputs: Inputs = self.tree.build([_take(leaf, dim, rows) for leaf, dim in self.pairs()])
         return inputs
 
     def subset(self, rows: list[int]) -> Batch:
-        """Return a batch with some of the rows."""
+        """Return a batch of the samples with the given indices."""
         return self._with_leaves([_take(leaf, dim, rows) for leaf, dim in self.pairs()], len(rows))
 
     def replaced(self, change: Callable[[Tensor], Tensor]) -> Batch:
-        """Return a batch in which a function has replaced each tensor, also those inside lists of rows."""
+        """Return a batch with `change` applied to every tensor, including those in per-sample lists."""
         return self._with_leaves(Tree(self.tree.leaves).with_tensors(change), self.rows)
 
     def _with_leaves(self, leaves: Sequence[Any], rows: int) -> Batch:
@@ -98,16 +99,16 @@ class Batch:
 
 
 def guesses(inputs: Inputs) -> list[Batch]:
-    """Return the different ways in which the inputs may have rows, the most likely one first."""
+    """Return the plausible choices of batch dimensions for the inputs, most likely first."""
     of_list = Source(None, True)
     sources = [Source(dim, cuts_lists) for dim in (0, 1) for cuts_lists in (False, True)]
-    if _count_rows(inputs, 0) > _LONGEST_RECORD:
+    if _guess_batch_size(inputs, 0) > _MAX_RECORD_LENGTH:
         sources[:2] = sources[1::-1]
-    sources = [of_list, *sources] if _count_rows(inputs, None) > _LONGEST_RECORD else [*sources, of_list]
+    sources = [of_list, *sources] if _guess_batch_size(inputs, None) > _MAX_RECORD_LENGTH else [*sources, of_list]
     batches: dict[Any, Batch] = {}
     for source in sources:
         batch = Batch(inputs, source)
-        # A size in the other dimension may equal the number of rows by chance.
+        # Also try without the other dimension, whose size may equal the batch size by coincidence.
         strict = Batch(inputs, source, [dim if dim == (source.dim or 0) else None for dim in batch.dims])
         for one in (batch, strict):
             if one.rows and any(dim is not None for dim in one.dims):
@@ -115,7 +116,7 @@ def guesses(inputs: Inputs) -> list[Batch]:
     return list(batches.values())
 
 
-def _count_rows(inputs: Inputs, dim: int | None) -> int:
+def _guess_batch_size(inputs: Inputs, dim: int | None) -> int:
     if dim is None:
         return _first_length([*inputs[0], *inputs[1].values()])
     sizes = Counter(shape[dim] for leaf in Tree(inputs).leaves if len(shape := _shape(leaf)) > dim)
@@ -123,11 +124,11 @@ def _count_rows(inputs: Inputs, dim: int | None) -> int:
 
 
 def _first_length(values: Sequence[Any]) -> int:
-    """Return the length of the first list, or of the first one in a record such as (images, targets)."""
+    """Return the length of the first list, looking inside records such as (images, targets) first."""
     for value in values:
         items = list(value.values()) if isinstance(value, Mapping) else value
         if isinstance(items, list | tuple):
-            is_record = isinstance(value, Mapping) or len(items) <= _LONGEST_RECORD
+            is_record = isinstance(value, Mapping) or len(items) <= _MAX_RECORD_LENGTH
             if length := (_first_length(items) if is_record else 0) or (len(items) if items is value else 0):
                 return length
     return 0
@@ -145,4 +146,5 @@ def _take(leaf: Any, dim: int | None, rows: range | list[int]) -> Any:
     if isinstance(leaf, list | tuple):
         return type(leaf)(leaf[row] for row in rows)
     part = leaf[(slice(None),) * dim + (slice(rows.start, rows.stop) if isinstance(rows, range) else rows,)]
-    return part.contiguous() if dim and isinstance(part, Tensor) else part  # a model may call `view`
+    # The model may call `view`, which needs contiguous memory.
+    return part.contiguous() if dim and isinstance(part, Tensor) else part

@@ -1,4 +1,4 @@
-"""Keeps the graphs that `torch.compile` builds for parts of a batch from displacing those of the script."""
+"""Keeps the graphs that `torch.compile` builds for partial batches from displacing the full-batch graphs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-_MOST_GRAPHS_IN_A_PASS = 64
-"""The most graphs that one pass may compile for one function, which all layers of a model may share."""
+_MAX_GRAPHS_PER_PASS = 64
+"""Limit on the graphs that one pass may compile for one function. It is high because all layers may share the code."""
 
 
 def compilation_seconds() -> float:
@@ -21,17 +21,17 @@ def compilation_seconds() -> float:
 
 @contextlib.contextmanager
 def compiling_parts() -> Iterator[None]:
-    """Raise the limits of recompilations by those of a block, and let earlier graphs take precedence."""
-    # Otherwise a dynamic graph for the parts would be tried first, and so would also get all full batches.
+    """Exempt compilations in this context from the recompile limits, and give earlier graphs precedence."""
+    # With LRU ordering, the dynamic-shape graph for partial batches would be tried first, and run full batches too.
     eval_frame: Any = torch._C._dynamo.eval_frame
     eval_frame._set_lru_cache(False)
     counts = torch._dynamo.convert_frame.FRAME_COMPILE_COUNTER
     before = counts.copy()
-    _raise_limits(_MOST_GRAPHS_IN_A_PASS)
+    _raise_limits(_MAX_GRAPHS_PER_PASS)
     try:
         yield
     finally:
-        _raise_limits(max((counts - before).values(), default=0) - _MOST_GRAPHS_IN_A_PASS)
+        _raise_limits(max((counts - before).values(), default=0) - _MAX_GRAPHS_PER_PASS)
 
 
 def _raise_limits(count: int) -> None:

@@ -1,4 +1,4 @@
-"""A call of a module, which can be repeated for other rows and at a later time."""
+"""An intercepted module call, which can be run again later or on other samples."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FOREIGN_DRAW = (
 
 @contextlib.contextmanager
 def seeded_work(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed the global generators in a block, and record a deviation if the block or another thread draws from them."""
+    """Seed the global RNGs in this context, and record a deviation from torchrun if any thread draws from them."""
     with temporary_seed(seed, device):
         before = comparable_rng_states(device)
         yield
@@ -38,42 +38,43 @@ def seeded_work(seed: int, device: torch.device) -> Iterator[None]:
 
 
 class PartGuard:
-    """Knows whether a part of a batch is being computed, in which the script must not reach beyond the module.
+    """Tracks whether a partial batch is being computed, during which side effects such as collectives are forbidden.
 
     Attributes:
-        drawing_modules: the keys of those that have drawn random numbers in an experiment, which their owner reports.
+        drawing_modules: keys of the modules that drew random numbers in the sample-independence check. The rank that
+            offloads their samples reports this, so `seeded_work` need not.
     """
 
     def __init__(self) -> None:
         self.is_in_part = False
         self.drawing_modules: set[tuple[int, str]] = set()
-        self._obstacle: NotDivisibleError | None = None
+        self._violation: NotDivisibleError | None = None
 
     @contextlib.contextmanager
     def part(self) -> Iterator[None]:
-        """Mark a block as the computation of a part of a batch, and raise what `forbid` has found in it."""
-        was_in_part, self.is_in_part, self._obstacle = self.is_in_part, True, None
+        """Mark this context as computing a partial batch, and re-raise on exit any error that `forbid` raised."""
+        was_in_part, self.is_in_part, self._violation = self.is_in_part, True, None
         try:
             with compiling_parts():
                 yield
         finally:
             self.is_in_part = was_in_part
-        if self._obstacle is not None:  # the script has caught it
-            raise self._obstacle
+        if self._violation is not None:  # the script's code swallowed the exception
+            raise self._violation
 
     def forbid(self, what: str) -> None:
-        """Raise a `NotDivisibleError` in a part, before the module does something that would show the division."""
+        """Raise `NotDivisibleError` if a partial batch is being computed. `what` describes the forbidden action."""
         if self.is_in_part:
-            self._obstacle = NotDivisibleError(what)
-            raise self._obstacle
+            self._violation = NotDivisibleError(what)
+            raise self._violation
 
 
 class Computation:
-    """A module with the settings in which the script has called it.
+    """A module together with the autocast and `torch.compile` settings under which the script called it.
 
     Args:
-        name: of the module in its model; empty for the model itself.
-        compiler: the callback of an enclosing `torch.compile`, or None.
+        name: the module's qualified name in its model; empty for the model itself.
+        compiler: the Dynamo callback of an enclosing `torch.compile`, or None.
     """
 
     def __init__(
@@ -97,11 +98,11 @@ class Computation:
 
     @property
     def key(self) -> tuple[int, str]:
-        """Names the module on all ranks."""
+        """An identifier of the module that is the same on all ranks."""
         return self.model.number, self.name
 
     def run(self, inputs: Inputs) -> Any:
-        """Make the forward pass, compiled if the script's own is."""
+        """Run the forward pass, compiled if the script's own call was compiled."""
         outside = set_eval_frame(self.compiler)
         try:
             return self._forward(*inputs[0], **inputs[1])
@@ -109,14 +110,14 @@ class Computation:
             set_eval_frame(outside)
 
     def run_eagerly(self, inputs: Inputs) -> Any:
-        """Make the forward pass without the compiler of an enclosing `torch.compile`."""
+        """Run the forward pass eagerly, even if the script called the module under `torch.compile`."""
         return self._forward(*inputs[0], **inputs[1])
 
     @contextlib.contextmanager
     def aside(self) -> Iterator[None]:
-        """Let passes in a block leave no trace in the statistics of batch normalization."""
-        norms = (one for one in self.module.modules() if isinstance(one, _BatchNorm))
-        statistics = [buffer.data for one in norms for buffer in one.buffers(recurse=False)]
+        """Context for extra passes on partial batches, which restores batch norm's running statistics afterwards."""
+        batch_norms = (one for one in self.module.modules() if isinstance(one, _BatchNorm))
+        statistics = [buffer.data for one in batch_norms for buffer in one.buffers(recurse=False)]
         before = [one.clone() for one in statistics]
         try:
             with self.guard.part(), torch.enable_grad():
@@ -126,8 +127,8 @@ class Computation:
                 torch._foreach_copy_(statistics, before)
 
     def run_aside(self, inputs: Inputs, seed: int, keeps_activations: bool = True) -> Tree:
-        """Make a forward pass that has the same result whenever it is repeated with the same seed."""
-        dropping = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, _is_dropped)
+        """Run an extra forward pass that is reproducible from `seed`, and leaves batch norm statistics unchanged."""
+        dropping = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, _reject_unpack)
         seeding = temporary_seed if self.key in self.guard.drawing_modules else seeded_work
         with (
             self.aside(),
@@ -138,14 +139,14 @@ class Computation:
             return Tree(self.run(inputs))
 
     def backward_aside(self, outputs: Sequence[Tensor], gradients: Gradients) -> None:
-        """Add the gradient of a pass of `run_aside` to the parameters and the inputs."""
+        """Backpropagate through a `run_aside` pass, accumulating gradients in the parameters and inputs."""
         pairs = [(one, gradient) for one, gradient in zip(outputs, gradients, strict=True) if gradient is not None]
         if pairs := [(one, gradient) for one, gradient in pairs if one.requires_grad]:
-            with self.aside():  # checkpoints repeat forward passes
+            with self.aside():  # activation checkpointing reruns the forward pass during backward
                 torch.autograd.backward([one for one, _ in pairs], [gradient for _, gradient in pairs])
 
     def repeat(self, inputs: Parcel, seed: int, gradients: Parcel, factor: float = 1.0) -> Gradients:
-        """Compute some rows, add their gradient times a factor to the parameters, and return that of the inputs."""
+        """Recompute samples, accumulate their parameter gradients times `factor`, and return the input gradients."""
         opened = inputs.open(self.device)
         scaled = [None if one is None else one * factor for one in gradients.open(self.device)]
         self.backward_aside(self.run_aside(opened, seed).tensors, scaled)
@@ -153,7 +154,7 @@ class Computation:
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """Give the parameters no gradient in a block. `autograd.grad` would fail with reentrant checkpoints."""
+        """Freeze the parameters, to get only input gradients. `autograd.grad` fails with reentrant checkpointing."""
         trained = [one for one in self.module.parameters() if one.requires_grad]
         for parameter in trained:
             parameter.requires_grad_(False)
@@ -165,9 +166,9 @@ class Computation:
 
 
 def differentiable(inputs: Inputs) -> list[Tensor]:
-    """Return the inputs that need a gradient."""
+    """Return the input tensors that require gradients."""
     return [one for one in Tree(inputs).tensors if one.requires_grad]
 
 
-def _is_dropped(nothing: None) -> NoReturn:
+def _reject_unpack(nothing: None) -> NoReturn:
     raise NotDivisibleError("computes gradients inside its forward pass")

@@ -1,4 +1,7 @@
-"""An output whose rows stay with the helper until the script reads it, as the logits beside a loss rarely are."""
+"""Lazily fetched outputs, whose offloaded samples stay on the fast rank until the script reads them.
+
+This avoids sending large outputs that are rarely read, such as the logits that a model returns with its loss.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,17 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 _PROPERTIES = "shape dtype device layout ndim requires_grad grad_fn is_leaf is_cuda is_cpu is_sparse is_nested grad"
 _METHODS = "size dim numel stride __len__ is_floating_point is_complex is_contiguous retain_grad register_hook __hash__"
-_WITHOUT_VALUES = {
+_METADATA_FUNCTIONS = {
     *(getattr(Tensor, name).__get__ for name in _PROPERTIES.split()),
     *(getattr(Tensor, name) for name in _METHODS.split()),
 }
 
 
 class MissingRows:
-    """The rows that an output lacks.
+    """The slices of an output that are still on the ranks that computed them.
 
     Args:
-        fetch: returns them, each block with its first index.
+        fetch: downloads the slices, and returns each with its start index in the batch dimension.
     """
 
     def __init__(self, dim: int, fetch: Callable[[], list[tuple[int, Tensor]]]) -> None:
@@ -32,29 +35,29 @@ class MissingRows:
 
     @property
     def is_fetched(self) -> bool:
-        """Whether the rows are in this process."""
+        """Whether the slices have been downloaded to this process."""
         return self._fetch is None
 
     def fetch(self) -> None:
-        """Get the rows from the helpers."""
+        """Download the slices from the ranks that computed them, unless that has been done."""
         if self._fetch is not None:
             self._blocks, self._fetch = self._fetch(), None
 
     def write_into(self, output: Tensor) -> None:
-        """Fetch the missing rows, and copy them into an output."""
+        """Download the missing slices if necessary, and copy them into `output`."""
         self.fetch()
         for start, block in self._blocks:
             output.narrow(self._dim, start, block.shape[self._dim]).copy_(block)
 
 
 class DeferredOutput(Tensor):
-    """A tensor that completes itself before its values are used. Until then the missing ones are NaN."""
+    """A tensor that downloads its offloaded samples when its values are first used. Until then they are NaN."""
 
     _missing: MissingRows | None
 
     @staticmethod
     def of(output: Tensor, missing: MissingRows | None) -> DeferredOutput:
-        """Return a view of an output with the same graph."""
+        """Wrap `output` as a `DeferredOutput` that shares its storage and autograd graph."""
         with torch._C.DisableTorchFunctionSubclass():
             deferred = output.as_subclass(DeferredOutput)
         deferred._missing = missing
@@ -67,7 +70,7 @@ class DeferredOutput(Tensor):
             missing.write_into(values)
             self._missing = None
 
-    def _plain(self) -> Tensor:
+    def _materialize(self) -> Tensor:
         self._complete()
         with torch._C.DisableTorchFunctionSubclass():
             return self.view_as(self)
@@ -75,20 +78,21 @@ class DeferredOutput(Tensor):
     @classmethod
     @torch.compiler.disable  # type: ignore[misc, untyped-decorator, unused-ignore]
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if function in _WITHOUT_VALUES:
+        if function in _METADATA_FUNCTIONS:
             with torch._C.DisableTorchFunctionSubclass():
                 return function(*args, **(kwargs or {}))
-        if function is Tensor.clone and not torch.is_grad_enabled():  # DDP does so with `find_unused_parameters`
+        # DDP clones its outputs with `find_unused_parameters`, which must not trigger a download.
+        if function is Tensor.clone and not torch.is_grad_enabled():
             with torch._C.DisableTorchFunctionSubclass(), no_dispatch():
                 copy = function(*args, **(kwargs or {}))
             return cls.of(copy, args[0]._missing)
-        args, kwargs = tree_map_only(cls, cls._plain, (args, kwargs or {}))
+        args, kwargs = tree_map_only(cls, cls._materialize, (args, kwargs or {}))
         with torch._C.DisableTorchFunctionSubclass():
             return function(*args, **kwargs)
 
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        """Operations that C++ begins come only here."""
+        """Download the missing samples for operators called from C++, which bypass `__torch_function__`."""
         for one in tree_leaves((args, kwargs)):
             if isinstance(one, cls):
                 one._complete()

@@ -1,7 +1,7 @@
-"""Keeps DDP from summing until the gradients of other ranks' rows have been added.
+"""Delays DDP's gradient all-reduce until the gradients of other ranks' samples have been accumulated.
 
-DDP prepares for its sum in the forward pass, and then takes the first gradient of each parameter for the whole one. So
-forward passes run as under `no_sync`, and DDP is prepared just before the backward pass in which it is to sum.
+DDP arms its reducer in the forward pass, and then treats the first gradient of each parameter as final. Forward passes
+therefore run as under `no_sync`, and the reducer is armed just before the backward pass that should all-reduce.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 from gosgd.extras.run.synchronous.step.empty_pass import make_empty_pass
 from gosgd.extras.run.synchronous.step.models import DDPModel
 
-_MARK = "gosgd model"
+_METADATA_KEY = "gosgd model"
 
 
 class DelayedSums:
@@ -24,34 +24,34 @@ class DelayedSums:
         self._due: set[DDPModel] = set()
 
     def clear(self) -> None:
-        """Forget which models have an all-reduce due."""
+        """Forget which models still need an all-reduce."""
         self._due.clear()
 
     def begin_forward(self, model: DDPModel, ddp: Any) -> None:
-        """Run a forward pass as under `no_sync`, and remember that the model's all-reduce is due."""
+        """Make the coming forward pass run as under `no_sync`, and record that the model needs an all-reduce."""
         if ddp.require_backward_grad_sync:
             self._due.add(model)
             model.pause_sync(ddp)
 
     def end_forward(self, model: DDPModel, outputs: Iterable[Tensor]) -> None:
-        """Tag the autograd nodes of a model's outputs with the model. A reference to them would keep them alive."""
+        """Tag the outputs' autograd nodes with the model. Storing the nodes instead would keep the graph alive."""
         for output in outputs:
             node: Any = output.grad_fn
             if node is not None:
-                node.metadata[_MARK] = model
+                node.metadata[_METADATA_KEY] = model
 
     def models_of(self, nodes: Iterable[Any]) -> list[DDPModel]:
-        """Return the models that a backward pass through some nodes reaches."""
-        found = {node.metadata.get(_MARK) for node in nodes} - {None}
+        """Return the models whose outputs are among these autograd nodes."""
+        found = {node.metadata.get(_METADATA_KEY) for node in nodes} - {None}
         return sorted(found, key=lambda model: model.number)
 
     def prepare(self, models: Iterable[DDPModel], roots: Sequence[Tensor]) -> None:
-        """Prepare DDP to all-reduce in the backward pass from `roots`, for the models that have one due."""
+        """Arm the reducers of the models that need an all-reduce, for the backward pass from `roots`."""
         for model in self._take_due(models):
             model.prepare_all_reduce(roots)
 
     def all_reduce_now(self, models: Iterable[DDPModel]) -> None:
-        """Sum the gradients that the models have, in a backward pass that adds nothing to them."""
+        """All-reduce the models' existing gradients, by running an empty backward pass."""
         make_empty_pass(self._take_due(models))
 
     def _take_due(self, models: Iterable[DDPModel]) -> list[DDPModel]:

@@ -1,6 +1,7 @@
-"""Decides on the user's own module whether its rows may be computed apart, and how its outputs are joined.
+"""The sample-independence check, which tests whether a module's batch can be split, and how to merge the outputs.
 
-A few rows are computed together, then by each helper, then in two parts. Outputs and gradients have to agree.
+A few samples are computed together on this rank, then on each fast rank, then in two parts on this rank. The outputs
+and gradients must agree.
 """
 
 from __future__ import annotations
@@ -22,17 +23,20 @@ from gosgd.extras.run.trees import Tree
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.utils.safeguard import describe_error
 
-_FIRST_PARTS = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
-"""The rows of an experiment, with those of its first part. They are primes, which other sizes are rarely multiples of,
-and the parts differ, so that a mean by rows shows."""
+_FIRST_PART_SIZES = {13: 4, 7: 2, 5: 2, 3: 1, 2: 1, 1: 1}
+"""Maps each batch size that the check may use to the size of its first part.
+
+The batch sizes are primes, so other dimensions are rarely multiples of them. The two parts differ in size where
+possible, so that a mean weighted by sample count can be told from an unweighted one.
+"""
 _TOLERANCE_POWER = 0.6
-"""The tolerance is a dtype's epsilon to this power: 4e-10 in float64, 7e-5 in float32 and 5 % in bfloat16."""
+"""The relative tolerance is machine epsilon to this power: 4e-10 in float64, 7e-5 in float32, 5% in bfloat16."""
 _GRADIENT_FLOOR = 0.03
-"""The rounding errors of a tiny gradient are judged by this fraction of the largest one."""
+"""When comparing gradients, norms below this fraction of the largest are rounded up, to tolerate rounding errors."""
 
 
 class Trial(NamedTuple):
-    """The inputs and settings with which a helper repeats the pass of an experiment."""
+    """The inputs and settings with which a fast rank repeats the sample-independence check's pass."""
 
     inputs: Inputs
     rows: int
@@ -40,7 +44,7 @@ class Trial(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """Random projections of a pass's outputs and gradients, by which two ranks compare it."""
+    """Random projections of a pass's outputs and gradients, which two ranks use to compare their results."""
 
     skeleton: bytes
     sketches: list[Tensor]
@@ -49,14 +53,14 @@ class Summary(NamedTuple):
 
 @dataclass
 class ExperimentResult:
-    """The result of an experiment that has succeeded.
+    """The result of a successful sample-independence check.
 
     Attributes:
-        batch: the guess of the rows that it has confirmed.
-        skeleton: of the output.
-        rules: for each leaf of the output.
+        batch: the inputs, with the batch dimensions that the check confirmed.
+        skeleton: the structure of the output; see `Tree`.
+        rules: how to merge each leaf of the output.
         differences: see `Probe`.
-        sizes: for each output with rows that could stay with a helper, its bytes for the full batch.
+        sizes: full-batch size in bytes of each per-sample output that could be fetched lazily, by leaf index.
     """
 
     batch: Batch
@@ -68,16 +72,16 @@ class ExperimentResult:
 
 
 AskHelpers = Callable[[Trial, Callable[[Summary], bool]], None]
-"""Lets the helpers compute a trial, and raises a `NotDivisibleError` if a result does not pass the check."""
+"""Runs a trial on the fast ranks, and raises `NotDivisibleError` if the given predicate rejects a result."""
 
 
 def run_trial(call: Computation, trial: Trial) -> Probe:
-    """Compute the rows of an experiment together."""
+    """Run the forward and backward pass of the sample-independence check on all of the trial's samples at once."""
 
     def row_dim(index: int, output: Tensor) -> int | None:
-        """Guess the dimension of an output's rows, which may be flattened with another one.
+        """Guess an output's batch dimension, which may have been flattened with another dimension.
 
-        A wrong guess for a large output fails the experiment.
+        A wrong guess for a large output makes the sample-independence check fail.
         """
         multiples = [dim for dim, size in enumerate(output.shape) if size % trial.rows == 0]
         return min(multiples, key=lambda dim: output.shape[dim] != trial.rows, default=None)
@@ -92,11 +96,11 @@ def summarize(probe: Probe) -> Summary:
 
 
 class Experiment:
-    """Tests on a few rows whether a module has the same outputs and gradients in parts as in one pass.
+    """Tests on a few samples whether a module gives the same outputs and gradients for a split and an unsplit batch.
 
     Args:
-        fits: the fraction of a batch that is known to fit into its memory.
-        dispute: two counts that the rows are chosen to tell apart.
+        fits: the fraction of a batch that is known to fit in this rank's memory.
+        dispute: two candidate denominators of a mean. The samples are chosen so that the check can tell them apart.
     """
 
     def __init__(
@@ -108,10 +112,10 @@ class Experiment:
         self._dispute = dispute
 
     def run(self, guesses: Sequence[Batch]) -> ExperimentResult:
-        """Return the finding for the first guess of the rows that is right.
+        """Run the check for each guess of the batch dimensions, and return the first successful result.
 
         Raises:
-            NotDivisibleError: with the reason for the most likely guess.
+            NotDivisibleError: all guesses failed. The message is that of the most likely guess.
         """
         errors = []
         for batch in guesses:
@@ -121,7 +125,7 @@ class Experiment:
                 if not error.allows_batches or batch.rows == 1:
                     raise
                 errors.append(NotDivisibleError(str(error), allows_batches=True))
-            except Exception as error:  # of the user's code, which has got other inputs than it expects
+            except Exception as error:  # raised by the user's model, which may not accept the smaller inputs
                 errors.append(
                     NotDivisibleError(
                         f"fails the sample-independence check on a smaller batch ({describe_error(error)})"
@@ -130,12 +134,12 @@ class Experiment:
         raise errors[0] if errors else NotDivisibleError("has no input with a batch dimension")
 
     def _try_sizes(self, batch: Batch) -> ExperimentResult:
-        most = min(
+        max_samples = min(
             batch.rows, max(5 if batch.rows >= 8 else 3, batch.rows // 4), max(3, round(self._fits * batch.rows))
         )
-        for rows in [size for size in _FIRST_PARTS if size <= most and (size > 1 or most == 1)]:
+        for rows in [size for size in _FIRST_PART_SIZES if size <= max_samples and (size > 1 or max_samples == 1)]:
             try:
-                return self._try(batch, batch.subset(self._choose_rows(batch, rows)))
+                return self._try(batch, batch.subset(self._choose_samples(batch, rows)))
             except Exception as error:
                 if not is_out_of_memory(error):
                     raise
@@ -143,20 +147,21 @@ class Experiment:
             "leaves no memory for the sample-independence check, which tests whether its batches can be split"
         )
 
-    def _choose_rows(self, batch: Batch, rows: int) -> list[int]:
-        """Choose the rows of an experiment so that its two parts tell the possible divisors of a mean apart."""
-        counter = Divisors(batch)
-        one, other = (counter.of_rows(count) for count in self._dispute or (counter.candidates(())[0], Divisor()))
+    def _choose_samples(self, batch: Batch, rows: int) -> list[int]:
+        """Choose the samples so that the candidate denominators of a mean give the two parts different weights."""
+        divisors = Divisors(batch)
+        one, other = (divisors.of_rows(count) for count in self._dispute or (divisors.candidates(())[0], Divisor()))
         order = sorted(range(batch.rows), key=lambda row: (one[row] == 0, one[row] / (other[row] or 1e-9)))
-        order = order[: max(rows, sum(count != 0 for count in one))]  # a row without labels may have no mean
-        first = _FIRST_PARTS[rows]
+        # Avoid samples without labels, whose mean may be undefined.
+        order = order[: max(rows, sum(count != 0 for count in one))]
+        first = _FIRST_PART_SIZES[rows]
         return order[:first] + order[len(order) - rows + first :]
 
-    def _try(self, batch: Batch, few: Batch) -> ExperimentResult:
-        trial = Trial(few.inputs, few.rows, with_autocast=False)
+    def _try(self, batch: Batch, subset: Batch) -> ExperimentResult:
+        trial = Trial(subset.inputs, subset.rows, with_autocast=False)
         try:
             whole = run_trial(self._call, trial)
-        except RuntimeError as error:  # some kernels take only half precision, and so may inputs
+        except RuntimeError as error:  # retry with autocast, which half-precision inputs or kernels may need
             if is_out_of_memory(error):
                 raise
             whole = None
@@ -164,45 +169,45 @@ class Experiment:
             trial = trial._replace(with_autocast=True)
             whole = run_trial(self._call, trial)
         own = summarize(whole)
-        self._ask_helpers(trial, lambda other: _agree(own, other))
-        if few.rows == 1:
+        self._ask_helpers(trial, lambda other: _summaries_match(own, other))
+        if subset.rows == 1:
             raise NotDivisibleError("gets batches of one sample, which cannot be split", allows_batches=True)
-        first = _FIRST_PARTS[few.rows]
-        ranges = range(first), range(first, few.rows)
-        parts = [self._run_part(few, rows, trial, whole) for rows in ranges]
-        comparison = _Comparison(whole, parts, Divisors(few), ranges)
+        first = _FIRST_PART_SIZES[subset.rows]
+        ranges = range(first), range(first, subset.rows)
+        parts = [self._run_part(subset, rows, trial, whole) for rows in ranges]
+        comparison = _Comparison(whole, parts, Divisors(subset), ranges)
         rules = comparison.rules()
         sizes = {
-            index: size * batch.rows // few.rows
+            index: size * batch.rows // subset.rows
             for index, size in whole.sizes.items()
             if rules[index].kind is JoinKind.ROWS and whole.leaves[index].is_floating_point()
         }
         return ExperimentResult(batch, whole.skeleton, rules, comparison.tolerance, whole.differences, sizes)
 
-    def _run_part(self, few: Batch, rows: range, trial: Trial, whole: Probe) -> Probe:
+    def _run_part(self, subset: Batch, rows: range, trial: Trial, whole: Probe) -> Probe:
         def select(inputs: Inputs) -> Inputs:
             new = dict(zip(map(id, Tree(trial.inputs).tensors), Tree(inputs).tensors, strict=True))
-            return few.replaced(lambda one: new[id(one)]).take(rows)
+            return subset.replaced(lambda one: new[id(one)]).take(rows)
 
         return run_probe(
             self._call, trial.inputs, select, lambda index, _: whole.row_dims.get(index), trial.with_autocast
         )
 
 
-def _agree(own: Summary, other: Summary) -> bool:
+def _summaries_match(own: Summary, other: Summary) -> bool:
     tolerance = max(own.precision, other.precision) ** _TOLERANCE_POWER
     if own.skeleton != other.skeleton or [one.shape for one in own.sketches] != [one.shape for one in other.sketches]:
         return False
-    return all(_are_close_rows(*pair, tolerance) for pair in zip(own.sketches, other.sketches, strict=True))
+    return all(_sketches_match(*pair, tolerance) for pair in zip(own.sketches, other.sketches, strict=True))
 
 
 def _finite(tensor: Tensor) -> Tensor:
-    """Return a tensor without the infinities of masks."""
+    """Replace NaNs and infinities, such as those of attention masks, with zeros."""
     return tensor.nan_to_num(0.0, 0.0, 0.0) if tensor.is_floating_point() else tensor
 
 
-def _are_close_rows(expected: Tensor, found: Tensor, tolerance: float, least: Tensor | float = 0.0) -> bool:
-    """Compare the sketches of some tensors, each by its own size."""
+def _sketches_match(expected: Tensor, found: Tensor, tolerance: float, least: Tensor | float = 0.0) -> bool:
+    """Return whether two stacks of sketches match, each sketch within a tolerance relative to its own norm."""
     if not len(expected):
         return True
     sizes = expected.norm(dim=1).clamp(min=least)
@@ -210,7 +215,7 @@ def _are_close_rows(expected: Tensor, found: Tensor, tolerance: float, least: Te
 
 
 class _Comparison:
-    """Finds the rule by which each output of the parts is joined into that of all rows together."""
+    """Finds, for each output, the rule that merges the parts' results into the result of the unsplit batch."""
 
     def __init__(self, whole: Probe, parts: Sequence[Probe], counter: Divisors, ranges: Sequence[range]) -> None:
         self._whole = whole
@@ -220,10 +225,10 @@ class _Comparison:
         self.tolerance = max(one.precision for one in (whole, *parts)) ** _TOLERANCE_POWER
 
     def rules(self) -> list[JoinRule]:
-        """Return the rule of each output.
+        """Return the merge rule of each output.
 
         Raises:
-            NotDivisibleError: an output has none.
+            NotDivisibleError: no rule reproduces an output or the gradients.
         """
         whole, reason = self._whole, "has an output that depends on the other samples in the batch"
         if any(part.skeleton != whole.skeleton for part in self._parts):
@@ -235,7 +240,7 @@ class _Comparison:
                     f"{reason}: {'a tensor' if _has_dims(output) else 'a number'}", allows_batches=True
                 )
             rules.append(rule)
-        if not self._has_gradient(ROWS, JoinRule(JoinKind.SUM), ()):
+        if not self._gradients_match(ROWS, JoinRule(JoinKind.SUM), ()):
             raise NotDivisibleError("has gradients that depend on the other samples in the batch", allows_batches=True)
         return rules
 
@@ -270,14 +275,14 @@ class _Comparison:
         output, values = self._whole.leaves[index], [part.leaves[index] for part in self._parts]
         try:
             joined = rule.join(values, weights)
-        except (RuntimeError, IndexError):  # the shapes do not fit
+        except (RuntimeError, IndexError):  # the parts' shapes are incompatible with this rule
             return False
         if not isinstance(output, Tensor):
             return rule.kind in (JoinKind.ZERO, JoinKind.SAME) or bool(joined == output)
         if joined.shape != output.shape:
             return False
         is_in_rows = index not in self._whole.gradients
-        return self._are_close(output, joined, values) and (is_in_rows or self._has_gradient(index, rule, weights))
+        return self._are_close(output, joined, values) and (is_in_rows or self._gradients_match(index, rule, weights))
 
     def _are_close(self, expected: Tensor, found: Tensor, terms: Sequence[Tensor]) -> bool:
         if not (expected.is_floating_point() or expected.is_complex()):
@@ -288,13 +293,14 @@ class _Comparison:
         size = max(float(_finite(one).to(wide).norm()) for one in (expected, *terms))
         return bool((_finite(expected).to(wide) - _finite(found)).norm() <= self.tolerance * size)
 
-    def _has_gradient(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
+    def _gradients_match(self, index: int, rule: JoinRule, weights: Sequence[float]) -> bool:
         parts = [part.gradients.get(index) for part in self._parts]
         if any(one is None for one in parts):
             return False
         sketches: list[Any] = parts
-        least = torch.stack(sketches).norm(dim=2).amin(0) / 2  # the parts may nearly cancel
-        return _are_close_rows(self._whole.gradients[index], rule.join(sketches, weights), self.tolerance, least)
+        # The parts' gradients may nearly cancel, so scale the tolerance by their norms too.
+        least = torch.stack(sketches).norm(dim=2).amin(0) / 2
+        return _sketches_match(self._whole.gradients[index], rule.join(sketches, weights), self.tolerance, least)
 
 
 def _has_dims(output: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Walks the graph of autograd."""
+"""Utilities for traversing the autograd graph."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 def nodes_behind(roots: Iterable[Tensor], ends: Iterable[Tensor] = ()) -> Iterator[Any]:
-    """Yield each node through which a backward pass from some tensors goes, before it reaches one of the `ends`."""
+    """Yield the autograd nodes that a backward pass from `roots` visits, stopping at the tensors in `ends`."""
     seen = {None, *(end.grad_fn for end in ends)}
     stack: list[Any] = [root.grad_fn for root in roots]
     while stack:
@@ -20,11 +20,11 @@ def nodes_behind(roots: Iterable[Tensor], ends: Iterable[Tensor] = ()) -> Iterat
 
 
 class Graph(NamedTuple):
-    """The graph of one pass through a module.
+    """A summary of the autograd graph of one forward pass through a module.
 
     Attributes:
-        signature: stays the same while the pass has the same kinds of operations, however often it repeats them.
-        leaves: the tensors that get a gradient, except for the inputs.
+        signature: a hash of the kinds of operations and their connections, regardless of how often they repeat.
+        leaves: the leaf tensors that receive a gradient, excluding the inputs.
     """
 
     signature: int
@@ -32,7 +32,7 @@ class Graph(NamedTuple):
 
     @classmethod
     def between(cls, inputs: list[Tensor], outputs: list[Tensor]) -> Graph:
-        """Read the graph of a pass."""
+        """Summarize the autograd graph between a forward pass's inputs and outputs."""
         edges, of_inputs = set(), {id(one) for one in inputs}
         leaves = [one for one in outputs if one.requires_grad and one.is_leaf]
         for node in nodes_behind(outputs, inputs):

@@ -1,4 +1,7 @@
-"""Computes rows of other ranks, inside this rank's own call of the same module, where its settings are the same."""
+"""The helper rank's side of load balancing: computes the samples that a slow rank, their owner, has offloaded.
+
+The samples are computed inside this rank's own call of the same module, so that the same settings apply.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +31,13 @@ from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 
 
 class RowRequest(NamedTuple):
-    """What an owner sends beside the inputs of its parts.
+    """The metadata that the owner rank sends with the inputs of its offloaded samples.
 
     Attributes:
         module: see `Computation.key`.
-        checksum: of the module's settings, without the `ignored` attributes, which differ between ranks harmlessly.
-        deferred: the indices of the outputs that stay with the helper.
+        checksum: a checksum of the module's attributes, and the autocast dtype. It omits the `ignored` attributes,
+            which differ between ranks without affecting the result.
+        deferred: indices of the outputs that stay on the helper rank until the owner rank reads them.
     """
 
     module: tuple[int, str]
@@ -43,18 +47,18 @@ class RowRequest(NamedTuple):
     deferred: list[int]
 
 
-class _Checked(NamedTuple):
-    """A module as it was in the last experiment."""
+class _CheckedModule(NamedTuple):
+    """The objects and variables that a module referenced during the last sample-independence check."""
 
     objects: list[Any]
     variables: list[tuple[str, Any]]
 
 
-class _Part(NamedTuple):
-    """Rows whose forward pass is done.
+class _PendingPart(NamedTuple):
+    """Offloaded samples whose forward pass has run, and that await their backward pass.
 
     Attributes:
-        graph: the inputs that need a gradient and the outputs; None if the pass has to be repeated.
+        graph: the inputs that require gradients, and the outputs; None if the forward pass must be recomputed.
     """
 
     call: Computation
@@ -63,26 +67,26 @@ class _Part(NamedTuple):
 
 
 class Helper:
-    """The helper's side of the transfers of one process.
+    """Computes the samples that slower ranks offload to this process.
 
     Args:
-        on_failure: is called with the reason why this rank cannot help.
+        on_failure: called with the exception if computing offloaded samples fails.
 
     Attributes:
-        recomputes: whether it keeps no activations of other ranks' rows, and repeats their forward pass instead.
+        recomputes: whether to discard the activations of offloaded samples, and recompute them during backward.
     """
 
     def __init__(self, ledger: WorkLedger, on_failure: Callable[[BaseException], None]) -> None:
         self._ledger = ledger
         self._on_failure = on_failure
-        self._checked: dict[tuple[int, str], _Checked] = {}
-        self._usually_moved: set[tuple[int, str]] = set()
-        self._parts: dict[int, _Part] = {}
+        self._checked: dict[tuple[int, str], _CheckedModule] = {}
+        self._offloaded_last_time: set[tuple[int, str]] = set()
+        self._parts: dict[int, _PendingPart] = {}
         self._owners: Sequence[Partner] = ()
         self.recomputes = False
 
     def begin_step(self, owners: Sequence[Partner], recomputes: bool) -> None:
-        """Forget the parts of the last step."""
+        """Drop the previous step's offloaded samples, and set the owner ranks to serve in this step."""
         self._parts, self._owners, self.recomputes = {}, owners, recomputes
         for owner in owners:
             owner.on_release = lambda number: self._parts.pop(number, None)
@@ -90,17 +94,17 @@ class Helper:
     # ---- forward passes
 
     def expects_rows(self, call: Computation) -> bool:
-        """Return whether this rank should compute its own rows first, because the slower owner's will come later."""
-        return call.key in self._usually_moved and not self.recomputes
+        """Return whether to compute the local batch first, because the slow rank's samples will arrive later."""
+        return call.key in self._offloaded_last_time and not self.recomputes
 
     def serve(self, call: Computation, owner: Partner) -> bool:
-        """Compute what an owner sends for a call, and return whether it divides the module's children instead."""
-        self._usually_moved.discard(call.key)
+        """Serve an owner rank's requests for one module call. Return True if it will split the submodules instead."""
+        self._offloaded_last_time.discard(call.key)
         while (message := owner.expect(kinds.TRIAL, kinds.ROWS, kinds.NO_ROWS)) is not None:
             if message.about[0] != call.key:
                 owner.give_up()
             elif message.kind == kinds.TRIAL:
-                owner.send(kinds.SUMMARY, self._take_part_in_trial(call, message))
+                owner.send(kinds.SUMMARY, self._run_independence_check(call, message))
             elif message.kind == kinds.ROWS:
                 self._answer_rows(call, owner, message)
                 return False
@@ -108,16 +112,16 @@ class Helper:
                 return bool(message.about[1])
         return False
 
-    def _take_part_in_trial(self, call: Computation, message: RowMessage) -> Any:
-        """Return the summary and the attributes of this rank's module, or the error."""
+    def _run_independence_check(self, call: Computation, message: RowMessage) -> Any:
+        """Run the check's pass, and return its summary and the module's attributes, or an error text (None for OOM)."""
         try:
             state = ModuleSnapshot(call.module)
             summary = summarize(run_trial(call, message.parcels[0].open(call.device)))
         except NotDivisibleError as error:
             return str(error)
-        except Exception as error:  # of the user's code
+        except Exception as error:  # raised by the user's model
             return None if is_out_of_memory(error) else f"raises {type(error).__name__}"
-        self._checked[call.key] = _Checked(state.objects, short_variables_of(call.module))
+        self._checked[call.key] = _CheckedModule(state.objects, short_variables_of(call.module))
         return summary, state.values
 
     def _answer_rows(self, call: Computation, owner: Partner, message: RowMessage) -> None:
@@ -131,13 +135,13 @@ class Helper:
         try:
             for number, inputs in zip(request.numbers, message.parcels, strict=True):
                 results.append(self._compute(call, owner, number, inputs, request.deferred))
-        except Exception as error:  # the owner computes the full batch then, and so raises an error of the script
+        except Exception as error:  # the owner rank then computes the full batch, where a script's own error recurs
             self._on_failure(error)
         has_effect = any([state.undo_changes(), variables.take_back_tensors()])
         is_complete = len(results) == len(request.numbers) and not has_effect
         owner.send(kinds.OUTPUTS, is_complete, results if is_complete else [])
         if is_complete:
-            self._usually_moved.add(call.key)
+            self._offloaded_last_time.add(call.key)
 
     def _compute(self, call: Computation, owner: Partner, number: int, parcel: Parcel, deferred: list[int]) -> Parcel:
         inputs = parcel.open(call.device)
@@ -149,13 +153,13 @@ class Helper:
             owner.link.outputs[output_number(number, index)] = value.cpu() if self.recomputes else value
             result.leaves[index] = Absent(value.shape)
         graph = None if self.recomputes else (differentiable(inputs), output.tensors)
-        self._parts[number] = _Part(call, parcel, graph)
+        self._parts[number] = _PendingPart(call, parcel, graph)
         return Parcel.of(result)
 
     # ---- backward passes
 
     def add_gradients(self) -> None:
-        """Add the gradients of all parts that the owners' current backward passes reach."""
+        """Backpropagate the offloaded samples that take part in the owner ranks' current backward passes."""
         for owner in self._owners:
             announcement = owner.expect(kinds.BACKWARD)
             for _ in range(announcement.about if announcement else 0):
@@ -165,7 +169,7 @@ class Helper:
     def _add_gradient(self, owner: Partner, message: RowMessage) -> None:
         (number, entry), (gradients,) = message.about, message.parcels
         call, parcel, graph = self._parts[number]
-        self._parts[number] = _Part(call, parcel, None)
+        self._parts[number] = _PendingPart(call, parcel, None)
         if graph is None:
             try:
                 inputs = parcel.open(call.device)
@@ -182,18 +186,18 @@ class Helper:
 
 
 class StandInOutputs:
-    """Answers the calls of a worker that has joined. It has no samples of its own, but its script needs outputs."""
+    """Provides placeholder outputs on a worker that joined later. It has no samples, but its script needs outputs."""
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[int, str], tuple[list[torch.Size], Tree]] = {}
+        self._cached: dict[tuple[int, str], tuple[list[torch.Size], Tree]] = {}
 
     def output(self, call: Computation, inputs: Inputs) -> Any:
-        """Return an earlier output for inputs of the same shapes. Its graph only leads to the inputs."""
+        """Return a cached output for inputs of these shapes. Its autograd graph reaches no parameters."""
         shapes = [one.shape for one in Tree(inputs).tensors]
-        if call.key not in self._kept or self._kept[call.key][0] != shapes:
+        if call.key not in self._cached or self._cached[call.key][0] != shapes:
             with torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda nothing: nothing):
                 output = Tree(call.run(inputs))
             leaves = output.with_tensors(lambda one: one.detach().requires_grad_(one.requires_grad))
-            self._kept[call.key] = shapes, Tree(leaves)
+            self._cached[call.key] = shapes, Tree(leaves)
         zero = sum(one.sum() * 0 for one in differentiable(inputs))
-        return self._kept[call.key][1].with_tensors(lambda one: one + zero if one.requires_grad else one.clone())
+        return self._cached[call.key][1].with_tensors(lambda one: one + zero if one.requires_grad else one.clone())

@@ -1,4 +1,7 @@
-"""The connections over which rows travel. An owner calls its helper, and a thread at each end reads."""
+"""TCP connections between an owner rank, which offloads samples, and a helper rank, which computes them.
+
+The owner rank connects to the helper rank, and a background thread at each end receives the messages.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +27,17 @@ from gosgd.extras.run.trees import Parcel
 from gosgd.gossip.communication.store.signed_records import sign
 from gosgd.utils.errors import UserError
 
-_BROKEN = (OSError, EOFError, AuthenticationError, UserError)
-_SIGNED_BYTES = 2**16
+_CONNECTION_ERRORS = (OSError, EOFError, AuthenticationError, UserError)
+_MAX_SIGNED_BYTES = 2**16
 _READ, _VALUE = "read", "value"
 
 
 class RowMessage(NamedTuple):
-    """What one end tells the other.
+    """A load-balancing message between two ranks.
 
     Attributes:
-        step: the updates before its step.
-        released: the numbers of parts and outputs that the owner no longer needs.
+        step: the number of optimizer updates before the step that the message belongs to.
+        released: IDs of the offloaded parts and deferred outputs that the owner rank no longer needs.
     """
 
     step: int
@@ -45,18 +48,18 @@ class RowMessage(NamedTuple):
 
 
 class Link:
-    """One end of a connection. Its methods raise no errors: a link that has failed is closed.
+    """One end of a connection. Network errors close the link instead of raising an exception.
 
     Attributes:
-        inbox: the messages that have arrived, and None after the last.
-        ahead: a message of a later step, which has been taken from the inbox too early.
-        outputs: those that a helper keeps until the owner reads or releases them, by their numbers.
-        released: see `RowMessage`. The next one takes them along.
+        inbox: the received messages, followed by None once the link is closed.
+        ahead: a message for a later step that was taken from the inbox too early.
+        outputs: deferred outputs by ID, which the helper rank keeps until the owner rank releases them.
+        released: IDs to send with the next message; see `RowMessage`.
     """
 
     def __init__(self, channel: SignedChannel) -> None:
         self._channel = channel
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self._values: queue.SimpleQueue[RowMessage | None] = queue.SimpleQueue()
         self.inbox: queue.SimpleQueue[RowMessage | None] = queue.SimpleQueue()
         self.ahead: RowMessage | None = None
@@ -66,39 +69,40 @@ class Link:
         threading.Thread(target=self._read_all, name="gosgd-rows", daemon=True).start()
 
     def send(self, step: int, kind: str, about: Any = None, parcels: list[Parcel] | None = None) -> None:
-        """Send a message."""
+        """Send a message with the pending `released` IDs. Do nothing if the link is closed."""
         layout = [(parcel.text, len(parcel.tensors)) for parcel in parcels or ()]
         tensors = [tensor for parcel in parcels or () for tensor in parcel.tensors]
-        with self._sending:
+        with self._send_lock:
             released = [self.released.popleft() for _ in range(len(self.released))]
             size, parts = encode((step, kind, about, layout, released), tensors)
             try:
                 if self.is_closed:
                     return
-                if size <= _SIGNED_BYTES:
+                if size <= _MAX_SIGNED_BYTES:
                     self._channel.write({}, b"".join(parts))
-                else:  # only the header is unpickled, so only that needs the time of a signature
+                else:  # sign only the header, since signing is slow and only the header is unpickled
                     header = bytes(next(parts))
                     self._channel.write({"size": size, "header": len(header), "digest": _digest(header)})
                     self._channel.write_unsigned(itertools.chain([header], parts))
-            except _BROKEN:
+            except _CONNECTION_ERRORS:
                 self.close()
 
     def _read_all(self) -> None:
         try:
             while self._channel.await_message():
                 message = self._read()
-                if message.kind == _READ:  # the helper's script may be anywhere
+                # Answer in this thread, because the main thread may be busy anywhere in the script.
+                if message.kind == _READ:
                     self.send(0, _VALUE, parcels=[Parcel.of(self.outputs.get(message.about))])
                 else:
                     (self._values if message.kind == _VALUE else self.inbox).put(message)
-        except _BROKEN:
+        except _CONNECTION_ERRORS:
             pass
         finally:
             self.close()
             self.inbox.put(None)
             self._values.put(None)
-            with self._sending:
+            with self._send_lock:
                 self._channel.close()
 
     def _read(self) -> RowMessage:
@@ -112,7 +116,7 @@ class Link:
         return RowMessage(step, kind, about, parcels, released)
 
     def fetch(self, number: int, is_alive: Any) -> Tensor | None:
-        """Return an output that the helper has kept, or None if it is lost."""
+        """Download a deferred output from the helper rank. Return None if the output or the connection is lost."""
         self.send(0, _READ, number)
         while not self.is_closed:
             with contextlib.suppress(queue.Empty):
@@ -124,7 +128,7 @@ class Link:
         return None
 
     def close(self) -> None:
-        """End the connection, also if a forked loader process has a copy of it."""
+        """Shut down the connection, even if a forked DataLoader worker holds a copy of the socket."""
         if not self.is_closed:
             self.is_closed = True
             self._channel.shut_down()
@@ -135,7 +139,7 @@ def _digest(header: bytes | bytearray) -> str:
 
 
 class Links:
-    """The links of one process, by the rank and the generation at their other end."""
+    """One process's load-balancing connections, keyed by the peer's rank and restart count."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
@@ -144,22 +148,22 @@ class Links:
         self.from_owners: dict[tuple[int, int], Link] = {}
 
     def listen(self) -> None:
-        """Let owners connect from now on."""
+        """Start accepting connections from slower ranks, and publish the address on the board."""
         if self._listener is not None:
             return
         ranks, nonce = self._ranks, secrets.token_hex(16)
         family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
         self._listener = listener = socket.create_server((ranks.address, 0), family=family)
         threading.Thread(target=self._accept_all, args=(listener, nonce), name="gosgd-owners", daemon=True).start()
-        card = ranks.address, listener.getsockname()[1], nonce
-        ranks.board.put(_card_record(ranks.rank, ranks.own.generation), pickle.dumps(card))
+        endpoint = ranks.address, listener.getsockname()[1], nonce
+        ranks.board.put(_address_record(ranks.rank, ranks.own.generation), pickle.dumps(endpoint))
 
     def _key(self, nonce: str) -> bytes:
-        """On one host only the job's user can read the nonce. Between hosts it travels openly."""
+        """Derive the connection key. The nonce is private to the job's user on one host, but not between hosts."""
         return sign(self._ranks.key, "rows", nonce)
 
     def _accept_all(self, listener: socket.socket, nonce: str) -> None:
-        with contextlib.suppress(OSError):  # it has been closed
+        with contextlib.suppress(OSError):  # raised when the listener is closed
             while True:
                 threading.Thread(target=self._admit, args=(listener.accept()[0], nonce), daemon=True).start()
 
@@ -168,30 +172,30 @@ class Links:
         try:
             channel.admit(self._key(nonce))
             owner, _ = channel.read()
-        except (*_BROKEN, ValueError):
+        except (*_CONNECTION_ERRORS, ValueError):
             channel.close()
             return
         self.from_owners[owner["rank"], owner["generation"]] = Link(channel)
 
     def is_listening(self, rank: int, generation: int) -> bool:
         """Return whether another process has called `listen`."""
-        return self._ranks.board.has(_card_record(rank, generation))
+        return self._ranks.board.has(_address_record(rank, generation))
 
     def connect(self, rank: int, generation: int) -> str:
-        """Connect to a helper that listens, and return the error if that fails."""
+        """Connect to a listening helper rank. Return the error message, or an empty string on success."""
         ranks = self._ranks
-        host, port, nonce = pickle.loads(ranks.board.get(_card_record(rank, generation)) or b"")
+        host, port, nonce = pickle.loads(ranks.board.get(_address_record(rank, generation)) or b"")
         try:
             channel = SignedChannel(socket.create_connection((host, port), SILENCE_S))
             channel.greet(self._key(nonce))
             channel.write({"rank": ranks.rank, "generation": ranks.own.generation})
-        except _BROKEN as error:
+        except _CONNECTION_ERRORS as error:
             return str(error) or type(error).__name__
         self.to_helpers[rank, generation] = Link(channel)
         return ""
 
     def close(self) -> None:
-        """End all connections."""
+        """Close all connections and the listening socket."""
         for link in (*self.to_helpers.values(), *self.from_owners.values()):
             link.close()
         if self._listener is not None:
@@ -200,5 +204,5 @@ class Links:
             self._listener.close()
 
 
-def _card_record(rank: int, generation: int) -> str:
+def _address_record(rank: int, generation: int) -> str:
     return f"helper-{rank}.{generation}"

@@ -1,4 +1,4 @@
-"""How many batches fit into the memory of a rank at once, judged by the steps that it has made."""
+"""Estimates how many batches fit in a rank's memory at once, from its peak usage in earlier steps."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import torch
 from gosgd.gossip.runtime.devices.out_of_memory import DeviceMemory
 from gosgd.utils.usable_memory import available_memory
 
-_USED = 0.85
-"""The part of the free memory that further rows may take. The allocator cannot use every gap."""
+_USABLE_FRACTION = 0.85
+"""Fraction of the free memory that other ranks' samples may use. The rest allows for fragmentation."""
 
 
 class Room:
@@ -23,23 +23,23 @@ class Room:
         self._resident = _resident_bytes()
 
     def batches(self) -> float:
-        """Return the batches whose activations fit, after some steps. Call it between two of them.
+        """Return how many batches' activations fit in memory. Call this between steps, after a few have run.
 
-        All that a step needs beyond the memory between steps counts as growing with the batch, which errs on the safe
-        side. The script's own statistics of the peak are not reset.
+        The estimate is conservative: it assumes that all memory allocated during a step grows with the batch size. It
+        does not reset torch's peak memory statistics, which the script may use.
         """
         device = self._device
         if device.type == "cpu":
             peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-            of_step = peak - self._resident
+            step_bytes = peak - self._resident
             processes = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
             spare = _available_bytes(processes) // processes - (peak - _resident_bytes())
         else:
             if not hasattr(torch.get_device_module(device), "mem_get_info"):
                 return 1.0
             memory = DeviceMemory.of(device)
-            of_step, spare = memory.peak - memory.allocated, memory.usable - memory.peak
-        return 1 + _USED * max(0, spare) / max(1, of_step)
+            step_bytes, spare = memory.peak - memory.allocated, memory.usable - memory.peak
+        return 1 + _USABLE_FRACTION * max(0, spare) / max(1, step_bytes)
 
 
 def _resident_bytes() -> int:

@@ -1,4 +1,4 @@
-"""All that a pass could read or change beside its inputs and weights: attributes, buffers, and variables of hooks."""
+"""Snapshots of the state that a forward pass may read or modify: attributes, buffers, and variables that hooks use."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from gosgd.extras.run.batch_contents import tensors_in
 from gosgd.extras.run.call_places import is_installed
 
-_OF_TORCH = vars(nn.Module()).keys() - {"training"}
+_BUILTIN_MODULE_ATTRIBUTES = vars(nn.Module()).keys() - {"training"}
 _CONTAINERS = (dict, list, set, deque)
-_PLAIN = (bool, str, type(None), int, float)
-_LONGEST_LIST = 64
+_SCALAR_TYPES = (bool, str, type(None), int, float)
+_MAX_CONTAINER_LENGTH = 64
 _SMALL_BYTES = 2**16
-_DEPTH = 3
+_SEARCH_DEPTH = 3
 
 
 class TakenMethod(functools.partial[Any]):
-    """Replaces a method of a module while gosgd intercepts its calls. It is no part of the module's state."""
+    """A wrapper that replaces a module's method while gosgd intercepts it. Snapshots of the module ignore it."""
 
     @classmethod
     def of(cls, method: Any, take: Callable[..., Any], *arguments: Any) -> TakenMethod:
-        """Return a function like `method` that calls `take` with some arguments, the method, and its own."""
+        """Wrap `method` so that calling it runs `take(*arguments, method, *args, **kwargs)`."""
         taken = cls(take, *arguments, method)
-        functools.update_wrapper(taken, method, updated=())  # libraries look at the signature
+        functools.update_wrapper(taken, method, updated=())  # libraries inspect the method's signature
         return taken
 
 
@@ -44,7 +44,7 @@ _OPAQUE = (nn.Module, Tensor, type, ModuleType, queue.Queue, TakenMethod)
 
 
 class Contents:
-    """Shallow copies of some named containers, to find and undo what a pass changes in them."""
+    """Shallow copies of named containers, used to detect and undo the changes that a forward pass makes to them."""
 
     def __init__(self, containers: Iterable[tuple[str, Any]]) -> None:
         self._copies = [(name, one, _copy(one)) for name, one in containers]
@@ -56,7 +56,7 @@ class Contents:
                 yield name, container, before
 
     def change(self) -> str:
-        """Return the name of something that has changed since, or an empty text."""
+        """Return the name of an entry that has changed since the copies were made, or an empty string."""
         for name, container, before in self._changed():
             if not isinstance(container, dict):
                 return name
@@ -65,18 +65,18 @@ class Contents:
         return ""
 
     def restore(self) -> None:
-        """Undo all changes."""
+        """Restore all containers to their copied contents."""
         for _, container, before in list(self._changed()):
-            _fill(container, before)
+            _restore_container(container, before)
 
     def take_back_tensors(self) -> str:
-        """Restore the containers that have got tensors, and return the name of one. Other changes are not our own."""
+        """Restore the containers that gained tensors, and return one's name. Other changes may be the script's own."""
         found = ""
         for name, container, before in list(self._changed()):
             old = {id(one) for one in _items(before)}
             if any(tensors_in(one) for one in _items(container) if id(one) not in old):
                 found = name
-                _fill(container, before)
+                _restore_container(container, before)
         return found
 
 
@@ -92,10 +92,10 @@ def _copy(container: Any) -> Any:
 
 def _equal(now: Collection[Any], before: Any) -> bool:
     pairs = zip(now, _items(before), strict=True)
-    return all(one is other or (type(one) is type(other) in _PLAIN and one == other) for one, other in pairs)
+    return all(one is other or (type(one) is type(other) in _SCALAR_TYPES and one == other) for one, other in pairs)
 
 
-def _fill(container: Any, before: Any) -> None:
+def _restore_container(container: Any, before: Any) -> None:
     if isinstance(container, CellType):
         container.cell_contents = before[0] if before else None
         return
@@ -104,14 +104,14 @@ def _fill(container: Any, before: Any) -> None:
 
 
 class ModuleSnapshot:
-    """A module's attributes and buffers before a pass. Those of batch normalization are left out.
+    """A snapshot of a module's attributes and buffers before a forward pass, excluding batch norm's buffers.
 
     Attributes:
-        switches: the attributes that may choose between ways to compute, such as `training`.
-        values: these, the numbers, and checksums of the small tensors, by their names.
-        objects: all other attributes, the parameters and the hooks.
-        sees_gradients: whether a hook reads the gradients of this rank alone.
-        is_damaged: whether `undo_changes` has found a change of a large tensor, which it cannot undo.
+        switches: a hash of the non-numeric scalar attributes, such as `training`, which may select code paths.
+        values: by name, all scalar attributes, checksums of small tensors and version counters of large ones.
+        objects: the parameters, the forward hooks and all other attributes, which are compared by identity.
+        sees_gradients: whether the module or a parameter has a backward hook, which would see local gradients.
+        is_damaged: whether `undo_changes` found a modified large tensor, which it cannot restore.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -133,9 +133,10 @@ class ModuleSnapshot:
 
     def _add_module(self, prefix: str, module: nn.Module) -> None:
         attributes = vars(module)
-        # A pass may install hooks, and set an attribute so that it does that only once. Both are undone together.
+        # A forward pass may register hooks and set a flag so that it does so only once, so both must be undone
+        # together.
         self._containers += [(prefix, attributes), (prefix, module._forward_pre_hooks), (prefix, module._forward_hooks)]
-        for key in [key for key in attributes if key not in _OF_TORCH]:
+        for key in [key for key in attributes if key not in _BUILTIN_MODULE_ATTRIBUTES]:
             self._add(f"{prefix}.{key}".lstrip("."), attributes[key])
         if module._buffers and not isinstance(module, _BatchNorm):
             self._containers.append((prefix, module._buffers))
@@ -150,11 +151,11 @@ class ModuleSnapshot:
                 self.sees_gradients |= bool(parameter._backward_hooks or parameter._post_accumulate_grad_hooks)
 
     def _add(self, name: str, value: Any, is_item: bool = False) -> None:
-        if type(value) in _PLAIN:
+        if type(value) in _SCALAR_TYPES:
             self.values[name] = value
         elif isinstance(value, Tensor) and not value.requires_grad:
             self._tensors[name] = value
-        elif isinstance(value, (*_CONTAINERS, tuple)) and not is_item and len(value) <= _LONGEST_LIST:
+        elif isinstance(value, (*_CONTAINERS, tuple)) and not is_item and len(value) <= _MAX_CONTAINER_LENGTH:
             if not isinstance(value, tuple):
                 self._containers.append((name, value))
             for index, item in enumerate(_items(value) if not isinstance(value, set) else ()):
@@ -167,24 +168,25 @@ class ModuleSnapshot:
         return {name: (one._version, one.data_ptr()) for name, one in large.items() if _is_dense(one)}
 
     def _read_small(self) -> dict[str, Tensor]:
-        """Return the bytes of the small tensors. A change through `data` shows in nothing else."""
+        """Copy the small tensors' bytes to the CPU. Writes through `.data` can only be detected by comparing values."""
         found: dict[str, Tensor] = {}
-        for device in {one.device for one in self._small.values()}:  # one wait for each
+        # One transfer, and so one synchronization, per device.
+        for device in {one.device for one in self._small.values()}:
             flat = {name: _as_bytes(one) for name, one in self._small.items() if one.device == device}
             parts = torch.split(torch.cat(list(flat.values())).cpu(), [len(one) for one in flat.values()])
             found |= zip(flat, parts, strict=False)
         return found
 
     def has_same_objects(self, objects: list[Any]) -> bool:
-        """Return whether the module still has the same parameters, hooks and other objects as in an earlier list."""
+        """Return whether the module's parameters, hooks and other objects are identical to an earlier `objects`."""
         return len(objects) == len(self.objects) and all(map(operator.is_, objects, self.objects))
 
     def checksum(self, ignored: Collection[str]) -> int:
-        """Return a number for the `values`, which is the same in another process."""
+        """Return a checksum of `values` without the `ignored` names, which can be compared across processes."""
         return zlib.crc32(repr(sorted(item for item in self.values.items() if item[0] not in ignored)).encode())
 
     def undo_changes(self) -> str:
-        """Undo what a pass has changed, as far as possible. Return a name of what it has changed, or an empty text."""
+        """Restore the snapshot as far as possible. Return the name of one changed item, or an empty string."""
         changed = self._contents.change()
         self._contents.restore()
         for name, now in self._read_small().items():
@@ -197,10 +199,11 @@ class ModuleSnapshot:
 
 
 def _containers_of_context() -> list[tuple[str, Any]]:
-    """Return the containers in context variables, where transformers collects the outputs of layers."""
+    """Return the containers in context variables, which transformers uses to collect the outputs of layers."""
     found: dict[int, tuple[str, Any]] = {}
     for variable, value in contextvars.copy_context().items():
-        if isinstance(value, _CONTAINERS) and not variable.name.startswith("torch."):  # those cache its configuration
+        # Torch's own context variables only cache its configuration.
+        if isinstance(value, _CONTAINERS) and not variable.name.startswith("torch."):
             _collect(variable.name, value, 1, found)
     return list(found.values())
 
@@ -218,23 +221,23 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 
 
 def variables_of(module: nn.Module) -> list[tuple[str, Any]]:
-    """Return the containers outside a module into which its hooks and its own code could put something."""
+    """Return the containers outside a module, such as closure cells, that its hooks or `forward` could write to."""
     functions = [*torch_module._global_forward_pre_hooks.values(), *torch_module._global_forward_hooks.values()]
     for one in module.modules():
         functions += [*one._forward_pre_hooks.values(), *one._forward_hooks.values(), type(one).forward]
     found: dict[int, tuple[str, Any]] = {}
     for function in {id(one): one for one in functions}.values():
-        _collect("a variable", function, _DEPTH, found)
+        _collect("a variable", function, _SEARCH_DEPTH, found)
     for one in module.modules():
         for name, value in vars(one).items():
-            if name not in _OF_TORCH and not isinstance(value, _CONTAINERS):
+            if name not in _BUILTIN_MODULE_ATTRIBUTES and not isinstance(value, _CONTAINERS):
                 _collect(name, value, 1, found)
     return list(found.values())
 
 
 def short_variables_of(module: nn.Module) -> list[tuple[str, Any]]:
-    """Return those `variables_of` a module that are cheap enough to look at in every pass."""
-    return [(name, one) for name, one in variables_of(module) if len(_items(one)) <= 4 * _LONGEST_LIST]
+    """Return the containers from `variables_of` that are small enough to check in every forward pass."""
+    return [(name, one) for name, one in variables_of(module) if len(_items(one)) <= 4 * _MAX_CONTAINER_LENGTH]
 
 
 def _collect(name: str, value: Any, depth: int, found: dict[int, tuple[str, Any]]) -> None:
@@ -243,7 +246,7 @@ def _collect(name: str, value: Any, depth: int, found: dict[int, tuple[str, Any]
     inner: list[tuple[str, Any]] = []
     if isinstance(value, (*_CONTAINERS, CellType)):
         found[id(value)] = name, value
-        inner = [(name, one) for one in _items(value)] if len(_items(value)) <= _LONGEST_LIST else []
+        inner = [(name, one) for one in _items(value)] if len(_items(value)) <= _MAX_CONTAINER_LENGTH else []
     elif isinstance(value, functools.partial):
         inner = [(name, one) for one in (value.func, *value.args, *value.keywords.values())]
     elif isinstance(value, MethodType):

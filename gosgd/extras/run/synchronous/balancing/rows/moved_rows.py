@@ -1,4 +1,7 @@
-"""Intercepts the calls of a model's modules while rows move, and passes each to the `Owner` or the `Helper`."""
+"""Intercepts a model's module calls during load balancing, and dispatches each to `Owner` or `Helper`.
+
+An owner rank offloads some of its samples, and a helper rank computes them.
+"""
 
 from __future__ import annotations
 
@@ -37,21 +40,21 @@ from gosgd.extras.run.synchronous.step.step_group import StepGroup
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.utils.safeguard import describe_error
 
-_LEAST_SHARE = 0.1
-"""The fraction of a model's parameters that a module needs for its rows to be worth sending."""
-_CONNECT_S = 10.0
-_ATTEMPTS = 3
+_MIN_PARAMETER_FRACTION = 0.1
+"""Minimum fraction of the model's parameters that a submodule must hold for offloading its samples to be worthwhile."""
+_CONNECT_TIMEOUT_S = 10.0
+_MAX_FAILED_CONNECTIONS = 3
 
 
 class MovedRows:
-    """The rows that move from or to one process.
+    """Coordinates the samples that one process offloads to other ranks, or computes for them.
 
     Args:
-        log: shows a line on the terminal, once in the job.
+        log: logs a message to the terminal, once per job.
 
     Attributes:
-        is_active: whether the calls of the current step are taken.
-        call_outside_compiler: see `_outside_compiler`. It is an attribute, because Dynamo warns of a cached function.
+        is_active: whether module calls are intercepted in the current step.
+        call_outside_compiler: the result of `_outside_compiler`, stored because Dynamo warns about cached functions.
     """
 
     def __init__(
@@ -71,46 +74,46 @@ class MovedRows:
         self._unwatched = unwatched
         self._log = log
         self._links = Links(ranks)
-        self._owner = Owner(division, ledger, self._untime, log, self._give_up)
+        self._owner = Owner(division, ledger, self._discard_step_time, log, self._give_up)
         self._helper = Helper(ledger, self._note_failure)
-        self._stand_ins = StandInOutputs()
+        self._placeholder_outputs = StandInOutputs()
         self._partners: list[Partner] = []
-        self._audience: Sequence[Partner] = ()
+        self._call_partners: Sequence[Partner] = ()
         self._failures: dict[tuple[int, str], NotDivisibleError] = {}
-        self._obstacles: list[tuple[str, NotDivisibleError]] = []
-        self._is_owner = self._could_divide = self._is_undecided = self._is_in_call = False
+        self._split_errors: list[tuple[str, NotDivisibleError]] = []
+        self._is_owner = self._could_split = self._is_undecided = self._is_in_call = False
         self._failed_connections = 0
         self.guard = PartGuard()
         self.sums = DelayedSums()
         self.is_active = False
         self.call_outside_compiler: Any = None
 
-    # ---- a step
+    # ---- one step
 
     def end_step(self) -> None:
-        """Tell the others if no module of the last step could be divided, and the user if only some could."""
-        obstacles, self._obstacles = self._obstacles, []
-        could_divide, self._could_divide = self._could_divide, False
+        """Stop offloading samples if no module could be split in the last step. Log a message if only some could."""
+        errors, self._split_errors = self._split_errors, []
+        could_split, self._could_split = self._could_split, False
         is_undecided, self._is_undecided = self._is_undecided, False
-        if not obstacles or (is_undecided and not could_divide):
+        if not errors or (is_undecided and not could_split):
             return
-        name, error = obstacles[0]
+        name, error = errors[0]
         reason = f"{f'the module {name}' if name else 'the model'} {error}"
-        if could_divide:
+        if could_split:
             self._log(f"batches: load balancing applies to only some modules, because {reason}")
         else:
-            self._division.request_equal_split(reason, all(one.allows_batches for _, one in obstacles))
+            self._division.request_equal_split(reason, all(one.allows_batches for _, one in errors))
 
     def begin_other_model(self) -> None:
-        """Drop the results and the time budget of the experiments, because the script goes on with another model."""
+        """Reset the sample-independence check's results and time budget, because the script built another model."""
         self.end_step()
-        self._owner.verdicts = Verdicts(self._untime)
+        self._owner.verdicts = Verdicts(self._discard_step_time)
 
     def begin_step(self, step: int, is_member: bool, follows_plan: bool) -> None:
-        """Find the partners of a step.
+        """Connect to the ranks with which this rank exchanges samples in this step.
 
         Args:
-            follows_plan: whether the step is the members' current one.
+            follows_plan: whether this is the job's current step, rather than an earlier one that is being replayed.
         """
         division, rank = self._division, self._ranks.rank
         plan = division.plan
@@ -124,17 +127,17 @@ class MovedRows:
         try:
             if transfers and not self._is_owner:
                 self._links.listen()
-            self._partners = [self._meet(transfer, step) for transfer in transfers]
+            self._partners = [self._connect_to_partner(transfer, step) for transfer in transfers]
         except OSError as error:
             self._give_up(error)
         self._helper.begin_step([] if self._is_owner else self._partners, recomputes=rank in plan.recomputing)
 
-    def _meet(self, transfer: Transfer, step: int) -> Partner:
+    def _connect_to_partner(self, transfer: Transfer, step: int) -> Partner:
         ranks, links = self._ranks, self._links
         rank = transfer.helper if self._is_owner else transfer.owner
         known = links.to_helpers if self._is_owner else links.from_owners
-        seat, status = self._group.members.get(rank), ranks.status(rank)
-        generation = seat.generation if seat is not None else None
+        member, status = self._group.members.get(rank), ranks.status(rank)
+        generation = member.generation if member is not None else None
         process = rank, (status.generation if status else 0) if generation is None else generation
         partner = functools.partial(Partner, ranks, known, process, step, transfer.units / self._division.plan.units)
 
@@ -146,8 +149,8 @@ class MovedRows:
             return is_there or not partner().is_alive() or time.monotonic() > deadline
 
         if not is_connected():
-            deadline = time.monotonic() + _CONNECT_S
-            self._untime()
+            deadline = time.monotonic() + _CONNECT_TIMEOUT_S
+            self._discard_step_time()
             with ranks.waiting():
                 ranks.wait(is_ready)
             can_connect = self._is_owner and links.is_listening(*process)
@@ -157,47 +160,50 @@ class MovedRows:
 
     def _note_connection_error(self, rank: int, error: str) -> None:
         self._failed_connections += 1
-        if self._failed_connections >= _ATTEMPTS:  # the helper may just have died
+        if (
+            self._failed_connections >= _MAX_FAILED_CONNECTIONS
+        ):  # a single error may only mean that the helper rank has just failed
             self._division.request_equal_split(f"rank {self._ranks.rank} cannot connect to rank {rank} ({error})")
 
     def note_operation(self) -> None:
-        """Count a collective operation for each partner, to notice if the two scripts make different calls."""
+        """Count a collective for each partner rank, to detect when the two ranks' scripts make different calls."""
         for partner in self._partners:
             partner.note_operation()
 
     def while_waiting(self) -> None:
-        """Keep the partners from waiting for this rank while it waits for them."""
+        """Tell the partner ranks that this rank is blocked in a collective, to avoid a deadlock."""
         for partner in self._partners:
             partner.tell_of_wait()
 
-    def _untime(self) -> None:
+    def _discard_step_time(self) -> None:
         self._clock.is_timed = False
 
     def _note_failure(self, error: BaseException) -> None:
-        """React to a failure with another rank's rows: save memory from now on, or request equal parts."""
-        self._untime()
+        """Handle an error in computing offloaded samples: switch to recomputation, or disable load balancing."""
+        self._discard_step_time()
         if is_out_of_memory(error) and self._helper.recomputes:
             self._division.request_equal_split(f"rank {self._ranks.rank} has no memory for additional samples")
         elif is_out_of_memory(error):
             self._division.note_room(0.0)
-        elif not isinstance(error, NotDivisibleError):  # the owner's next experiment finds that too
+        elif not isinstance(error, NotDivisibleError):  # that error is left to the next sample-independence check
             self._give_up(error)
 
     def _give_up(self, error: BaseException) -> None:
-        """Let each rank compute its own rows, after an exception that has changed no gradient."""
-        self._untime()
+        """Disable load balancing after an exception that has not affected any gradient."""
+        self._discard_step_time()
         self._division.request_equal_split(self.describe_failure(error))
         for partner in self._partners:
             partner.give_up()
 
     def describe_failure(self, error: BaseException) -> str:
-        """Return the reason for equal parts after an exception."""
+        """Describe an exception as the reason for disabling load balancing, for the user."""
         return f"computing another rank's samples has failed on rank {self._ranks.rank} ({describe_error(error)})"
 
     def lacks_memory(self) -> str | None:
-        """After an out-of-memory error, mark this helper as short of memory.
+        """After an out-of-memory error, mark this rank as short of memory if it was computing offloaded samples.
 
-        Return why no row may move, "" if recomputing the activations may help, or None if this rank was no helper.
+        Return the reason to disable load balancing, "" if recomputing activations may suffice, or None if this rank was
+        not computing offloaded samples.
         """
         if self._is_owner or not self._partners:
             return None
@@ -208,52 +214,52 @@ class MovedRows:
 
     @contextlib.contextmanager
     def taking_calls(self, model: DDPModel, with_children: bool = False) -> Iterator[None]:
-        """Intercept `forward` of a model's module in a block, and if asked for that of its large children too."""
-        modules = [("", model.module), *(_children(model, "", model.module) if with_children else ())]
-        with self._taking(model, modules if self.is_active else [], self._partners):
+        """Intercept the model's `forward` in this context, and optionally that of its large submodules."""
+        modules = [("", model.module), *(_large_children(model, "", model.module) if with_children else ())]
+        with self._intercepting(model, modules if self.is_active else [], self._partners):
             yield
 
     @contextlib.contextmanager
-    def _taking(
-        self, model: DDPModel, modules: Sequence[tuple[str, nn.Module]], audience: Sequence[Partner]
+    def _intercepting(
+        self, model: DDPModel, modules: Sequence[tuple[str, nn.Module]], partners: Sequence[Partner]
     ) -> Iterator[None]:
-        """Replace `forward` only for a block, so that the script can copy, save and export its modules."""
+        """Replace the modules' `forward`, but only temporarily, so that the script can copy, save and export them."""
         new = [(name, one) for name, one in modules if not isinstance(one.forward, TakenMethod)]
         earlier = [vars(one).get("forward") for _, one in new]
         for name, one in new:
-            vars(one)["forward"] = TakenMethod.of(one.forward, _take_call, self, model, name, one)
+            vars(one)["forward"] = TakenMethod.of(one.forward, _intercept_call, self, model, name, one)
         self.call_outside_compiler = _outside_compiler()
-        before = self._audience, self._is_in_call
-        self._audience, self._is_in_call = audience, False
+        before = self._call_partners, self._is_in_call
+        self._call_partners, self._is_in_call = partners, False
         try:
             yield
         finally:
-            self._audience, self._is_in_call = before
+            self._call_partners, self._is_in_call = before
             for (_, one), forward in zip(new, earlier, strict=True):
                 vars(one).pop("forward", None)
                 vars(one).update({} if forward is None else {"forward": forward})
 
     @property
     def leaves_calls(self) -> bool:
-        """Whether the current call lies inside an intercepted one, and so runs unchanged."""
+        """Whether the current module call is nested in an intercepted call, and so must run unmodified."""
         return self._is_in_call or self.guard.is_in_part
 
     def call(self, call: Computation, inputs: Inputs) -> Any:
-        """Run an intercepted call as an owner or as a helper, and return the output for the script's own batch."""
-        # A checkpoint around the call will repeat it, and expects the same graph.
+        """Run an intercepted call as an owner or helper rank, and return the output for the script's own batch."""
+        # Do not split inside activation checkpointing, which reruns the call and expects the same autograd graph.
         if not torch.is_grad_enabled() or torch._C._autograd._top_saved_tensors_default_hooks(False) is not None:
             return call.run(inputs)
         self._is_in_call = True
         try:
             with self._unwatched:
-                return self._own(call, inputs) if self._is_owner else self._help(call, inputs)
+                return self._call_as_owner(call, inputs) if self._is_owner else self._call_as_helper(call, inputs)
         finally:
             self._is_in_call = False
 
-    def _own(self, call: Computation, inputs: Inputs) -> Any:
-        helpers, division, error = self._audience, self._division, self._failures.get(call.key)
-        has_use = division.is_fixed or any(helper.is_in_step for helper in helpers)
-        if error is None and has_use and division.allows_rows:
+    def _call_as_owner(self, call: Computation, inputs: Inputs) -> Any:
+        helpers, division, error = self._call_partners, self._division, self._failures.get(call.key)
+        is_worth_splitting = division.is_fixed or any(helper.is_in_step for helper in helpers)
+        if error is None and is_worth_splitting and division.allows_rows:
             try:
                 run = self._owner.prepare(call, inputs, helpers, place_of(sys._getframe()))
             except NotDivisibleError as found:
@@ -261,28 +267,28 @@ class MovedRows:
             except Exception as failure:
                 self._give_up(failure)
             else:
-                self._could_divide |= run is not None
+                self._could_split |= run is not None
                 self._is_undecided |= run is None
                 if run is not None:
                     return run()
         descends = error is not None and not (error.allows_batches and division.can_move_batches)
         if error is not None:
-            self._obstacles.append((call.name, error))
+            self._split_errors.append((call.name, error))
         for helper in helpers:
             helper.send(kinds.NO_ROWS, (call.key, descends))
         return self._run_children(call, inputs, helpers) if descends else call.run(inputs)
 
-    def _help(self, call: Computation, inputs: Inputs) -> Any:
+    def _call_as_helper(self, call: Computation, inputs: Inputs) -> Any:
         is_extra_worker = self._ranks.is_extra_worker
-        if self._audience and self._helper.expects_rows(call) and not is_extra_worker:
+        if self._call_partners and self._helper.expects_rows(call) and not is_extra_worker:
             output = call.run(inputs)
-            for owner in self._audience:
+            for owner in self._call_partners:
                 if self._serve(call, owner):
-                    owner.give_up()  # this rank has called the children already
+                    owner.give_up()  # too late to split the submodules, because this rank has already run them
             return output
-        if descending := [owner for owner in self._audience if self._serve(call, owner)]:
+        if descending := [owner for owner in self._call_partners if self._serve(call, owner)]:
             return self._run_children(call, inputs, descending)
-        return self._stand_ins.output(call, inputs) if is_extra_worker else call.run(inputs)
+        return self._placeholder_outputs.output(call, inputs) if is_extra_worker else call.run(inputs)
 
     def _serve(self, call: Computation, owner: Partner) -> bool:
         try:
@@ -291,14 +297,14 @@ class MovedRows:
             self._give_up(error)
             return False
 
-    def _run_children(self, call: Computation, inputs: Inputs, audience: Sequence[Partner]) -> Any:
-        with self._taking(call.model, _children(call.model, call.name, call.module), audience):
+    def _run_children(self, call: Computation, inputs: Inputs, partners: Sequence[Partner]) -> Any:
+        with self._intercepting(call.model, _large_children(call.model, call.name, call.module), partners):
             return call.run(inputs)
 
     # ---- backward passes
 
     def backward(self, run: Callable[[], None], roots: Sequence[Tensor], is_usual: bool) -> None:
-        """Make a backward pass of the script, and those of the rows that this rank has computed for others."""
+        """Run the script's backward pass, and those of the samples that this rank has computed for other ranks."""
         nodes = list(nodes_behind(roots))
         models = self.sums.models_of(nodes)
         parts = [part for node in nodes if (part := part_of(node)) is not None and is_usual]
@@ -322,11 +328,11 @@ class MovedRows:
             self._helper.add_gradients()
 
     def close(self) -> None:
-        """End the connections."""
+        """Close the connections to other ranks."""
         self._links.close()
 
 
-def _take_call(
+def _intercept_call(
     rows: MovedRows, model: DDPModel, name: str, module: nn.Module, forward: Any, /, *arguments: Any, **options: Any
 ) -> Any:
     if rows.leaves_calls:
@@ -336,7 +342,7 @@ def _take_call(
 
 @functools.cache
 def _outside_compiler() -> Any:
-    """Return a function that `torch.compile` does not trace, and that compiles nothing but the module's passes."""
+    """Return a dispatcher that `torch.compile` does not trace. Only the module's own forward passes stay compiled."""
 
     def call(rows: MovedRows, model: DDPModel, name: str, module: nn.Module, forward: Any, inputs: Inputs) -> Any:
         compiler = set_eval_frame(None)
@@ -348,12 +354,14 @@ def _outside_compiler() -> Any:
     return torch.compiler.disable(call, recursive=False)  # type: ignore[no-untyped-call, unused-ignore]
 
 
-def _children(model: DDPModel, prefix: str, module: nn.Module) -> list[tuple[str, nn.Module]]:
-    """Return the large modules that a module calls, with their names in the model."""
-    least = _LEAST_SHARE * sum(one.numel() for one in model.parameters)
+def _large_children(model: DDPModel, prefix: str, module: nn.Module) -> list[tuple[str, nn.Module]]:
+    """Return a module's large submodules with their qualified names, descending into containers like `ModuleList`."""
+    least = _MIN_PARAMETER_FRACTION * sum(one.numel() for one in model.parameters)
     found: list[tuple[str, nn.Module]] = []
     for key, child in getattr(module, "_orig_mod", module).named_children():
         name = f"{prefix}.{key}".lstrip(".")
         if sum(one.numel() for one in child.parameters()) >= least:
-            found += _children(model, name, child) if type(child).forward is nn.Module.forward else [(name, child)]
+            found += (
+                _large_children(model, name, child) if type(child).forward is nn.Module.forward else [(name, child)]
+            )
     return found

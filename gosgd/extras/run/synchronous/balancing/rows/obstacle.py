@@ -1,13 +1,15 @@
-"""The reason why a pass cannot be divided."""
+"""The exception that explains why a module's batch cannot be split across ranks."""
 
 from __future__ import annotations
 
 
 class NotDivisibleError(Exception):
-    """A module gives another result if other ranks compute some of its rows. The text ends the sentence "the model".
+    """Splitting a module's batch across ranks would change its result, or is impossible.
+
+    The message is a phrase that follows the subject "the model", such as "changes its inputs".
 
     Attributes:
-        allows_batches: whether another rank could still compute a full batch.
+        allows_batches: whether whole micro-batches could still be offloaded.
     """
 
     def __init__(self, reason: str, allows_batches: bool = False) -> None:

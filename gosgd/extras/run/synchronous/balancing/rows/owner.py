@@ -1,4 +1,4 @@
-"""Cuts this rank's call of a module into parts, gives some of them to helpers, and joins their outputs."""
+"""The owner rank's side of load balancing: splits a batch, offloads parts to helper ranks, and merges the outputs."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ from gosgd.extras.run.trees import Tree
 from gosgd.gossip.methods.balanced_sync.split import split_into_micro_batches
 from gosgd.trainers.torch_settings import rng_state
 
-_EXPERIMENTS_IN_A_PASS = 3
+_MAX_CHECKS_PER_PASS = 3
 _STRICT_TOLERANCE = 1e-3
 
 Cut = list[tuple[Partner | None, range]]
-"""The rows of each pass with the rank that computes them. The first ones are the owner's own."""
+"""The parts of a split batch: each one's helper rank (None if local) and samples. The first part is always local."""
 
 
-class _SurpriseError(Exception):
-    """A divided pass is not like that of its experiment."""
+class _UncheckedBehaviorError(Exception):
+    """A split forward pass behaved differently than it did in the sample-independence check."""
 
 
 class Owner:
-    """The owner's side of the transfers of one process.
+    """Offloads some of this process's samples to faster ranks.
 
     Args:
-        untime: is called if a step has more in it than its usual work.
-        log: shows a line on the terminal, once in the job.
-        on_failure: is called with an exception of a divided pass.
+        untime: called to exclude the current step from the speed measurements, because it includes one-time work.
+        log: logs a message to the terminal, once per job.
+        on_failure: called with any unexpected exception from a split forward pass.
     """
 
     def __init__(
@@ -59,16 +59,16 @@ class Owner:
     ) -> None:
         self._division = division
         self._ledger = ledger
-        self._untime = untime
+        self._discard_step_time = untime
         self._log = log
         self._on_failure = on_failure
         self.verdicts = Verdicts(untime)
-        self._sizes: set[tuple[Any, ...]] = set()
-        self._announced: list[int] = []
+        self._seen_sizes: set[tuple[Any, ...]] = set()
+        self._logged_ranks: list[int] = []
         self._unread: list[weakref.WeakSet[MissingRows]] = [weakref.WeakSet(), weakref.WeakSet()]
 
     def begin_step(self) -> None:
-        """Fetch the outputs that the script has kept for more than a step, so that no helper has to hold them."""
+        """Download deferred outputs that the script has held for over a step, so that helper ranks can free them."""
         older, newer = self._unread
         self._unread = [newer, weakref.WeakSet()]
         for missing in list(older):
@@ -77,33 +77,34 @@ class Owner:
     def prepare(
         self, call: Computation, inputs: Inputs, helpers: Sequence[Partner], place: int
     ) -> Callable[[], Any] | None:
-        """Return the function that makes a divided pass, or None if this one is better left whole.
+        """Return a function that runs the forward pass split across ranks, or None if this batch should stay whole.
 
         Raises:
-            NotDivisibleError: no pass of the module may be divided.
+            NotDivisibleError: the module's batches can never be split.
         """
         state, kept = ModuleSnapshot(call.module), self._division.kept_fraction
-        for _ in range(_EXPERIMENTS_IN_A_PASS):
+        for _ in range(_MAX_CHECKS_PER_PASS):
             found = self.verdicts.find(call, inputs, state, helpers, place, kept if self._division.is_fixed else 1.0)
             if found is None:
                 return None
             verdict, batch = found
-            if len(cut := self._cut(batch.rows, helpers, verdict)) == 1:
+            if len(cut := self._split_batch(batch.rows, helpers, verdict)) == 1:
                 return None
-            counter, parts = Divisors(batch), [rows for _, rows in cut]
-            weights = [counter.weights(rule.counts[0], parts) if rule.counts else [] for rule in verdict.rules]
-            if None in weights:  # a part has no labels
+            divisors, parts = Divisors(batch), [rows for _, rows in cut]
+            weights = [divisors.weights(rule.counts[0], parts) if rule.counts else [] for rule in verdict.rules]
+            if None in weights:  # one part has no labels, so its mean is undefined
                 return None
-            verdict.dispute = counter.dispute(verdict.rules, parts, verdict.tolerance)
+            verdict.dispute = divisors.dispute(verdict.rules, parts, verdict.tolerance)
             if verdict.dispute is None:
-                return lambda: self._run(call, inputs, _DividedPass(call, verdict, batch, cut, weights, state), helpers)
+                return lambda: self._run(call, inputs, _SplitPass(call, verdict, batch, cut, weights, state), helpers)
         return None
 
-    def _cut(self, rows: int, helpers: Sequence[Partner], verdict: Verdict) -> Cut:
+    def _split_batch(self, rows: int, helpers: Sequence[Partner], verdict: Verdict) -> Cut:
         division = self._division
         smallest = division.smallest_part(rows, "batch normalization" in verdict.differences)
         if rows < 2 * smallest:
-            if rows < max(division.plan.rows, division.work.rows):  # the last batch of an epoch
+            # Only this batch is small, like the last one of an epoch.
+            if rows < max(division.plan.rows, division.work.rows):
                 return [(None, range(rows))]
             why = " with batch normalization" * (smallest > 2)
             raise NotDivisibleError(
@@ -116,45 +117,47 @@ class Owner:
             size = min(rows - end, max(smallest, round(rows * helper.fraction)))
             size = rows - end if rows - end - size < smallest else size
             if size >= smallest:
-                # Without its activations beside its own, half a batch fits wherever a whole one has fitted.
+                # A helper rank that recomputes activations gets half a batch at a time, which fits if its own batch
+                # does.
                 largest = rows // 2 if helper.rank in division.plan.recomputing else None
                 cut += [(helper, one) for one in split_into_micro_batches(range(end, end + size), largest, smallest)]
                 end += size
-        if division.is_fixed and rows - end >= smallest:  # the full batch may not fit
+        # The full batch may not fit in memory, so compute the rest locally in small parts.
+        if division.is_fixed and rows - end >= smallest:
             return cut + [(None, one) for one in split_into_micro_batches(range(end, rows), len(cut[0][1]), smallest)]
         shift = rows - end
         return [(None, range(cut[0][1].stop + shift))] + [
             (helper, range(one.start + shift, one.stop + shift)) for helper, one in cut[1:]
         ]
 
-    def _run(self, call: Computation, inputs: Inputs, divided: _DividedPass, helpers: Sequence[Partner]) -> Any:
-        verdict, division = divided.verdict, self._division
-        sizes = call.key, *(len(rows) for _, rows in divided.cut)
-        if sizes not in self._sizes:  # a compiler or a library may prepare for the new shapes
-            self._sizes.add(sizes)
-            self._untime()
+    def _run(self, call: Computation, inputs: Inputs, split_pass: _SplitPass, helpers: Sequence[Partner]) -> Any:
+        verdict, division = split_pass.verdict, self._division
+        sizes = call.key, *(len(rows) for _, rows in split_pass.cut)
+        if sizes not in self._seen_sizes:  # new shapes may trigger compilation or autotuning
+            self._seen_sizes.add(sizes)
+            self._discard_step_time()
         restore_generators, variables = rng_state.snapshot_rng(call.device), Contents(verdict.variables)
         try:
-            output = divided.run(helpers, self._ledger, division.is_fixed, self._note_local_gradient, variables)
-        except (_SurpriseError, NotDivisibleError):
+            output = split_pass.run(helpers, self._ledger, division.is_fixed, self._note_local_gradient, variables)
+        except (_UncheckedBehaviorError, NotDivisibleError):
             output = None
-        except Exception as error:  # an error of the script itself comes again in the whole pass
+        except Exception as error:  # if the script is at fault, the unsplit pass below raises the error again
             self._on_failure(error)
             output = None
         if output is None:
-            self._take_back(call, divided.state, variables)
+            self._undo_local_pass(call, split_pass.state, variables)
             restore_generators()
             verdict.expire()
             return call.run(inputs)
-        self._unread[1] |= divided.missing
-        if divided.has_moved:
+        self._unread[1] |= split_pass.missing
+        if split_pass.has_moved:
             division.note_move()
-            self._announce(call, verdict, divided.batch.rows)
+            self._log_split(call, verdict, split_pass.batch.rows)
         return output
 
-    def _take_back(self, call: Computation, state: ModuleSnapshot, variables: Contents) -> None:
-        """Undo what the owner's own part has done, so that the full batch can be computed."""
-        self._untime()
+    def _undo_local_pass(self, call: Computation, state: ModuleSnapshot, variables: Contents) -> None:
+        """Undo the side effects of the local partial pass, so that the full batch can be computed instead."""
+        self._discard_step_time()
         changed = state.undo_changes()
         variables.take_back_tensors()
         if state.is_damaged:
@@ -163,10 +166,10 @@ class Owner:
     def _note_local_gradient(self) -> None:
         self._division.request_equal_split("the script needs a gradient before DDP's sum, as a gradient penalty does")
 
-    def _announce(self, call: Computation, verdict: Verdict, rows: int) -> None:
+    def _log_split(self, call: Computation, verdict: Verdict, rows: int) -> None:
         division = self._division
-        if self._announced != (ranks := list(division.plan.parts)):
-            self._announced, total = ranks, rows * sum(division.plan.parts.values()) // division.plan.units
+        if self._logged_ranks != (ranks := list(division.plan.parts)):
+            self._logged_ranks, total = ranks, rows * sum(division.plan.parts.values()) // division.plan.units
             self._log(
                 f"batches: for load balancing, the {total} samples of the global batch are divided into"
                 f" {division.describe(rows)}"
@@ -188,11 +191,11 @@ class Owner:
             )
 
 
-class _DividedPass:
-    """One forward pass in parts.
+class _SplitPass:
+    """One forward pass whose batch is split across ranks.
 
     Attributes:
-        missing: the rows of its outputs that have stayed with helpers.
+        missing: the slices of its outputs that are still on helper ranks.
     """
 
     def __init__(
@@ -215,10 +218,10 @@ class _DividedPass:
         on_local_gradient: Callable[[], None],
         variables: Contents,
     ) -> Any:
-        """Return the output of the full batch, or None if the owner has to compute that.
+        """Return the merged output of the full batch, or None if the caller must compute the batch unsplit.
 
         Args:
-            saves_memory: whether to compute the rows of a lost helper in parts.
+            saves_memory: whether to compute a lost helper rank's samples part by part, as the full batch may not fit.
         """
         call, verdict = self._call, self.verdict
         parts = [
@@ -250,19 +253,22 @@ class _DividedPass:
     def _send(self, helpers: Sequence[Partner], parts: Sequence[RemotePart]) -> None:
         call, verdict = self._call, self.verdict
         checksum = self.state.checksum(verdict.ignored), call.autocast
-        deferred = verdict.deferred() if call.compiler is None else []  # the compiler would read them
+        # Compiled code would read deferred outputs anyway.
+        deferred = verdict.deferred() if call.compiler is None else []
         for helper in helpers:
-            if its := [part for part in parts if part.helper is helper]:
-                request = RowRequest(call.key, checksum, verdict.ignored, [part.number for part in its], deferred)
-                helper.send(kinds.ROWS, tuple(request), [part.parcel for part in its])
+            if helper_parts := [part for part in parts if part.helper is helper]:
+                request = RowRequest(
+                    call.key, checksum, verdict.ignored, [part.number for part in helper_parts], deferred
+                )
+                helper.send(kinds.ROWS, tuple(request), [part.parcel for part in helper_parts])
             else:
                 helper.send(kinds.NO_ROWS, (call.key, False))
 
     def _compute_own(self, variables: Contents) -> Tree:
-        """Make the pass of the owner's own rows.
+        """Run the forward pass on the samples that stay on this rank.
 
         Raises:
-            _SurpriseError: it has done something that its experiment has not seen.
+            _UncheckedBehaviorError: the pass did something that the sample-independence check did not observe.
         """
         call, verdict, inputs = self._call, self.verdict, self.batch.take(self.cut[0][1])
         with call.guard.part():
@@ -271,7 +277,7 @@ class _DividedPass:
         check_leaves(call, graph)
         has_effect = self.state.undo_changes() or variables.take_back_tensors()
         if has_effect or output.skeleton != verdict.skeleton or not verdict.knows_graph(graph.signature):
-            raise _SurpriseError
+            raise _UncheckedBehaviorError
         return output
 
     def _receive(self, helpers: Sequence[Partner], parts: Sequence[RemotePart]) -> dict[int, PartResult]:
@@ -304,5 +310,5 @@ def _join(rule: JoinRule, values: Sequence[Any], weights: Sequence[float]) -> An
     if rule.kind in (JoinKind.ZERO, JoinKind.SAME):
         own, *others = (torch.as_tensor(value, device="cpu").detach() for value in values)
         if not all(torch.equal(own, other) for other in others) or (rule.kind is JoinKind.ZERO and own.any()):
-            raise _SurpriseError
+            raise _UncheckedBehaviorError
     return rule.join(values, weights)

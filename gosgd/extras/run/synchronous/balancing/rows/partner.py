@@ -1,8 +1,8 @@
-"""The other rank of a transfer, for one step.
+"""One step's message exchange between an owner rank, which offloads samples, and a helper rank, which computes them.
 
-Both scripts make the same calls, so each side knows which message comes next. If another one comes, or the other side
-begins a collective operation that this one has not reached, the two are *out of step*. Each then works alone until the
-next step. So no script can deadlock them, and the ledger corrects a gradient that has not arrived.
+Both ranks' scripts make the same calls, so each side knows which message comes next. If a different message arrives, or
+the peer starts a collective that this rank has not reached, the two are *out of step*. Each then works alone until the
+next step. No script can therefore deadlock them, and the `WorkLedger` corrects any gradient that did not arrive.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ BACKWARD, GRADIENTS, INPUT_GRADIENTS = "backward", "gradients", "input gradients
 _OPERATION, _STOP = "operation", "stop"
 
 _POLL_S = 0.02
-_PATIENCE_S = 120.0
-"""The longest wait for a message. The other script may be waiting for this rank unseen, such as for a file."""
+_MESSAGE_TIMEOUT_S = 120.0
+"""Timeout for a message, because the peer's script may wait for this rank undetected, for example by polling a file."""
 
 
 class Partner:
-    """Exchanges the messages of one step with the other rank: an owner's helper, or a helper's owner.
+    """Exchanges one step's load-balancing messages with one peer, which is an owner rank or a helper rank.
 
     Args:
-        links: those of this process that go in the right direction.
-        step: the updates before it.
-        fraction: of the owner's rows that the helper is to compute.
+        links: this process's links to helper ranks if it is an owner, and otherwise its links from owner ranks.
+        step: the number of optimizer updates before this step.
+        fraction: the fraction of the owner rank's batch that the helper rank should compute.
 
     Attributes:
-        on_release: is called with the number of each part that the owner no longer needs.
+        on_release: called with the ID of each offloaded part that the owner rank no longer needs.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Partner:
         self._ranks = ranks
         self._links = links
         self._step = step
-        self._operations = self._told = 0
+        self._operations = self._announced_operations = 0
         self._input_gradients: dict[int, Parcel] = {}
         self.process = process
         self.rank = process[0]
@@ -54,40 +54,40 @@ class Partner:
         self.on_release: Callable[[int], Any] = lambda number: None
 
     def is_alive(self) -> bool:
-        """Return whether its process runs."""
+        """Return whether the peer's process is responsive and has not been restarted."""
         status = self._ranks.status(self.rank)
         return status is not None and status.generation == self.process[1] and self._ranks.responds(self.rank, status)
 
     def send(self, kind: str, about: Any = None, parcels: list[Parcel] | None = None) -> None:
-        """Send a message, unless the two are out of step."""
+        """Send a message, unless this rank has stopped cooperating with the peer for this step."""
         if self.is_in_step and self.link is not None:
             self.link.send(self._step, kind, about, parcels)
 
     def note_operation(self) -> None:
-        """Count a collective operation of this rank, during which it answers no message."""
+        """Count a collective on this rank, which cannot answer the peer's messages while it runs."""
         self._operations += 1
 
     def tell_of_wait(self) -> None:
-        """Let the other rank know in which operation this one waits. Most operations are over before that is due."""
-        if self._told < self._operations:
-            self._told = self._operations
+        """Tell the peer which collective this rank is blocked in. Most collectives finish before this is called."""
+        if self._announced_operations < self._operations:
+            self._announced_operations = self._operations
             if self.is_in_step:
                 self.send(_OPERATION, self._operations)
             else:
-                self.give_up()  # it may have connected anew, and wait there
+                self.give_up()  # the peer may have reconnected, and be waiting on the new link
 
     def give_up(self) -> None:
-        """Work alone for the rest of the step."""
+        """Stop cooperating with the peer for the rest of the step, and tell it so."""
         self.is_in_step = False
         if (link := self._links.get(self.process)) is not None:
             link.send(self._step, _STOP)
 
     def expect(self, *kinds: str) -> RowMessage | None:
-        """Wait for the next message. Return None if the two are out of step, or it is not of one of some kinds."""
+        """Wait for a message of one of `kinds`. If another arrives or the peer is lost, give up and return None."""
         if not self.is_in_step:
             return None
         with self._ranks.waiting():
-            while (message := self._next()) is not None:
+            while (message := self._next_message()) is not None:
                 if message.kind in kinds:
                     return message
                 if message.kind != _OPERATION or message.about > self._operations:
@@ -96,14 +96,14 @@ class Partner:
         return None
 
     def input_gradients(self, part: int) -> Parcel | None:
-        """Wait for the gradients of a part's inputs. Those of other parts may come first."""
+        """Wait for the input gradients of an offloaded part, and buffer those of other parts that arrive first."""
         while part not in self._input_gradients and (message := self.expect(INPUT_GRADIENTS)) is not None:
             self._input_gradients[message.about] = message.parcels[0]
         return self._input_gradients.pop(part, None)
 
-    def _next(self) -> RowMessage | None:
-        """Return the next message of this step."""
-        link, deadline = self.link, time.monotonic() + _PATIENCE_S
+    def _next_message(self) -> RowMessage | None:
+        """Return the next message of this step, or None if the peer has failed, timed out or moved on."""
+        link, deadline = self.link, time.monotonic() + _MESSAGE_TIMEOUT_S
         assert link is not None
         while True:
             message, link.ahead = link.ahead, None
@@ -113,7 +113,8 @@ class Partner:
                 self._ranks.while_waiting()
                 if link.is_closed or not self.is_alive() or time.monotonic() > deadline:
                     return None
-                if self._ranks.is_awaited_by(self.rank):  # before its step, so that it has not told of the operation
+                # The peer is blocked in a collective before the start of its step, where it cannot notify this rank.
+                if self._ranks.is_awaited_by(self.rank):
                     return None
                 continue
             if message is None or message.step > self._step:

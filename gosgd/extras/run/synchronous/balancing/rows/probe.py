@@ -1,7 +1,7 @@
-"""One forward and backward pass of an experiment, in which every operation of torch is watched.
+"""Runs one forward and backward pass of the sample-independence check, and intercepts every torch operator in it.
 
-The pass leaves no trace: it is stopped before it changes a tensor that it has not made. Random numbers are the same in
-all places, and batch normalization becomes one of each row, so that neither depends on the rows beside it.
+The pass has no side effects: it is aborted before it modifies a tensor that it did not create. Random numbers are
+replaced by constants and batch normalization by per-sample normalization, so that neither depends on the other samples.
 """
 
 from __future__ import annotations
@@ -33,27 +33,27 @@ from gosgd.trainers.torch_settings.rng_state import comparable_rng_states, tempo
 from gosgd.utils.patches import patched
 
 ROWS = -1
-"""Stands for all outputs with rows, which share one backward pass."""
+"""Key in `Probe.gradients` for all per-sample outputs, which share one backward pass."""
 _LARGE_ELEMENTS = 2**11
-"""An output with more elements in a row is kept only as a sketch."""
+"""An output with more elements per sample is stored only as a `sketch`, a small random projection."""
 _COMPARISONS = {"eq": "ne", "ne": "ne", "gt": "gt", "le": "gt", "ge": "ge", "lt": "ge"}
 _OPPOSITES = {"ne": "eq", "gt": "le", "ge": "lt"}
-_DROPOUT = ("dropout_p", "dropout")
-_CONSTANT_DRAWS = {"bernoulli_": 1.0, "native_dropout": 1.0}
-_FREE_DRAWS = ("rand", "randn", "randint", "uniform", "normal", "exponential", "random", "log_normal", "cauchy")
+_DROPOUT_ARGUMENTS = ("dropout_p", "dropout")
+_DROPOUT_OPERATORS = {"bernoulli_": 1.0, "native_dropout": 1.0}
+_SAMPLING_OPERATORS = ("rand", "randn", "randint", "uniform", "normal", "exponential", "random", "log_normal", "cauchy")
 
 
 @dataclass
 class Probe:
-    """The outputs, gradients and other observations of one pass of an experiment.
+    """The outputs, gradients and other observations from one pass of the sample-independence check.
 
     Attributes:
-        skeleton, leaves: of the output. Tensors are on the CPU, and large ones have only a sketch of each row.
-        gradients: for `ROWS` and each other output, a `sketch` of the gradient of each parameter and input.
-        precision: the largest rounding error of a type that the pass has computed in.
-        differences: what the pass does that depends on the parts, but is allowed to.
-        row_dims: for each tensor of the output that seems to have rows, by its index, their dimension.
-        sizes: the bytes of those tensors.
+        skeleton, leaves: the flattened output, on the CPU. Large tensors are reduced to one `sketch` per sample.
+        gradients: a `sketch` of each parameter's and input's gradient, for `ROWS` and for each other output's index.
+        precision: the largest machine epsilon among the dtypes that the pass computed in.
+        differences: features such as dropout, whose results depend on the batch split but are tolerated.
+        row_dims: the batch dimension of each output tensor that appears to have one, by leaf index.
+        sizes: the sizes of those tensors in bytes.
     """
 
     skeleton: bytes
@@ -73,32 +73,32 @@ def run_probe(
     row_dim: Callable[[int, Tensor], int | None],
     with_autocast: bool,
 ) -> Probe:
-    """Compute some rows, and the gradients of their outputs.
+    """Run a monitored forward pass on some samples, and backpropagate from each output.
 
     Args:
-        select: returns the rows to compute. The gradients are those of all inputs.
-        row_dim: returns the dimension of an output's rows from its index or from itself, or None if it has none.
+        select: picks the samples to compute. Gradients are still taken with respect to the full `inputs`.
+        row_dim: returns the batch dimension of an output, given its index and value, or None if it has none.
 
     Raises:
-        NotDivisibleError: the pass has an effect beside its output.
+        NotDivisibleError: the pass has a side effect, or uses a feature that rules out splitting its batch.
     """
     state, variables = ModuleSnapshot(call.module), Contents(variables_of(call.module))
     if state.sees_gradients:
         raise NotDivisibleError("has a gradient hook, which would see the gradients of other ranks' samples")
     _check_autocast(call.autocast)
-    watch = _Watch(call)
+    monitor = _OperatorMonitor(call)
     try:
         with (
             call.aside(),
             temporary_seed(0, call.device),
             torch.compiler.set_stance("force_eager"),
             _without_tf32(),
-            _rows_apart(watch, with_autocast),
+            _independent_samples(monitor, with_autocast),
         ):
             before = comparable_rng_states(call.device)
-            probe = _differentiate(call, inputs, select, row_dim, watch)
-            _check_draws(call, probe, before)
-        has_leak = watch.has_kept_results()
+            probe = _differentiate(call, inputs, select, row_dim, monitor)
+            _check_rng_use(call, probe, before)
+        has_leak = monitor.has_kept_results()
     finally:
         attribute, variable = state.undo_changes(), variables.take_back_tensors()
     if attribute:
@@ -109,22 +109,22 @@ def run_probe(
 
 
 def _check_autocast(dtype: torch.dtype | None) -> None:
-    """Refuse float16: a part's gradient overflows at another scale, so `GradScaler` would skip other updates."""
+    """Reject float16: partial batches overflow at other loss scales, so `GradScaler` would skip different steps."""
     if dtype is torch.float16:
         raise NotDivisibleError(
             "uses float16 mixed precision, whose overflows depend on the batch split", allows_batches=True
         )
 
 
-def _check_draws(call: Computation, probe: Probe, before: tuple[Any, Any]) -> None:
-    """Record a deviation for draws that were not seen in the pass. They may be a thread's, and have had our seed."""
-    of_host, of_torch = comparable_rng_states(call.device)
+def _check_rng_use(call: Computation, probe: Probe, before: tuple[Any, Any]) -> None:
+    """Record a deviation from torchrun for unexplained RNG use, which may be another thread's under our seed."""
+    host_state, torch_state = comparable_rng_states(call.device)
     is_seen = bool(probe.differences & {"dropout", "random numbers"})
     if is_seen:
         call.guard.drawing_modules.add(call.key)
-    if of_host != before[0]:
+    if host_state != before[0]:
         probe.differences.add("random numbers")
-    if of_host != before[0] or (of_torch != before[1] and not is_seen):
+    if host_state != before[0] or (torch_state != before[1] and not is_seen):
         deviations.record(FOREIGN_DRAW)
 
 
@@ -133,31 +133,31 @@ def _differentiate(
     inputs: Inputs,
     select: Callable[[Inputs], Inputs],
     row_dim: Callable[[int, Tensor], int | None],
-    watch: _Watch,
+    monitor: _OperatorMonitor,
 ) -> Probe:
     whole = Tree(inputs).with_tensors(lambda one: one.detach().requires_grad_(one.requires_grad))
-    ends = [one for one in (*call.module.parameters(), *Tree(whole).tensors) if one.requires_grad]
-    part = Tree(select(whole)).with_tensors(watch.copy_input)
+    leaves = [one for one in (*call.module.parameters(), *Tree(whole).tensors) if one.requires_grad]
+    part = Tree(select(whole)).with_tensors(monitor.copy_input)
     before = Tree(part)
-    with watch:
+    with monitor:
         result = call.run_eagerly(part)
     output, after = Tree(result), Tree(part)
     if after.skeleton != before.skeleton or list(map(id, after.tensors)) != list(map(id, before.tensors)):
         raise NotDivisibleError("changes its inputs")
     check_leaves(call, Graph.between(before.tensors, output.tensors))
-    probe = Probe(output.skeleton, list(output.leaves), {}, 0.0, [], watch.differences)
+    probe = Probe(output.skeleton, list(output.leaves), {}, 0.0, [], monitor.differences)
     groups = _store_outputs(probe, row_dim)
-    # Like a script that keeps only its loss, the last backward pass has no logits in memory, and frees the graph.
+    # Drop the outputs, so that the last backward pass needs no more memory than a script that keeps only its loss.
     del result, output
     for index in list(groups):
-        with _sketched_gradients(ends) as probe.gradients[index], watch:
+        with _sketched_gradients(leaves) as probe.gradients[index], monitor:
             _backward(groups.pop(index), are_rows=index == ROWS, retain_graph=bool(groups))
-    probe.precision, probe.comparisons = watch.precision, list(watch.comparisons)
+    probe.precision, probe.comparisons = monitor.precision, list(monitor.comparisons)
     return probe
 
 
 def _store_outputs(probe: Probe, row_dim: Callable[[int, Tensor], int | None]) -> dict[int, list[Tensor]]:
-    """Replace the tensors among the leaves by small copies, and return the roots of each backward pass."""
+    """Replace the probe's output tensors with small CPU copies, and return the roots of each backward pass."""
     groups: dict[int, list[Tensor]] = {ROWS: []}
     for index, output in enumerate(probe.leaves):
         if not isinstance(output, Tensor):
@@ -174,14 +174,14 @@ def _store_outputs(probe: Probe, row_dim: Callable[[int, Tensor], int | None]) -
 
 
 def _backward(outputs: list[Tensor], are_rows: bool, retain_graph: bool) -> None:
-    # For rows the gradient follows from their values, so that it is the same wherever a row is in the batch.
-    gradients = [one.detach().tanh().add_(0.5) if are_rows else _uneven_like(one) for one in outputs]
+    # Derive the gradient of per-sample outputs from their values, so that it does not depend on a sample's index.
+    gradients = [one.detach().tanh().add_(0.5) if are_rows else _ramp_like(one) for one in outputs]
     if outputs:
         torch.autograd.backward(outputs, gradients, retain_graph=retain_graph)
 
 
 def check_leaves(call: Computation, graph: Graph) -> None:
-    """Raise a `NotDivisibleError` if a gradient of the pass would stay on the rank that computes it."""
+    """Raise `NotDivisibleError` if anything but the module's inputs and DDP parameters receives a gradient."""
     own = {id(one) for one in call.module.parameters()} & {id(one) for one in call.model.synchronized}
     if any(id(leaf) not in own for leaf in graph.leaves):
         raise NotDivisibleError(
@@ -189,13 +189,13 @@ def check_leaves(call: Computation, graph: Graph) -> None:
         )
 
 
-def _uneven_like(tensor: Tensor) -> Tensor:
+def _ramp_like(tensor: Tensor) -> Tensor:
     return torch.linspace(1, 2, tensor.numel(), device=tensor.device).to(tensor.dtype).view(tensor.shape)
 
 
 @contextlib.contextmanager
-def _sketched_gradients(ends: Sequence[Tensor]) -> Iterator[Tensor]:
-    """Yield a matrix that gets a `sketch` of each tensor's gradient in the block. None of these is kept."""
+def _sketched_gradients(leaves: Sequence[Tensor]) -> Iterator[Tensor]:
+    """Yield a matrix that receives a `sketch` of each tensor's gradient on exit. `.grad` is left unchanged."""
     found: list[tuple[int, Tensor]] = []
 
     def take(index: int, tensor: Tensor) -> None:
@@ -204,16 +204,16 @@ def _sketched_gradients(ends: Sequence[Tensor]) -> Iterator[Tensor]:
                 found.append((index, sketch(tensor.grad)))
             tensor.grad = None
 
-    sketches = torch.zeros(len(ends), SKETCH_SIZE, dtype=torch.float64, device="cpu")
-    gradients = [one.grad for one in ends]
+    sketches = torch.zeros(len(leaves), SKETCH_SIZE, dtype=torch.float64, device="cpu")
+    gradients = [one.grad for one in leaves]
     register: Any = Tensor.register_post_accumulate_grad_hook
-    hooks = [register(one, functools.partial(take, index)) for index, one in enumerate(ends)]
+    hooks = [register(one, functools.partial(take, index)) for index, one in enumerate(leaves)]
     try:
-        for one in ends:
+        for one in leaves:
             one.grad = None
         yield sketches
     finally:
-        for one, hook, gradient in zip(ends, hooks, gradients, strict=True):
+        for one, hook, gradient in zip(leaves, hooks, gradients, strict=True):
             hook.remove()
             one.grad = gradient
     for index, one in found:
@@ -222,7 +222,7 @@ def _sketched_gradients(ends: Sequence[Tensor]) -> Iterator[Tensor]:
 
 @contextlib.contextmanager
 def _without_tf32() -> Iterator[None]:
-    """Compute float32 with all its bits. The tolerance for TF32 would hide a small term that mixes rows."""
+    """Disable TF32 in this context. A tolerance wide enough for TF32 would hide a weak dependence between samples."""
     backends: Any = torch.backends
     cudnn, mkldnn = backends.cudnn, backends.mkldnn
     all_kernels = backends.cuda.matmul, cudnn.conv, cudnn.rnn, mkldnn.matmul, mkldnn.conv, mkldnn.rnn
@@ -235,7 +235,7 @@ def _without_tf32() -> Iterator[None]:
 
     with contextlib.ExitStack() as changes:
         changes.callback(set_precisions, before)
-        # A model may read torch's two older settings, which raise an error if they disagree with the newer ones.
+        # Also set torch's two legacy TF32 flags, because reading them raises an error if they contradict the new ones.
         with contextlib.suppress(RuntimeError):
             changes.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
             torch.set_float32_matmul_precision("highest")
@@ -247,13 +247,13 @@ def _without_tf32() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _rows_apart(watch: _Watch, with_autocast: bool) -> Iterator[None]:
-    """Replace batch normalization, and keep autocast off, also if the module itself turns it on."""
+def _independent_samples(monitor: _OperatorMonitor, with_autocast: bool) -> Iterator[None]:
+    """Normalize per sample instead of per batch. Unless `with_autocast`, force autocast off even inside the module."""
     functional = torch.nn.functional
     set_autocast: Any = torch.set_autocast_enabled
     batch_norm = functional.batch_norm
 
-    def norm_of_rows(
+    def per_sample_norm(
         input: Tensor,
         running_mean: Any,
         running_var: Any,
@@ -265,26 +265,26 @@ def _rows_apart(watch: _Watch, with_autocast: bool) -> Iterator[None]:
     ) -> Tensor:
         if not training:
             return batch_norm(input, running_mean, running_var, weight, bias, training, momentum, eps)
-        watch.differences.add("batch normalization")
+        monitor.differences.add("batch normalization")
         rows = functional.layer_norm(input, input.shape[1:], eps=eps) if input[0].numel() > 2 else input
         shape = (-1, *[1] * (input.dim() - 2))
         rows = rows if weight is None else rows * weight.to(rows.dtype).view(shape)
         return rows if bias is None else rows + bias.to(rows.dtype).view(shape)
 
     def keep_off(*arguments: Any) -> None:
-        watch.wants_autocast = arguments[-1]
+        monitor.wants_autocast = arguments[-1]
         set_autocast(*arguments[:-1], False)
 
     with contextlib.ExitStack() as changes:
-        changes.enter_context(patched("torch", functional, batch_norm=norm_of_rows))
+        changes.enter_context(patched("torch", functional, batch_norm=per_sample_norm))
         if not with_autocast:
-            changes.enter_context(torch.autocast(watch.device.type, enabled=False))
+            changes.enter_context(torch.autocast(monitor.device.type, enabled=False))
             changes.enter_context(patched("torch", torch, set_autocast_enabled=keep_off))
         yield
 
 
-class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Follows which tensors a pass makes, and which of them come from its inputs."""
+class _OperatorMonitor(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Tracks the tensors that a pass creates or derives from inputs, rejects side effects and removes randomness."""
 
     def __init__(self, call: Computation) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -301,13 +301,13 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
         self._add(self._writable, [buffer for one in norms for buffer in one.buffers(recurse=False)])
 
     def copy_input(self, tensor: Tensor) -> Tensor:
-        """Return a copy of an input, which nothing but the pass knows."""
+        """Return a private copy of an input, and track the tensors that are derived from it."""
         copy = tensor.clone()
         self._add(self._from_inputs, [copy])
         return copy
 
     def has_kept_results(self) -> bool:
-        """Return whether a tensor that comes from the inputs is still alive."""
+        """Return whether any tensor derived from the inputs is still alive, which means that the module stored it."""
         if self._from_inputs:
             gc.collect()
         return bool(self._from_inputs)
@@ -346,7 +346,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
                 raise NotDivisibleError(f"changes {what} in its forward pass")
 
     def _note_comparison(self, name: str, given: dict[str, Any]) -> None:
-        """Collect the model's comparisons with numbers, because a mean may be over the elements that pass one."""
+        """Record comparisons with constants, because the model may average over the elements that satisfy one."""
         if "ignore_index" in given:
             self.comparisons["ne", given["ignore_index"]] = None
         if name in _COMPARISONS and type(given["other"]) in (int, float):
@@ -360,21 +360,22 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def _compute(self, function: Any, name: str, given: dict[str, Any], positional: int) -> Any:
         is_random = torch.Tag.nondeterministic_seeded in function.tags
-        if name == "mul" and _is_zero(given["other"]):  # a term whose weight is still 0 may get another one later
+        # Also check terms with weight 0, because a schedule may raise the weight later.
+        if name == "mul" and _is_zero(given["other"]):
             given["other"] = 1
-        for key in _DROPOUT if is_random else ():
+        for key in _DROPOUT_ARGUMENTS if is_random else ():
             if given.get(key):
                 self.differences.add("dropout")
                 given[key] = 0.0
         values = list(given.values())
         result = function(*values[:positional], **dict(list(given.items())[positional:]))
-        if is_random and not any(key in _schema_of(function)[1] for key in _DROPOUT):
-            return self._without_chance(name, given, result)
+        if is_random and not any(key in _schema_of(function)[1] for key in _DROPOUT_ARGUMENTS):
+            return self._derandomize(name, given, result)
         return result
 
-    def _without_chance(self, name: str, given: dict[str, Any], result: Any) -> Any:
-        """Replace the result of a random operation by a constant, so that a row gets the same in any batch."""
-        self.differences.add("dropout" if name in _CONSTANT_DRAWS else "random numbers")
+    def _derandomize(self, name: str, given: dict[str, Any], result: Any) -> Any:
+        """Replace a random operator's result with a constant, so that a sample gets the same value in any batch."""
+        self.differences.add("dropout" if name in _DROPOUT_OPERATORS else "random numbers")
         if name == "native_dropout":
             return given["input"].clone(), result[1].fill_(True)
         if name == "bernoulli_" or (name == "bernoulli" and "p" in given):
@@ -383,7 +384,7 @@ class _Watch(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return result.copy_(given["self"] >= 0.5)
         if name == "multinomial":
             return result.copy_(given["self"].argmax(-1, keepdim=True))
-        if name.removesuffix("_").removesuffix("_like") in _FREE_DRAWS:
+        if name.removesuffix("_").removesuffix("_like") in _SAMPLING_OPERATORS:
             if name == "normal":
                 return result.copy_(torch.as_tensor(given["mean"] + 0.5 * given.get("std", 1), device=result.device))
             return result.fill_(0.6 if result.is_floating_point() else given.get("high", given.get("to") or 2) - 1)
@@ -403,5 +404,5 @@ def _is_zero(factor: Any) -> bool:
 
 
 def _storage(tensor: Tensor) -> Any:
-    """Return the object that stands for a tensor's memory for as long as that exists, or None for a sparse one."""
+    """Return a tensor's storage, which identifies its memory while that is allocated. None for sparse tensors."""
     return tensor.untyped_storage() if tensor.layout == torch.strided else None

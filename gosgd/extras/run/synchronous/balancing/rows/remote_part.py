@@ -1,4 +1,4 @@
-"""Rows of an owner's pass that a helper computes, and their place in the owner's graph."""
+"""Connects offloaded samples to the autograd graph of their owner rank, while a helper rank computes them."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from gosgd.extras.run.trees import Parcel, Tree
 
 
 class Absent(NamedTuple):
-    """Stands for an output that has stayed with the helper."""
+    """Placeholder for an output that stays on the helper rank until the script reads it."""
 
     shape: torch.Size
 
 
 class PartResult(NamedTuple):
-    """What the forward pass of a part has given.
+    """The result of the forward pass on one part of a split batch.
 
     Attributes:
-        skeleton, leaves: of the output. Its tensors are leaves of autograd.
-        parameters: the indices of those in the graph.
+        skeleton, leaves: the flattened output; see `Tree`. Its tensors are detached.
+        parameters: indices of the module's parameters that the pass used.
     """
 
     skeleton: bytes
@@ -50,18 +50,20 @@ class PartResult(NamedTuple):
 
 
 class RemotePart:
-    """The rows of one pass that a helper computes, as a node in the owner's autograd graph.
+    """The samples of one forward pass that a helper rank computes, as a node in the owner rank's autograd graph.
 
-    Create it before the owner's own rows are computed, so that their backward pass does not wait for the helper.
+    Create it before computing the local samples. Autograd runs newer nodes first, so the local backward pass then does
+    not wait for the helper rank.
 
     Args:
-        helper: None if the rows do not fit beside the owner's own, and nobody helps. The ledger then adds their
-            gradient.
-        on_local_gradient: is called if the script needs a gradient that only this rank can compute.
+        helper: None if no rank helps, but the samples do not fit in memory together with the local ones. The
+            `WorkLedger` then adds their gradient.
+        on_local_gradient: called if the script needs a gradient that must be computed on this rank.
 
     Attributes:
-        number: names the part, and is the seed of its random numbers.
-        is_announced: whether the current backward pass is a usual one, whose gradient the helper can add to its own.
+        number: the ID of this part, which is also its random seed.
+        is_announced: whether the current backward pass is an ordinary one, which the helper rank can run by
+            accumulating into its own gradients.
     """
 
     def __init__(
@@ -92,12 +94,12 @@ class RemotePart:
     # ---- the forward pass
 
     def compute_here(self) -> PartResult:
-        """Make the forward pass without a helper and without memory for its activations."""
+        """Run the forward pass on this rank instead of a helper rank, without saving activations."""
         inputs = self.parcel.open(self._call.device)
         return PartResult.of(self._call, inputs, self._call.run_aside(inputs, self.number, keeps_activations=False))
 
     def attach(self, result: PartResult, own: Sequence[Any]) -> list[Any]:
-        """Return the helper's outputs as part of this rank's graph. Absent ones are NaN with the dtype of `own`."""
+        """Attach the helper rank's outputs to the local graph. Deferred ones are NaN, with the dtypes of `own`."""
         parameters = list(self._call.module.parameters())
         self._parameters = [parameters[index] for index in result.parameters]
         leaves = [
@@ -106,7 +108,7 @@ class RemotePart:
             else one
             for one, like in zip(result.leaves, own, strict=True)
         ]
-        # With reentrant checkpoints the graph may show no parameter at all.
+        # With reentrant checkpointing, the graph may contain no parameter, so add an input that requires gradients.
         token = self._token if self._token is not None else torch.zeros((), device="cpu", requires_grad=True)
         self._token = None
         tensors = [one for one in leaves if isinstance(one, Tensor)]
@@ -114,7 +116,7 @@ class RemotePart:
         return [next(attached) if isinstance(one, Tensor) else one for one in leaves]
 
     def fetcher(self, index: int) -> Callable[[], Tensor]:
-        """Return the function that gets an output which has stayed with the helper. That keeps it until then."""
+        """Return a function that downloads a deferred output. The helper rank keeps it while the function exists."""
         helper, call, parcel, seed = self.helper, self._call, self.parcel, self.number
         assert helper is not None and helper.link is not None
         link, number = helper.link, output_number(seed, index)
@@ -137,7 +139,7 @@ class RemotePart:
     # ---- the backward pass
 
     def send_gradients(self, gradients: Gradients) -> None:
-        """Let the helper add the gradient of these rows to its own."""
+        """Send the output gradients to the helper rank, which backpropagates them into its own parameter gradients."""
         self.is_announced = False
         self._gradients = parcel = Parcel.of([None if one is None else one.detach() for one in gradients])
         entry = self._ledger.new_number()
@@ -147,7 +149,7 @@ class RemotePart:
             self.helper.send(kinds.GRADIENTS, (self.number, entry), [parcel])
 
     def input_gradients(self) -> Gradients:
-        """Return the gradients of the inputs after `send_gradients`, and otherwise nothing."""
+        """Return the gradients of the inputs, or all None if `send_gradients` has not been called."""
         call, gradients, self._gradients = self._call, self._gradients, None
         if gradients is None:
             return [None] * len(self._differentiable)
@@ -157,7 +159,7 @@ class RemotePart:
             return call.repeat(self.parcel, self.number, gradients)
 
     def differentiate_here(self, gradients: Gradients) -> Gradients:
-        """Compute the part on the owner, and return the gradients of its inputs and the parameters."""
+        """Recompute the offloaded samples locally, and return the gradients of their inputs and of the parameters."""
         self._on_local_gradient()
         creates_graph, aliases = torch.is_grad_enabled(), []
 
@@ -177,17 +179,20 @@ class RemotePart:
 
 
 def output_number(part: int, index: int) -> int:
-    """Return the number under which a helper keeps an output."""
+    """Return the ID under which the helper rank stores output `index` of an offloaded part."""
     return -(part * 2**16 + index)
 
 
 def part_of(node: Any) -> RemotePart | None:
-    """Return the part whose outputs come from a node of autograd."""
+    """Return the `RemotePart` that an autograd node represents, or None for any other node."""
     return node.part if type(node) is _Outputs._backward_cls else None  # type: ignore[attr-defined]
 
 
 class _Outputs(torch.autograd.Function):
-    """The outputs of a part. The parameters are inputs too: DDP waits for each, also if no own row has used it."""
+    """Autograd node for offloaded outputs. It takes the parameters as inputs, since DDP waits for their hooks.
+
+    Without these inputs, a parameter that only offloaded samples use would never be marked as ready.
+    """
 
     @staticmethod
     def forward(context: Any, part: RemotePart, outputs: list[Tensor], *inputs: Tensor) -> tuple[Tensor, ...]:
@@ -208,7 +213,7 @@ class _Outputs(torch.autograd.Function):
 
 
 class _InputGradients(torch.autograd.Function):
-    """Waits for the gradients of a part's inputs. Autograd runs the newest nodes first, so this one comes late."""
+    """Waits for the input gradients of offloaded samples. It is created early, so that autograd runs it late."""
 
     @staticmethod
     def forward(context: Any, part: Callable[[], RemotePart], *inputs: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""A few numbers that are linear in a tensor and change with any part of it. To compute them needs little memory."""
+"""Sketches: small random linear projections that depend on all elements of a tensor, and need little memory."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ _CHUNK_ELEMENTS = 2**20
 
 
 def sketch(tensor: Tensor) -> Tensor:
-    """Return the sketch of a whole tensor."""
+    """Project a whole tensor to a vector of `SKETCH_SIZE` numbers."""
     return sketch_rows(tensor.detach().to_dense()[None])[0]
 
 
 def sketch_rows(tensor: Tensor) -> Tensor:
-    """Return a matrix with the sketch of each index of the first dimension. The infinities of masks count as ±1."""
+    """Return one sketch per index of dimension 0, as a matrix. Infinities, as in attention masks, count as ±1."""
     tensor = torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor.detach()
     shape, dtype = tensor.shape[1:], torch.promote_types(tensor.dtype, torch.float32)
-    # As a matrix that is nearly square, a row needs the fewest random numbers.
+    # Reshape each sample to a nearly square matrix, which minimizes the size of the two random projections.
     height, width = min(((math.prod(shape[:dim]), math.prod(shape[dim:])) for dim in range(len(shape) + 1)), key=sum)
     left, right = (_directions(size, seed).to(tensor.device, dtype) for seed, size in enumerate((height, width)))
-    # Small tensors that are allocated between the chunks would keep the allocator from reusing their memory.
+    # Preallocate the result, because small allocations between the chunks would fragment the allocator's memory.
     products = torch.empty(len(tensor), height, _DIRECTIONS, dtype=dtype, device=tensor.device)
     rows, lines = (max(1, _CHUNK_ELEMENTS // max(1, size)) for size in (height * width, width))
     with torch.autocast(tensor.device.type, enabled=False):

@@ -1,4 +1,4 @@
-"""Remembers for which calls an experiment holds, and runs a new one when none does."""
+"""Caches the results of the sample-independence check, and reruns it for calls that no cached result covers."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ from gosgd.extras.run.synchronous.balancing.rows.obstacle import NotDivisibleErr
 from gosgd.extras.run.synchronous.balancing.rows.partner import Partner
 from gosgd.extras.run.trees import Parcel
 
-_REPETITIONS = (32, 256)
-_PERIOD = 1024
-"""An experiment is repeated after so many passes, and then always after the period. Early weights hide much."""
-_FREE_EXPERIMENTS, _TIME_FOR_EXPERIMENTS = 12, 0.05
-_KEPT_VERDICTS = 8
+_EARLY_RECHECKS = (32, 256)
+_RECHECK_PERIOD = 1024
+"""The check is repeated at these pass counts and then periodically, since initial weights can hide a dependence."""
+_UNBUDGETED_CHECKS, _CHECK_TIME_FRACTION = 12, 0.05
+_MAX_CACHED_VERDICTS = 8
 _LARGE_BYTES = 2**18
 _EAGER_PASSES = 256
-"""After the script has read a large output in two passes in a row, helpers send it at once in this many."""
+"""If the script reads a large output in two consecutive passes, it is sent eagerly for this many passes."""
 
 
 class Verdict:
-    """The cached result of an experiment, the calls for which it holds, and what their passes have shown since.
+    """A cached result of the sample-independence check, with the conditions under which it remains valid.
 
     Attributes:
-        ignored: the attributes of the module that differ between the ranks without an effect.
-        dispute: two counts of a mean that a further experiment has to tell apart.
+        ignored: the module's attributes that differ between ranks without affecting the result.
+        dispute: two candidate denominators of a mean, which another check must tell apart.
     """
 
     def __init__(self, finding: ExperimentResult) -> None:
@@ -54,71 +54,71 @@ class Verdict:
         self._objects: list[object] = []
         self._helpers: set[tuple[int, int]] = set()
         self._graphs: set[int] = set()
-        self._has_seen_batch = False
+        self._has_checked_batch = False
         self._expires_at = 0
-        self._large: list[int] = []
+        self._large_outputs: list[int] = []
         self._last_reads: dict[int, int] = {}
-        self._travels_until: dict[int, int] = {}
+        self._sent_eagerly_until: dict[int, int] = {}
 
     def batch_of(self, inputs: Inputs) -> Batch | None:
-        """Return the rows of some inputs, or None if these are not like those of the experiment."""
+        """Return the inputs as a `Batch`, or None if their structure differs from that of the checked inputs."""
         batch = Batch(inputs, self._source, self._dims)
         return batch if batch.structure == self._structure else None
 
     def holds(self, state: ModuleSnapshot, helpers: Sequence[Partner]) -> bool:
-        """Return whether a pass needs no new experiment."""
-        self._has_seen_batch = False
+        """Return whether the cached result is still valid for this module state and these fast ranks."""
+        self._has_checked_batch = False
         has_same_ranks = all(helper.process in self._helpers for helper in helpers if helper.is_in_step)
         is_valid = self.passes < self._expires_at and self.dispute is None and not state.sees_gradients
         return is_valid and has_same_ranks and state.has_same_objects(self._objects)
 
     def renew(self, finding: ExperimentResult, state: ModuleSnapshot, helpers: set[tuple[int, int]]) -> None:
-        """Store the result of a new experiment. A divisor of a mean that an earlier one has ruled out stays so."""
+        """Store the result of a new check. Denominators of a mean that an earlier check ruled out stay ruled out."""
         earlier = self.rules if self.skeleton == finding.skeleton else finding.rules
         self.rules = [
             new._replace(counts=tuple(count for count in new.counts if count in old.counts) or new.counts)
             for new, old in zip(finding.rules, earlier, strict=True)
         ]
         self.skeleton, self.tolerance, self.differences = finding.skeleton, finding.tolerance, finding.differences
-        self._large = [index for index, size in finding.sizes.items() if size >= _LARGE_BYTES]
+        self._large_outputs = [index for index, size in finding.sizes.items() if size >= _LARGE_BYTES]
         self._objects, self._helpers, self.dispute = state.objects, helpers, None
-        self._has_seen_batch = True
-        self._expires_at = next((one for one in _REPETITIONS if one > self.passes), self.passes + _PERIOD)
+        self._has_checked_batch = True
+        self._expires_at = next((one for one in _EARLY_RECHECKS if one > self.passes), self.passes + _RECHECK_PERIOD)
 
     def expire(self) -> None:
-        """Let the next pass have an experiment."""
+        """Force a new sample-independence check before the next pass."""
         self._expires_at = 0
 
     def knows_graph(self, signature: int) -> bool:
-        """Return whether an experiment has seen a batch whose pass has this graph."""
-        if self._has_seen_batch:
+        """Return whether a checked batch has produced this autograd graph. Right after a check, remember the graph."""
+        if self._has_checked_batch:
             self._graphs.add(signature)
         return signature in self._graphs
 
-    # ---- outputs that need not travel
+    # ---- large outputs that are fetched lazily
 
     def deferred(self) -> list[int]:
-        """Return the indices of the large outputs that the script has not been reading."""
-        return [index for index in self._large if self.passes >= self._travels_until.get(index, 0)]
+        """Return the indices of the large outputs to fetch lazily, because the script does not regularly read them."""
+        return [index for index in self._large_outputs if self.passes >= self._sent_eagerly_until.get(index, 0)]
 
     def note_read(self, index: int, number: int) -> None:
-        """Record that the script has read a large output. After two passes in a row, helpers send it at once."""
+        """Record that the script read a large output of pass `number`. Consecutive reads turn off lazy fetching."""
         if self._last_reads.get(index) in (number - 1, number - _EAGER_PASSES - 1):
-            self._travels_until[index] = number + _EAGER_PASSES + 1
+            self._sent_eagerly_until[index] = number + _EAGER_PASSES + 1
         self._last_reads[index] = number
 
 
 class Verdicts:
-    """Caches the results of an owner's experiments, and limits the time for new ones.
+    """Caches the results of a rank's sample-independence checks, and limits the time spent on new ones.
 
     Args:
-        untime: is called before an experiment.
+        untime: called before each check, to exclude the current step from the speed measurements.
     """
 
     def __init__(self, untime: Callable[[], None]) -> None:
-        self._untime = untime
+        self._discard_step_time = untime
         self._known: dict[tuple[object, ...], list[Verdict]] = {}
-        self._experiments = 0
+        self._check_count = 0
         self._spent_s = 0.0
         self._began_at = time.monotonic()
 
@@ -131,13 +131,13 @@ class Verdicts:
         place: int,
         fits: float,
     ) -> tuple[Verdict, Batch] | None:
-        """Return the verdict for a call and its rows, or None if an experiment would now take too much time.
+        """Return the check's result and the `Batch` for a call, or None if a new check would exceed the time budget.
 
         Args:
-            fits: the fraction of the batch that is known to fit into the memory.
+            fits: the fraction of the batch that is known to fit in memory.
 
         Raises:
-            NotDivisibleError: an experiment has failed.
+            NotDivisibleError: the check failed, or the inputs cannot be sent to another rank.
         """
         known = self._known.setdefault((call.key, place, state.switches, call.autocast), [])
         try:
@@ -146,31 +146,31 @@ class Verdicts:
             if found is not None and found[0].holds(state, helpers):
                 return found
             Parcel.of(inputs)
-        except Exception as error:  # pickle raises errors of any kind
+        except Exception as error:  # pickling can raise any type of exception
             raise NotDivisibleError(f"has an input that cannot be sent to another rank ({error})") from None
         if fits == 1 and not self._has_time:
             return None
         agreed: dict[tuple[int, int], set[str]] = {}
         ask_helpers = functools.partial(_ask_helpers, call, state, helpers, agreed)
-        finding = self._timed(Experiment(call, ask_helpers, fits, found and found[0].dispute), candidates)
-        verdict = Verdict(finding) if found is None else found[0]
-        verdict.renew(finding, state, set(agreed))
+        result = self._timed(Experiment(call, ask_helpers, fits, found and found[0].dispute), candidates)
+        verdict = Verdict(result) if found is None else found[0]
+        verdict.renew(result, state, set(agreed))
         verdict.ignored, verdict.variables = frozenset().union(*agreed.values()), short_variables_of(call.module)
-        known[:] = [verdict, *(one for one in known if one is not verdict)][:_KEPT_VERDICTS]
-        return verdict, finding.batch
+        known[:] = [verdict, *(one for one in known if one is not verdict)][:_MAX_CACHED_VERDICTS]
+        return verdict, result.batch
 
     @property
     def _has_time(self) -> bool:
-        allowed_s = _TIME_FOR_EXPERIMENTS * (time.monotonic() - self._began_at)
-        return self._experiments < _FREE_EXPERIMENTS or self._spent_s < allowed_s
+        allowed_s = _CHECK_TIME_FRACTION * (time.monotonic() - self._began_at)
+        return self._check_count < _UNBUDGETED_CHECKS or self._spent_s < allowed_s
 
     def _timed(self, experiment: Experiment, candidates: Sequence[Batch]) -> ExperimentResult:
-        self._untime()
+        self._discard_step_time()
         began_at = time.monotonic()
         try:
             return experiment.run(candidates)
         finally:
-            self._experiments += 1
+            self._check_count += 1
             self._spent_s += time.monotonic() - began_at
 
 
@@ -182,9 +182,9 @@ def _ask_helpers(
     trial: Trial,
     check: Callable[[Summary], bool],
 ) -> None:
-    """Let the helpers compute an experiment's rows, and raise an error if a result differs.
+    """Run the check's samples on each fast rank, and raise `NotDivisibleError` if a result differs from the local one.
 
-    `agreed` gets the helpers that pass, each with the attributes in which it differs.
+    Each rank that agrees is added to `agreed`, with the names of the module attributes that differ on that rank.
     """
     parcel = Parcel.of(trial)
     for helper in helpers:
