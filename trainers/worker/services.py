@@ -22,7 +22,7 @@ from gosgd.trainers.worker.evaluator import Evaluator
 from gosgd.trainers.worker.final_results import FinalResults
 from gosgd.trainers.worker.options import WorkerOptions
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
-from gosgd.trainers.worker.shutdown import Shutdown
+from gosgd.trainers.worker.shutdown import EndReason, Shutdown
 from gosgd.trainers.worker.simulated_time import SimulatedTimeRecorder
 from gosgd.trainers.worker.simultaneous_evaluation import SimultaneousEvaluation
 from gosgd.trainers.worker.stop_request import StopRequest
@@ -61,7 +61,7 @@ class WorkerServices:
         self.exchange = exchange
         self.job = exchange.job
         self.local = local
-        self.is_complete = False
+        self.end_reason: EndReason | None = None
         self.final_checkpoint_failed = False
         self._shard = writers.shard
         self._is_training = False
@@ -97,6 +97,10 @@ class WorkerServices:
         (generation,) = self._shard.agree(exchange.me.generation)
         self._should_resume = self._traits.reads_checkpoint(resume, restarted=generation > 0)
 
+    @property
+    def is_complete(self) -> bool:
+        return self.end_reason is not None and self.end_reason.is_complete
+
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
         self._stop.interrupt(number, frame)
@@ -113,11 +117,11 @@ class WorkerServices:
                     raise
                 steps = self.exchange.steps
                 if isinstance(error, StoppedError):  # while waiting for peers; the last completed step is intact
-                    self._finish(is_complete=steps >= self.local.steps)
+                    self._finish(EndReason.PEERS_FINISHED if steps >= self.local.steps else EndReason.SIGNAL)
                 elif self._stopping.explains_failed_step():
                     _log.warning("step %d has failed while the job was stopping: %s", steps + 1, error)
                     self.final_checkpoint_failed = self._unsaved.settle(f"it raised {describe_error(error)}")
-                    self._finish(is_complete=False, step_failed=True)
+                    self._finish(EndReason.FAILED_STEP)
                 else:
                     raise
         except DivergedError:
@@ -133,50 +137,56 @@ class WorkerServices:
     def steps(self) -> Iterator[int]:
         """Yield positions in the learning rate schedule until the last step, early stopping or a signal. Then leave."""
         try:
-            is_complete = yield from self._train()
+            reason = yield from self._train()
         except Cancelled:  # all synchronous workers have given up a transfer for the start or for an evaluation
-            is_complete = False
+            reason = EndReason.SIGNAL
             if not self._is_training:
                 self._first_step = self.exchange.steps
-        self._finish(is_complete=is_complete)
+        self._finish(reason)
 
-    def _train(self) -> Generator[int, None, bool]:
+    def _train(self) -> Generator[int, None, EndReason]:
         self._start()
         self._job_start_time = self.job.started_at()  # unaffected by worker restarts
         self._is_training = True
         self._unsaved.first_step = self._first_step
-        while self._position < self.local.steps and not (self._monitor is not None and self._monitor.stops):
-            if self._stopping.stops_before(self.exchange.steps + 1):
-                return False
+        while (reason := self._reason_to_end()) is None:
             self._begin_step()
             yield self._position
             self._end_step()
         # The last step normally evaluates this worker's model. Do it here if training stopped early or took no steps.
-        if local_metrics := self._evaluate_final_local_model():
+        if reason.is_complete and (local_metrics := self._evaluate_final_local_model()):
             self._training_log.write(self._global_step, local_metrics)
-        return True
+        return reason
 
-    def _finish(self, is_complete: bool, step_failed: bool = False) -> None:
+    def _reason_to_end(self) -> EndReason | None:
+        """Return why this worker takes no further step, or None if it takes one. Call this once before each step."""
+        if self._position >= self.local.steps:
+            return EndReason.LAST_STEP
+        if self._monitor is not None and self._monitor.stops:
+            return EndReason.JOINT_EARLY_STOPPING if self._monitor.stops_together else EndReason.EARLY_STOPPING
+        return EndReason.SIGNAL if self._stopping.stops_before(self.exchange.steps + 1) else None
+
+    def _finish(self, reason: EndReason) -> None:
+        """Log the last metrics, save a checkpoint, take part in the final average, and close the files."""
         self._is_training = False
-        self.is_complete = is_complete
+        self.end_reason = reason
         self._recorder.stop()
-        if not is_complete:
+        if not reason.is_complete:
             self.job.clock.close()  # simulated clocks make workers take turns; let them checkpoint in parallel
         self._evaluation.measurement.is_training_over = True
         self.local.profile.end()
-        if not (step_failed and self.options.processes > 1):  # after a failure, reducing the metrics could deadlock
+        if reason is not EndReason.FAILED_STEP or self.options.processes == 1:  # else the metrics' all-reduce may hang
             self._training_log.write(self._global_step, {})
-        if not step_failed:
+        if reason is not EndReason.FAILED_STEP:
             self.final_checkpoint_failed = not self._shutdown.save(self._first_step, self._previous_global_step)
             is_lost = self.final_checkpoint_failed and self._stopping.poll()
             self._unsaved.settle("its checkpoint could not be written" if is_lost else None)
             self.local.end()
         self._time_log.write_timeline()
-        stops_together = self._monitor is not None and self._monitor.stops_together
-        self._shutdown.leave(is_complete, self._position >= self.local.steps or stops_together, self._job_start_time)
+        self._shutdown.leave(reason, self._job_start_time)
         self.job.clock.close()
         self._stopping.close()
-        self._close_files(60.0 if is_complete and not self._stop.interrupted else self.options.run.grace_s / 4)
+        self._close_files(60.0 if reason.is_complete and not self._stop.interrupted else self.options.run.grace_s / 4)
 
     def _close_files(self, timeout_s: float) -> None:
         self.local.close()

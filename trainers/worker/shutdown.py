@@ -1,14 +1,10 @@
-"""The end of a job: checkpoint, drain, reduce, distribute, release.
-
-The checkpoint comes first and needs no transfer of whole weights. The method's `leave` drains its messages, reduces the
-weights and distributes the result. After a stop signal, all this ends at the deadline that `StopRequest` sets, and the
-checkpoints take the place of the final model.
-"""
+"""Why a worker's training ends, and its way out of the job. docs/development/protocols.md lists the phases."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from enum import Enum, auto
 
 from gosgd.gossip.communication.deadline import Cancelled
 from gosgd.gossip.methods import Exchange
@@ -22,6 +18,27 @@ from gosgd.trainers.worker.time_log import TimeLog
 _log = logging.getLogger("gosgd")
 _TIMEOUT_S = 60.0
 """Without a stop signal, a worker waits this long for peers that make no progress."""
+
+
+class EndReason(Enum):
+    """Why a worker's training has ended. Divergence and other errors raise an exception, and skip `Shutdown`."""
+
+    LAST_STEP = auto()  # this worker has reached the end of the schedule
+    PEERS_FINISHED = auto()  # this worker rejoined `balanced_sync` after the others had taken the last step
+    JOINT_EARLY_STOPPING = auto()  # synchronous workers have voted to stop early at this step
+    EARLY_STOPPING = auto()  # this worker has seen the decision on its own, so its peers may be at other steps
+    SIGNAL = auto()  # a stop signal to this worker or a synchronous peer: Ctrl-C, preemption or a time limit
+    FAILED_STEP = auto()  # a step has raised an error after a stop signal, so the weights must not be saved
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the job has no steps left to resume."""
+        return self not in (EndReason.SIGNAL, EndReason.FAILED_STEP)
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether all synchronous workers complete their training at this point, so that collectives are safe."""
+        return self in (EndReason.LAST_STEP, EndReason.JOINT_EARLY_STOPPING)
 
 
 class Shutdown:
@@ -55,16 +72,17 @@ class Shutdown:
         self._checkpoints.save(start_global_step, wait=True)
         return files.saved == steps
 
-    def leave(self, is_complete: bool, all_finished: bool, job_start_time: float) -> None:
+    def leave(self, reason: EndReason, job_start_time: float) -> None:
         """Take part in the final average and leave the job. The last worker to leave saves the final model."""
         exchange = self._exchange
         self._stop.checkpoint_is_saved()
-        if not exchange.traits.can_leave(is_complete):
+        if not exchange.traits.can_leave(reason.is_complete):
             exchange.abandon()
             return
+        # A signal can also arrive after the training is complete. It shortens the waits, whatever the reason.
         (interrupted,) = self._shard.agree(self._stop.interrupted)
         try:
-            is_last_worker = self._reduce(all_finished, bool(interrupted))
+            is_last_worker = self._final_average(reason, bool(interrupted))
         except Cancelled:
             self._report_cancellation()
             exchange.abandon()
@@ -83,18 +101,19 @@ class Shutdown:
         self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
         exchange.release(is_last_worker)
 
-    def _reduce(self, all_finished: bool, interrupted: bool) -> bool:
+    def _final_average(self, reason: EndReason, interrupted: bool) -> bool:
+        """Average the weights with the peers, and return whether this worker holds the result."""
         exchange, results = self._exchange, self._results
         if self._checkpoints.personal is not None:
             self._checkpoints.personal.save_final()
         self._sent_bytes.share()
         self._time_log.publish()
         results.publish_last_weights()
-        self._sent_bytes.gather(all_workers=all_finished or exchange.collective)
+        self._sent_bytes.gather(all_workers=reason.is_joint or exchange.collective)
         if not interrupted:
             results.request_final_snapshots(lambda: self._stop.interrupted)
         timeout_s = self._stop.grace_s if interrupted else _TIMEOUT_S
-        return exchange.evaluate_and_leave(results.evaluate_final_sharded, all_finished, timeout_s, not interrupted)
+        return exchange.evaluate_and_leave(results.evaluate_final_sharded, reason.is_joint, timeout_s, not interrupted)
 
     def _report_cancellation(self) -> None:
         if self._shard.index == 0:

@@ -64,14 +64,7 @@ class LegacyTraitNames:
 
     traits: MethodTraits
     kind: ClassVar[MethodTraits]
-    # In releases up to 0.3.0, a subclass set these flags instead.
-    collective: ClassVar[bool]  # workers use torch.distributed collectives
-    rejoins: ClassVar[bool]
-    has_server: ClassVar[bool]
-    gossips: ClassVar[bool]
-    has_mass: ClassVar[bool]
-    shards: ClassVar[bool]
-    averages_published: ClassVar[bool]
+    collective: ClassVar[bool]  # `__init_subclass__` sets this and the other `legacy_flags`
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
