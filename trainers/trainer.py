@@ -75,7 +75,7 @@ class BuiltinRunner:
         task = tasks.build(run.task, self.data)
         self.exchange.watches_loads = ":" in run.model.name or not type(task).__module__.startswith("gosgd.")
         self.local: LocalTrainer
-        if self.exchange.kind.divides_batches:
+        if self.exchange.traits.divides_batches:
             balanced_sync = cast(gossip.BalancedSync, self.exchange)
             self.local = BalancedTrainer(
                 balanced_sync, run, model, batches, self.data.batch_size, regularizers, profile, task

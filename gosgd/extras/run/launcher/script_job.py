@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.extras.run.config import Script, ScriptOptions, ScriptRun, SharedSettings
-from gosgd.extras.run.launcher.script_method import method_kind_of, with_method
+from gosgd.extras.run.launcher.script_method import script_method_traits, with_method
 from gosgd.extras.run.launcher.script_plan import OPTIONS, check_script, stored_method
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
@@ -90,7 +90,7 @@ def check_script_job(
     at_start = with_method(at_start, script, elastic, stored_method(RunDirectory(checked.dir)))
     return ScriptJob(
         run=ScriptRun(name=script.name, script=script, run=checked),
-        method_traits=method_kind_of(at_start),
+        method_traits=script_method_traits(at_start),
         limits=limits_from_options(checked, threads=1),  # as under torchrun
         nodes=nodes,
         workers_per_node=workers_per_node,

@@ -42,7 +42,7 @@ def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: s
     return options.model_copy(update={"exchange": {"method": method, **given}})
 
 
-def method_kind_of(options: ScriptOptions) -> MethodTraits:
+def script_method_traits(options: ScriptOptions) -> MethodTraits:
     """Validate a script's exchange options, and return the method's traits, which tell how to supervise its workers.
 
     Raises:

@@ -15,7 +15,7 @@ import torch
 from gosgd.configs import LoadedConfig, dump, load
 from gosgd.configs.yaml_document import parse
 from gosgd.extras.run.config import HOST_MEMORY, Script, ScriptRun, SharedSettings
-from gosgd.extras.run.launcher.script_method import GOSSIP, method_kind_of, method_of
+from gosgd.extras.run.launcher.script_method import GOSSIP, method_of, script_method_traits
 from gosgd.extras.run.ranks.running_ranks import RunningRanks
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory
@@ -51,7 +51,7 @@ class ScriptPlan(JobPlan):
             loaded=LoadedConfig(run, directory.resolved, dump(run), {}, {}),
             description=SharedSettings.of_run(run).model_dump_json(),
             directory=directory,
-            method_traits=method_kind_of(run.run),
+            method_traits=script_method_traits(run.run),
             limits=limits_from_options(
                 run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1
             ),
