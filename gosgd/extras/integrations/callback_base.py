@@ -25,11 +25,7 @@ from gosgd.utils.installed_packages import installed_version
 
 
 def require(package: str, versions: str) -> None:
-    """Check the installed version of a trainer's package.
-
-    Raises:
-        UserError: the package is not installed, or its version does not match `versions`.
-    """
+    """Raise a `UserError` unless `package` is installed in a version that matches `versions`."""
     found = installed_version(package)
     if not found or not SpecifierSet(versions).contains(found, prereleases=True):
         got = f"{package} {found}" if found else f"no {package}"

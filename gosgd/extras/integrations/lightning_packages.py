@@ -28,5 +28,4 @@ else:
 
 
 def package_of(trainer: Any) -> Any:
-    """Return the package that a Trainer belongs to."""
     return next(package for package in PACKAGES if isinstance(trainer, package.Trainer))

@@ -19,11 +19,7 @@ class Stopped(SystemExit):
 
 
 class JobMarks:
-    """Writes and reads the marker files of one host.
-
-    Attributes:
-        spill: folder in the run directory for board records that do not fit into shared memory.
-    """
+    """Writes and reads the marker files of one host."""
 
     def __init__(self, job: ShmDirectory, directory: RunDirectory) -> None:
         self._job = job
@@ -36,7 +32,10 @@ class JobMarks:
         self.spill = self.spill_of(job.host())
 
     def spill_of(self, host: str) -> Path:
-        """Return a host's `spill` folder. During training, it is visible only to hosts sharing its run directory."""
+        """Return a host's folder for board records that do not fit into shared memory.
+
+        During training, the folder exists on this host only if both hosts share the run directory.
+        """
         return self._run_directory / f".records-{host}"
 
     def mark_attached(self) -> None:
@@ -44,7 +43,6 @@ class JobMarks:
         self._job.claim("attached")
 
     def is_attached(self) -> bool:
-        """Return whether the script builds its own exchange."""
         return (self._job.path / "attached").exists()
 
     def mark_plain(self) -> None:
@@ -56,7 +54,6 @@ class JobMarks:
         (self._job.path / "plain").unlink(missing_ok=True)
 
     def is_plain(self) -> bool:
-        """Return whether the script runs as under torchrun."""
         return (self._job.path / "plain").exists()
 
     def mark_one_launcher(self) -> None:
@@ -64,7 +61,6 @@ class JobMarks:
         self._job.claim("one-launcher")
 
     def has_one_launcher(self) -> bool:
-        """Return whether this host's supervisor has started all workers, and so can restart them together."""
         return (self._job.path / "one-launcher").exists()
 
     def ask_for_new_start(self, is_planned: bool) -> None:
@@ -106,7 +102,6 @@ class JobMarks:
         self._job.claim("lost-output")
 
     def has_lost_output(self) -> bool:
-        """Return whether a worker of this host has discarded output, because the disk was full."""
         return (self._job.path / "lost-output").exists()
 
     def keep_stop_signal(self, number: int) -> None:
@@ -123,7 +118,6 @@ class JobMarks:
         self._job.claim(f"completed-{rank}")
 
     def has_completed(self, rank: int) -> bool:
-        """Return whether the script of a worker has run to its end."""
         return (self._job.path / f"completed-{rank}").exists()
 
     def mark_failure_after_training(self, rank: int) -> None:
@@ -131,7 +125,6 @@ class JobMarks:
         self._job.claim(f"failed-{rank}")
 
     def has_failed_after_training(self, rank: int) -> bool:
-        """Return whether a worker's script failed outside its training steps, where a restart would fail again."""
         return (self._job.path / f"failed-{rank}").exists()
 
     def keep_summary(self, summary: RunSummary) -> None:
@@ -147,5 +140,4 @@ class JobMarks:
         write_shm_text(self._unwritten_summary, text)
 
     def unwritten_summary(self) -> dict[str, Any] | None:
-        """Return the summary stored by `keep_unwritten_summary`, or None."""
         return read_json_object(self._unwritten_summary) or None

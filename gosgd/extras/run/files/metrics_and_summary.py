@@ -130,6 +130,5 @@ class ScriptRecords:
             marks.keep_unwritten_summary(summary_text(summary, self._final_metrics))
 
     def close(self) -> None:
-        """Close the metrics files and their loggers."""
         for file in self._files.values():
             file.close(self._run.run.grace_s / 4)

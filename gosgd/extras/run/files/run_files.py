@@ -18,7 +18,7 @@ class CheckpointFile:
     """Locates the run's `consensus.safetensors`, and detects whether the script resumes from its own checkpoint.
 
     Attributes:
-        run_began_at: start time of the run's first job once the checkpoint has been read, and until then of this job.
+        run_began_at: when the run's first job started. Until the checkpoint is read, it is this job's start time.
     """
 
     def __init__(self, directory: RunDirectory) -> None:
@@ -37,8 +37,6 @@ class CheckpointFile:
 
 
 class RunFiles:
-    """Gives one worker access to its run directory, marker files, metrics and checkpoint."""
-
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job, marks: JobMarks, board: Board) -> None:
         self.run = run
         self.directory = directory

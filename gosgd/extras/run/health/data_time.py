@@ -13,7 +13,6 @@ class DataTime:
         self._idle_since: float | None = None
 
     def note_loading(self, seconds: float) -> None:
-        """Add the time that the script waited for a batch."""
         self._in_loader_s += seconds
 
     def end_computation(self) -> None:
@@ -28,7 +27,6 @@ class DataTime:
 
     @property
     def seconds(self) -> float:
-        """The time spent on data since `restart`."""
         return self._in_loader_s or self._before_passes_s
 
     def restart(self) -> None:

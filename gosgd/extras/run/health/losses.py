@@ -31,13 +31,10 @@ def check_finite(weights: Iterable[Tensor]) -> None:
 
 
 class LossWatch:
-    """Watches one rank for a non-finite loss that corrupts the weights.
+    """Watches one rank for a non-finite loss that corrupts the weights, and keeps only the first in `finding`.
 
     A `GradScaler` or the script may skip the optimizer step after such a loss, or repair the gradients. A non-finite
     loss therefore only triggers a check of the weights after the next optimizer step.
-
-    Attributes:
-        finding: the first corruption found. Later losses are not checked.
     """
 
     def __init__(self, rank: int) -> None:

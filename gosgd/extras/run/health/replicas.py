@@ -31,11 +31,7 @@ Models = Sequence[tuple[nn.Module, Sequence[Tensor]]]
 
 
 class ReplicaWatch:
-    """Compares the weights of this rank with those of rank 0.
-
-    Attributes:
-        findings: the differences found by the first comparison that failed.
-    """
+    """Compares this rank's weights with those of rank 0, until a comparison finds a difference."""
 
     def __init__(self, ranks: Ranks, models: Callable[[], Models]) -> None:
         self._ranks = ranks

@@ -41,7 +41,6 @@ class ScriptJob(NodeJob):
             check_script(self.run.script)
 
     def command(self, file: str, directory: str) -> list[str]:
-        """Return the arguments for `gosgd run`."""
         words = ["run", "--run-dir", directory, "--resume", "auto", *self._options()]
         script = self.run.script
         if script.is_module:
@@ -67,9 +66,6 @@ def check_script_job(
     Args:
         options: the fields of `ScriptOptions` that the user has set.
         elastic: whether the first node starts the job alone, with `--listen`, and the others join it.
-
-    Raises:
-        UserError: a number is out of range, or an argument contains a control character.
     """
     check_positive_count(nodes, "nodes")
     check_positive_count(workers_per_node, "workers on a node")

@@ -156,7 +156,6 @@ class _LauncherFormatter(logging.Formatter):
 
 
 def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) -> int:
-    """Run the script, report any failure, and return the exit code."""
     updates = _UpdatesWithoutExchange(script, worker)
     try:
         if (code := _run_until_exit(script, worker)) is not None:

@@ -43,11 +43,7 @@ def with_method(options: ScriptOptions, script: Script, listens: bool, of_run: s
 
 
 def script_method_traits(options: ScriptOptions) -> MethodTraits:
-    """Validate a script's exchange options, and return the method's traits, which tell how to supervise its workers.
-
-    Raises:
-        UserError: an option is invalid, or scripts cannot use the method.
-    """
+    """Validate a script's exchange method and options, and return the traits that tell how to supervise its workers."""
     name = method_of(options.exchange)
     given = {key: value for key, value in options.exchange.items() if key != "method"}
     if name == BALANCED:

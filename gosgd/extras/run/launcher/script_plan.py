@@ -71,7 +71,6 @@ class ScriptPlan(JobPlan):
         return RunningRanks(directory)
 
     def worker_command(self, extra_arguments: Sequence[str]) -> Command:
-        """Return the command that runs the script of the run directory."""
         return Command("gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *extra_arguments])
 
     def fallback(self, output: Sequence[str]) -> RestartFallback | None:
@@ -83,11 +82,7 @@ class ScriptPlan(JobPlan):
 
 
 def script_choices(given: Namespace) -> dict[str, Any]:
-    """Return the fields of `ScriptOptions` that the user set with the flags from `add_script_options`.
-
-    Raises:
-        UserError: a value of `--exchange` is not KEY=VALUE.
-    """
+    """Return the fields of `ScriptOptions` that the user set with the flags from `add_script_options`."""
     exchange = {}
     for word in given.exchange or ():
         key, equals, value = word.partition("=")
@@ -101,11 +96,7 @@ def script_choices(given: Namespace) -> dict[str, Any]:
 
 
 def stored_run(directory: RunDirectory) -> ScriptRun:
-    """Return the configuration of an existing run.
-
-    Raises:
-        UserError: the run was created by `gosgd train`.
-    """
+    """Return the configuration of an existing run. Raise a `UserError` if `gosgd train` created the run."""
     if "\nscript:" not in directory.resolved.read_text():
         raise UserError(
             f"{directory.path} is a run of gosgd train, which gosgd run cannot continue; use gosgd train, or another"
@@ -115,16 +106,11 @@ def stored_run(directory: RunDirectory) -> ScriptRun:
 
 
 def stored_method(directory: RunDirectory) -> str | None:
-    """Return the method of the run in a directory, or None if it has no run yet."""
     return method_of(stored_run(directory).run.exchange) if directory.resolved.is_file() else None
 
 
 def check_script(script: Script) -> None:
-    """Check that the script or module exists, without running any of its code.
-
-    Raises:
-        UserError: the script is not a readable file, or the module cannot be found.
-    """
+    """Raise a `UserError` unless the script is readable or the module can be found. None of its code is run."""
     if not script.is_module:
         if not Path(script.path).is_file() or not os.access(script.path, os.R_OK):
             raise UserError(f"got the script {script.path}, expected a readable file; for a module use -m MODULE")

@@ -83,7 +83,6 @@ class ScriptReporter(Reporter):
         threading.Event().wait()
 
     def note_end(self) -> None:
-        """Record that the script has returned."""
         with self._script.strategy.unwatched(), self._safeguard:
             self._losses.finish()
         self._has_ended = True

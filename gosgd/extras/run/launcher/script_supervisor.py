@@ -141,7 +141,7 @@ class ScriptSupervisor(Supervisor):
             self._log_event("failure", failure.process, exit_code=failure.code)
             failure.process.done = True
             self._shm_dir.abandon_rank(failure.process.rank or 0)
-            # Fail at once like torchrun; with `gosgd.attach`, another worker may still be saving.
+            # Fail at once, as torchrun does. With `gosgd.attach`, fail later, as another worker may still be saving.
             if not self._marks.is_attached():
                 raise self._make_run_error(failure, "the script has failed with an error that a restart cannot fix")
             self._failure_after_training = self._failure_after_training or failure
@@ -196,10 +196,7 @@ class ScriptSupervisor(Supervisor):
         super()._restart(failure)
 
     def _can_continue_without(self, failure: ProcessExit) -> bool:
-        """Return whether the job can continue without the worker, which includes a worker first killed by a signal.
-
-        Errors of the script itself end the job.
-        """
+        """Also continue without a worker that a signal has ever killed. Errors of the script itself end the job."""
         was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
         return not self._is_saving and (was_killed or super()._can_continue_without(failure))
 

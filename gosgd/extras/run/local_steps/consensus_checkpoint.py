@@ -24,15 +24,12 @@ _log = logging.getLogger("gosgd")
 
 
 class SavedConsensus(NamedTuple):
-    """The weights and the global step read from a checkpoint."""
-
     job_step: int
     workers: int
     vector: Tensor
     further: dict[str, Tensor]
 
     def load_into(self, exchange: Exchange) -> None:
-        """Copy the saved weights into the model of `exchange`."""
         exchange.flat.load(self.vector)
         exchange.further_groups.load_by_name(self.further)
 
@@ -51,14 +48,7 @@ class ConsensusCheckpoint:
         self.is_to_load = True
 
     def write(self, exchange: Exchange, training: int, progress: Progress | None) -> None:
-        """Save the model's current weights.
-
-        Args:
-            training: the number of the training run within the script.
-
-        Raises:
-            OSError: the file cannot be written.
-        """
+        """Save the current weights for the script's training run number `training`. Raise `OSError` on failure."""
         exchange.flat.check()
         about = file_format.CheckpointMetadata(
             step=exchange.steps,
@@ -116,11 +106,7 @@ class ConsensusCheckpoint:
             exchange.options = exchange.options.resumed(state.get("decisions", {}))
 
     def read(self, exchange: Exchange) -> SavedConsensus:
-        """Read the weights and the step from the checkpoint.
-
-        Raises:
-            UserError: the file is damaged, or belongs to another model.
-        """
+        """Read the checkpoint. Raise a `UserError` if the file is damaged or belongs to another model."""
         about, state = file_format.read(self.path)
         if about.fingerprint != exchange.flat.fingerprint:
             raise UserError(

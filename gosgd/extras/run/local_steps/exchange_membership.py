@@ -79,11 +79,7 @@ class ExchangeMembership:
         self._ranks.announce()
 
     def leave(self, meeting: ConsensusMeeting, end: Position) -> None:
-        """End the exchange with the latest averaged weights as its result. The script's model is left unchanged.
-
-        Args:
-            end: the position that marks the end of the training run.
-        """
+        """End the exchange with the latest averaged weights as its result. The script's model is left unchanged."""
         ranks, member, state = self._ranks, self.member, meeting.state
         last_meeting = ranks.own.position
         flat = self._exchange.flat

@@ -13,9 +13,6 @@ class ExchangeTiming:
 
     If one optimizer updates all weights, that point is right after its step. With several optimizers, as in a GAN, or
     with none, it is when the script returns to the call site of its first forward pass.
-
-    Attributes:
-        is_due: whether the weights have changed since the last call of `step`.
     """
 
     def __init__(self, step: Callable[[], None]) -> None:
@@ -37,11 +34,7 @@ class ExchangeTiming:
         self.is_due |= self._follows_update is None
 
     def after_update(self, has_all_weights: Callable[[], bool]) -> None:
-        """Exchange weights now, or at the next iteration if other optimizers follow.
-
-        Args:
-            has_all_weights: returns whether the optimizer updates all exchanged weights.
-        """
+        """Exchange weights now if one optimizer updates all of them, and otherwise when the next iteration begins."""
         if self._follows_update is None:
             self._follows_update = has_all_weights()
         self.is_due = True

@@ -128,11 +128,7 @@ class LaunchedTrainings(Trainings, Listener):
         return progress
 
     def adopt(self, exchange: Exchange, model: nn.Module) -> Listener | None:
-        """Return a listener for a new exchange, or None if it is not the main exchange of a training run.
-
-        Raises:
-            UserError: `gosgd run` does not support this exchange.
-        """
+        """Return a listener for a new exchange, or None if it is not the main exchange of a training run."""
         directory = exchange.job.directory
         is_later = directory.path == self._job.directory.path / f"shard-{TRAINING_DIRECTORIES + self.next_number}"
         if directory.path != self._job.directory.path and not is_later and directory not in self._private_jobs:
@@ -210,7 +206,7 @@ class LaunchedTrainings(Trainings, Listener):
         """Run `exchange.step()`, then shut down if a signal arrived, and write metrics and a checkpoint if due."""
         exchange_step()
         if exchange.status.process_steps == 1:
-            # Before the first step, a signal ends the process at once. By now, trainers have installed their handlers.
+            # Install the handlers late, after a trainer has installed its own. An earlier signal ends the process.
             self._handlers.install(self._interrupt)
             exchange.job.started_at()
         if self._should_stop:
@@ -226,7 +222,10 @@ class LaunchedTrainings(Trainings, Listener):
             self._checkpoint_due = time.monotonic() + self._options.checkpoint_every_s
 
     def leaves(self) -> None:
-        """Publish the final weights for the consensus error. Skip this across hosts, as no peer would fetch them."""
+        """Publish the final weights for the summary's consensus error.
+
+        A multi-host job skips this, because the other hosts would not download them.
+        """
         assert self.exchange is not None
         self._records.write_metrics(self.ranks.waited_s)  # now, so that the final wait does not count as step time
         if self.exchange.status.started and self.exchange.job.hosts is None:
@@ -261,7 +260,6 @@ class LaunchedTrainings(Trainings, Listener):
         return is_due and (self.save_at_stop is None or self.save_at_stop.is_over)
 
     def stop_if_interrupted(self) -> None:
-        """Shut down gracefully if a stop signal has arrived."""
         if self.save_at_stop is not None and self.driver is not None:
             self.save_at_stop.propose(self.driver.shown)  # other ranks may be blocked until they see this proposal
         if self._should_stop and self.exchange is not None and self.ranks.own.has_weights:

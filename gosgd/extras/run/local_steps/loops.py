@@ -145,9 +145,7 @@ class OwnLoop(Loop):
 
     def next_epoch(self, loader_pass: LoaderPass | None, previous: int) -> int:
         given = (loader_pass.epoch() if loader_pass is not None and self._has_epochs else None) or 0
-        if (
-            previous < 0 and self._checkpoint is not None and not given
-        ):  # no epoch from `set_epoch`, so use the saved one
+        if previous < 0 and self._checkpoint is not None and not given:  # `set_epoch` gave none, so use the saved epoch
             return self._checkpoint.epoch + (self._checkpoint.step == END)
         return max(given, previous + 1)
 

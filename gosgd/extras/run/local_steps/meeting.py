@@ -31,7 +31,7 @@ _log = logging.getLogger("gosgd")
 _JOIN_TIMEOUT_S = 120.0
 """How long to wait for a rank at the position to join the all-reduce. Its script may be blocked elsewhere."""
 _AHEAD_TIMEOUT_S = 10.0
-"""How long to wait for a rank past the position. It may have left its loop, and gossip has spread its updates."""
+"""Shorter timeout for a rank past the position: it may have left its loop, and gossip has spread its updates anyway."""
 _BUCKET_TIMEOUT_S = 1800.0
 """Timeout for the all-reduce of one bucket, equal to torch's default timeout."""
 
@@ -116,7 +116,6 @@ class ConsensusMeeting:
         self._local_weights = {}
 
     def close(self) -> None:
-        """Close the connections to the other ranks."""
         self._roll_calls.close()
 
     # ---- averaged weights stored on the board

@@ -16,19 +16,13 @@ _log = logging.getLogger("gosgd")
 
 
 class SameSamplesCheck:
-    """Compares the first batch of this worker with those of the others on its host.
-
-    Args:
-        directory: the job's shared-memory directory on this host.
-    """
+    """Compares the first batch of this worker with those of the others on its host."""
 
     def __init__(self, directory: ShmDirectory) -> None:
         self._directory = directory
         self._done = False
 
     def watch(self, model: nn.Module) -> None:
-        """Register a hook that passes the inputs of the first training forward pass to `compare`."""
-
         # Use a closure, because a deep copy of the model would copy a bound method together with this object.
         def look(module: nn.Module, inputs: Any, named_inputs: Any) -> None:
             if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():

@@ -70,7 +70,6 @@ class RateWatch:
         self._rates: dict[int, list[Any]] = {}
 
     def remember(self, optimizers: Iterable[Optimizer]) -> None:
-        """Record the current learning rates."""
         self._rates |= {id(optimizer): _rates_of(optimizer) for optimizer in optimizers}
 
     def forget(self) -> None:

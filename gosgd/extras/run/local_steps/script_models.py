@@ -51,17 +51,14 @@ class ScriptModels:
         return used if used or self._unwrapped is None else [self._unwrapped]
 
     def hook(self, before_forward: Callable[[nn.Module, Any], None]) -> None:
-        """Register a forward pre-hook on the modules being trained, unless it is already registered."""
         if not self._hooks:
             self._hooks = [module.register_forward_pre_hook(before_forward) for module in self.in_training]
 
     def unhook(self) -> None:
-        """Remove the forward pre-hooks that `hook` registered."""
         while self._hooks:
             self._hooks.pop().remove()
 
     def end_training(self) -> None:
-        """Clear the set of modules that are being trained."""
         self.in_training.clear()
         self._unwrapped = None
 

@@ -32,7 +32,7 @@ _MAX_PARTS = 1000
 _MIN_SPEED_RATIO = 1.5
 """A rank leaves its last batches only to ranks this many times faster, so two ranks never defer to each other."""
 _MAX_SPEED_RATIO = 10
-"""Cap on the assumed speed ratio between ranks, because speeds change and a rank cannot re-enter an epoch."""
+"""Cap on the assumed speed ratio, because speeds change, and a rank that gives up its batches cannot take them back."""
 
 
 class SharedEpoch:
@@ -130,7 +130,7 @@ class SharedEpoch:
         return None
 
     def _make_missing_shares(self) -> None:
-        """Rebuild the shares of failed ranks from the samples in no other share, if their number is about right."""
+        """Rebuild failed ranks' shares from the samples that are in no other share, unless too many are left over."""
         missing = [rank for rank in range(self._ranks.size) if self._share(rank) is None]
         sizes = set(map(_batch_size, self._own[:-1]))
         if not missing or len(sizes) != 1:  # varying batch sizes may depend on sample lengths, which are unknown

@@ -90,7 +90,6 @@ class StepMode:
         return self.choice is Choice.EQUAL
 
     def begin_step(self) -> None:
-        """Reset `evaluates_alone` after a backward pass, and disable load balancing if another rank has done so."""
         self.evaluates_alone = False
         if self.choice is Choice.BY_SPEED:
             self.follow_equal()

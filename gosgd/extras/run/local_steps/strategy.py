@@ -48,7 +48,6 @@ object under torchrun.
 
 
 def current_local_steps() -> LocalSteps | None:
-    """Return this process's strategy if it is a `LocalSteps`, and None otherwise."""
     process = current_process()
     return process.strategy if process is not None and isinstance(process.strategy, LocalSteps) else None
 

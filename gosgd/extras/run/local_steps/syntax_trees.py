@@ -106,10 +106,8 @@ def whole_number(node: ast.AST, names: Names) -> int | None:
 
 
 def text(node: ast.AST | None) -> str:
-    """Return the source of a node."""
     return "" if node is None else ast.unparse(node)
 
 
 def place(code: CodeType, where: ast.AST | int) -> str:
-    """Return `file:line` of a node or a line number, for use in a message."""
     return f"{Path(code.co_filename).name}:{getattr(where, 'lineno', where)}"

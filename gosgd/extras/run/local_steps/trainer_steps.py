@@ -45,7 +45,6 @@ class TrainerSteps(Loop):
         self._has_ended = False
 
     def epoch(self) -> int:
-        """Return the number of the epoch."""
         return self._epoch
 
     def begin_epoch(self, frame: FrameType, loader_pass: LoaderPass | None, previous: int) -> EpochStart:
@@ -114,11 +113,7 @@ class TrainerSteps(Loop):
         return self.by_speed and self.shown < self.reached >= min(self.next_event(self.shown), self.end)
 
     def read_job(self, is_last: bool) -> None:
-        """Update `reached` to the current global step, after an optimizer step of this rank.
-
-        Args:
-            is_last: whether this rank has no more batches in this epoch.
-        """
+        """Update `reached` after an optimizer step. `is_last` means that this rank has no batches left in the epoch."""
         training = self._trainings.with_ddp
         assert training is not None
         training.mode.note_unequal_steps()

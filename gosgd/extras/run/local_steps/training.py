@@ -41,7 +41,7 @@ class EpochPhase(Enum):
     BETWEEN_EPOCHS = auto()
     """Also the phase before the first epoch."""
     HAS_GRADIENTS = auto()
-    """After a backward pass. Scripts that call `gosgd.attach` skip this phase, as their passes are not tracked."""
+    """After a backward pass. Skipped with `gosgd.attach`, where backward passes are not tracked."""
     HAS_UPDATED = auto()
     OVER = auto()
 
@@ -68,7 +68,6 @@ class Training(Listener):
         member: the worker's exchange. It is None in all but the first process of a multi-process worker.
 
     Attributes:
-        mode: records whether this training run uses load balancing.
         division: the policy that distributes the current epoch's batches among the ranks.
         current: the iteration over the training loader in the current epoch, if any.
     """
@@ -90,11 +89,9 @@ class Training(Listener):
 
     @property
     def end_position(self) -> Position:
-        """The position that marks the end of this training run."""
         return Position(self.number, END, 0)
 
     def close(self) -> None:
-        """Mark the training run as over, and close the connections used to average weights."""
         self.phase = EpochPhase.OVER
         self.meeting.close()
 
@@ -196,7 +193,6 @@ def is_small_reduction(call: CollectiveCall) -> bool:
 
 
 def collective_obstacle(call: CollectiveCall) -> Obstacle:
-    """Return the reason to disable load balancing for a collective that needs all ranks at the same step."""
     return Obstacle(f"the loop calls torch.distributed.{call.name} between its steps", "", is_certain=True)
 
 

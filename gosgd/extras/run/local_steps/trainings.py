@@ -30,11 +30,7 @@ TRAINING_DIRECTORIES = 100_000
 
 
 class Choices(NamedTuple):
-    """The user's options for local steps.
-
-    Attributes:
-        exchange: the name of the exchange method under the key `method`, and that method's options.
-    """
+    """The user's options for local steps. `exchange` holds the key `method` and that method's options."""
 
     steps: Steps = "auto"
     exchange: Mapping[str, Any] = {}
@@ -46,7 +42,7 @@ class Trainings:
     Attributes:
         choices: the user's options for the next training run.
         newest: the most recently started training run, which may be over.
-        driver: the Lightning or transformers Trainer that is running an epoch, if any.
+        driver: the `TrainerSteps` of the Lightning or transformers Trainer that is running an epoch, if any.
         save_at_stop: agrees on the step of the trainer's last checkpoint. None until a graceful shutdown begins.
         is_busy: whether gosgd itself is using the model, or the script is inside a forward or backward pass.
     """
@@ -65,7 +61,6 @@ class Trainings:
 
     @property
     def active(self) -> DDPTraining | AttachedTraining | None:
-        """The training run in progress, or None."""
         return None if self.newest is None or self.newest.phase is EpochPhase.OVER else self.newest
 
     @property
@@ -76,7 +71,6 @@ class Trainings:
 
     @property
     def next_number(self) -> int:
-        """The number of the next training run, starting at 1."""
         return 1 if self.newest is None else self.newest.number + 1
 
     @property
@@ -164,7 +158,6 @@ class Trainings:
                 training.meet(step, steps_left)
 
     def end(self) -> None:
-        """End the current `DDPTraining`, if there is one."""
         self._end_exchange()
         self.models.end_training()
 

@@ -174,7 +174,7 @@ class TransformersEpoch(TrainerSteps):
         self._set_step(self.shown)
 
     def _scale_loss(self, loss_sum: Tensor) -> None:
-        """Rescale this rank's loss sum to the number of global steps since the last log, the Trainer's divisor."""
+        """Rescale this rank's loss sum, because the Trainer divides it by the global steps since the last log."""
         steps = self._trainer.state.global_step - self._trainer._globalstep_last_logged
         if self._updates_since_log:
             self._mean_loss = loss_sum / self._updates_since_log

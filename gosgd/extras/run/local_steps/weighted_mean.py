@@ -14,17 +14,12 @@ from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, iter_chunk
 from gosgd.gossip.weights.weight_means import summation_dtype, weighted_sum
 
 _BUCKET_ELEMENTS = 1 << 21
-"""Number of elements at which a bucket is full and is all-reduced."""
 _MAX_IN_FLIGHT = 2
 """Number of all-reduces that may be in flight while the next bucket is filled."""
 
 
 class TensorLayout(NamedTuple):
-    """The metadata of a tensor, which ranks exchange before the all-reduce.
-
-    Attributes:
-        checksum: used to detect non-trainable tensors that are identical on all ranks. None for trainable tensors.
-    """
+    """A tensor's metadata. Only non-trainable tensors have a `checksum`, to find those identical on all ranks."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -32,14 +27,13 @@ class TensorLayout(NamedTuple):
 
 
 class Contribution(NamedTuple):
-    """A rank's push-sum mass and the metadata of its tensors, by name. A rank with mass 0 only receives the mean."""
+    """A rank's push-sum mass and tensor metadata, sent before the all-reduce. A rank with mass 0 only receives."""
 
     mass: int
     layouts: dict[str, TensorLayout]
 
     @classmethod
     def of(cls, tensors: Mapping[str, Tensor], mass: int) -> Contribution:
-        """Describe `tensors` for the other ranks."""
         layouts = {
             name: TensorLayout(tensor.shape, tensor.dtype, None if tensor.requires_grad else int(checksum(tensor)))
             for name, tensor in (tensors.items() if mass else ())
@@ -48,7 +42,7 @@ class Contribution(NamedTuple):
 
 
 class _Term(NamedTuple):
-    """A chunk of a tensor and this rank's weight for it. `values` is a meta tensor if this rank lacks the tensor."""
+    """A tensor chunk and this rank's coefficient in the sum. `values` is a meta tensor if the rank lacks the tensor."""
 
     values: Tensor
     factor: float
@@ -130,7 +124,6 @@ def _pieces(
 
 
 def _buckets(typed: Iterator[tuple[torch.dtype, _Term]]) -> Iterator[tuple[torch.dtype, list[_Term]]]:
-    """Group the chunks by dtype into buckets of about `_BUCKET_ELEMENTS` elements."""
     buckets: dict[torch.dtype, list[_Term]] = {}
     sizes: dict[torch.dtype, int] = {}
     for dtype, piece in typed:

@@ -62,11 +62,7 @@ class Beginning(NamedTuple):
 
 
 class DDPTraining(Training):
-    """Exchanges weights after optimizer steps, and loads the averaged weights when the script evaluates or saves.
-
-    Attributes:
-        loop: the trainer (Lightning or transformers) that is running an epoch, or else the custom training loop.
-    """
+    """Exchanges weights after optimizer steps, and loads the averaged weights when the script evaluates or saves."""
 
     def __init__(
         self,
@@ -125,7 +121,6 @@ class DDPTraining(Training):
             self._offers.offer(Position(self.number, self.loop.next_epoch(loader_pass, self._epoch), 0), loader_pass)
 
     def before_forward(self, frame: FrameType) -> None:
-        """Exchange weights if this forward pass begins a new iteration, and an exchange is due."""
         self._timing.before_forward(frame)
 
     def after_backward(self, frame: FrameType, loader_pass: LoaderPass | None) -> None:

@@ -19,7 +19,6 @@ _OWN_EXCHANGE = re.compile(r"gosgd\.(attach|build|GoSGD)\b|from gosgd import .*\
 
 @functools.cache
 def patch_accelerate() -> None:
-    """Patch Accelerate as soon as the script imports it."""
     when_imported("accelerate.data_loader", _patch_loaders)
     when_imported("accelerate.accelerator", _patch_accelerator)
 

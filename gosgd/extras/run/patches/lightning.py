@@ -19,7 +19,6 @@ MODULES = {"lightning": "lightning.pytorch", "pytorch-lightning": "pytorch_light
 
 @functools.cache
 def patch_lightning() -> None:
-    """Patch each Lightning package as soon as the script imports it."""
     for name in MODULES.values():
         when_imported(name, _patch_package)
 

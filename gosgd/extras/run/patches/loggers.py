@@ -33,7 +33,6 @@ _LIGHTNING = ("lightning.fabric", "lightning.pytorch", "lightning_fabric", "pyto
 
 
 def patch_loggers(logs: LogFiles) -> None:
-    """Patch each logging library as soon as the script imports it."""
     for name in ("tensorboard.summary.writer.event_file_writer", "tensorboardX.event_file_writer"):
         when_imported(name, functools.partial(_patch_tensorboard, logs))
     for package in _LIGHTNING:
@@ -92,7 +91,7 @@ def _event_key(event: Any) -> tuple[Any, ...]:
 
 
 def _records(path: Path) -> Iterator[bytes]:
-    """Yield the complete records of an event file, skipping the checksums, which take minutes for a long run."""
+    """Yield an event file's complete records. TensorBoard's reader would spend minutes on a long run's checksums."""
     with path.open("rb") as file:
         while len(header := file.read(_RECORD_HEADER.size)) == _RECORD_HEADER.size:
             size = _RECORD_HEADER.unpack(header)[0] + _RECORD_FOOTER

@@ -149,7 +149,6 @@ def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool
 
 
 def own_processes_error(name: str) -> UserError:
-    """Return the error for a script that uses local steps but starts its own training processes with `name`."""
     return UserError(
         f"the script starts its own processes with {name}, but gosgd run starts one for each worker; call the function"
         " directly, with RANK, LOCAL_RANK and WORLD_SIZE from the environment, as for torchrun"

@@ -202,8 +202,7 @@ def patch_calls() -> None:
 class _ModuleCall:
     """Intercepts module calls by replacing `_compiled_call_impl`, the attribute that `Module.compile` sets.
 
-    Unlike a patched `__call__`, this descriptor adds no stack frame to submodule calls, and Dynamo still traces them
-    directly.
+    Unlike a patched `__call__`, this adds no stack frame to submodule calls, and Dynamo still traces them directly.
     """
 
     def __get__(self, module: nn.Module | None, kind: type) -> Function | None:

@@ -19,7 +19,6 @@ from gosgd.utils.patches import patched, when_imported, wrap
 
 @functools.cache
 def patch_transformers() -> None:
-    """Patch the Trainer as soon as the script imports it."""
     patch_accelerate()
     when_imported("transformers.trainer", lambda module: _patch_trainer(module.Trainer))
     for name in ("transformers.trainer_utils", "transformers.trainer"):  # each has its own reference to the function

@@ -99,7 +99,7 @@ class _Log:
         self.sink, self.is_held = sink, is_held
 
     def release(self, lacking: Callable[[bytes], bytes]) -> None:
-        """End the redirection, and append the part of the buffered output that `lacking` selects to the file."""
+        """End the redirection, and append `lacking(buffered_output)` to the file."""
         assert self.sink is not None
         self.flush()
         held = os.pread(self.sink, os.fstat(self.sink).st_size, 0) if self.is_held else b""
@@ -124,7 +124,7 @@ class _Log:
                 file.flush()
 
     def measure(self, position: int) -> None:
-        """Flush the log, and record its current size as that at `position`."""
+        """Flush the log, and record its size at the start of the step `position`."""
         self.flush()
         with contextlib.suppress(OSError):
             if self.was_opened:
@@ -290,9 +290,7 @@ class LogFiles:
                 log.divert(is_held=True)
 
     def begin_training(self, continues: bool, shown_until: int = 0) -> None:
-        """Start discarding repeated output if this process `continues` an earlier one.
-
-        Otherwise let all output through.
+        """Start discarding repeated output if this process `continues` an earlier one, or else let all output through.
 
         Args:
             shown_until: the position up to which earlier processes printed output, used if they left no record.
@@ -401,7 +399,7 @@ class LogFiles:
         """
         self._counts[kind] += 1
         name = f"remembered-{self._rank}-{kind}-{self._counts[kind]}"
-        # The rank previously ran on another host.
+        # If this rank previously ran on another host, only the board has the value.
         if name not in self._remembered and (record := self._board.get(name)):
             self._remembered[name] = json.loads(record)
         is_known = name in self._remembered

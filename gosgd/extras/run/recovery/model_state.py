@@ -86,7 +86,6 @@ class ModelState:
         return _dense(tensors)
 
     def checksums(self) -> list[int]:
-        """Return a checksum of each tensor in `weights`."""
         return _checksums(self.weights().values())
 
     def copy(self) -> dict[str, Tensor]:
@@ -95,7 +94,6 @@ class ModelState:
 
     @property
     def device(self) -> torch.device:
-        """The device of the model's first parameter."""
         return next(self.model.parameters()).device
 
     def synchronize(self) -> None:
@@ -122,10 +120,7 @@ class ModelState:
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:
-    """Copy a tensor to host memory.
-
-    NumPy allocates large copies, because its huge pages make the first write faster.
-    """
+    """Copy a tensor to host memory. NumPy allocates large copies, because its huge pages speed up the first write."""
     if tensor.nbytes < _HUGE_PAGES_BYTES or type(tensor) is not Tensor or tensor.is_quantized:
         return tensor.to("cpu", copy=True)
     memory = torch.from_numpy(np.empty(tensor.nbytes, np.uint8))

@@ -122,10 +122,7 @@ class ScriptState:
         return state
 
     def difference(self, state: Mapping[str, Any]) -> str:
-        """Describe the first trained parameter that `state` lacks or has in another shape.
-
-        Return "" if there is none.
-        """
+        """Describe the first trained parameter that `state` lacks or has in another shape. Return "" if all match."""
         shapes = {name: tensor.shape for name, tensor in state["weights"].items()}
         trained = (one for one in self._parameters().items() if one[1].requires_grad and one[1].numel())
         return next((f"{name[2:]} of {list(one.shape)}" for name, one in trained if shapes.get(name) != one.shape), "")
@@ -184,7 +181,7 @@ class ScriptState:
         stays = any(parameter.is_cpu for parameter in stepped_by(optimizer))
         own_state = tree_map_only(Tensor, lambda one: one.clone() if stays or one.numel() == 1 else one, theirs)
         optimizer.load_state_dict(own_state | {"param_groups": groups})
-        # Undo torch's deep copy of tensor settings.
+        # `load_state_dict` deep-copies tensor hyperparameters such as `lr`, so put the original tensors back.
         for loaded, group in zip(optimizer.param_groups, groups, strict=True):
             loaded.update({name: value for name, value in group.items() if isinstance(value, Tensor)})
         optimizer.state.update(kept)
@@ -244,7 +241,7 @@ def _numeric_entries(entries: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _copy_into(own: Any, theirs: Any) -> Any:
-    """Return the values of `theirs`, copied into the tensors of `own` if it has any, as a CUDA graph may read them."""
+    """Return the values of `theirs`. Tensors in `own` are updated in place, because a CUDA graph may read them."""
     if isinstance(theirs, Mapping):
         return {name: _copy_into(own.get(name), value) for name, value in theirs.items()}
     if type(theirs) in (list, tuple) and type(own) in (list, tuple) and len(own) == len(theirs):

@@ -62,7 +62,7 @@ def note_logs(
 def without_repeated_checkpoints(process: ScriptProcess, strategy: Any) -> Iterator[None]:
     """Keep a replaying script from saving or deleting checkpoints, which would bring back ones that were rotated out.
 
-    A resume without a journal does save them, because its logger starts a new folder that would lack the best one.
+    A job resumed without a journal still saves, because its logger's new folder would lack the best checkpoint.
     """
 
     def unless_repeated(original: Any, *arguments: Any, **options: Any) -> None:
