@@ -15,7 +15,7 @@ from gosgd.utils.patches import patched
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, passes: Passes, fit_loop: Any) -> Iterator[None]:
-    """Patch a Trainer to allow load balancing, to train on without rank 0, and to not save again during replay."""
+    """Patch a Trainer to allow load balancing, keep training if rank 0 fails, and skip checkpoints during replay."""
     trainer = fit_loop.trainer
     redirect, logs = trainer.strategy._forward_redirection, trainer._logger_connector
     log_step, prepare_all_reduce = logs.update_train_step_metrics, trainer.strategy.pre_backward

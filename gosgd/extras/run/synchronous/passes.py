@@ -134,7 +134,7 @@ class Passes:
         if call is not None and call.output is not MISSING:
             return Forward(is_skipped=True, output=call.output)
         if self._machine.skips_work:
-            # Replay skips the backward pass, so DDP would otherwise all-reduce during the next one.
+            # Replay skips this backward pass. Without the pause, DDP would all-reduce in the next backward pass.
             model.pause_sync(ddp)
         changes = contextlib.ExitStack()
         if self.rows.is_active and getattr(model.module, "automatic_optimization", True):
@@ -190,7 +190,7 @@ class Passes:
         machine, member, models = self._machine, self._member, self._models
         was_skipped = machine.skips_work and machine.is_behind
         self.is_in_forward = True
-        # Stale if the last backward pass raised an exception.
+        # These values are stale if the last backward pass raised an exception.
         self._with_unsent_buffers, self._is_finish_queued = [], False
         member.begin_step()
         is_warm = all(one.is_warm for one in models if one.is_used)
@@ -218,7 +218,7 @@ class Passes:
         self.rows.is_active &= can_balance
 
     def _setup_seconds(self) -> float:
-        """Estimate `StepReport.setup_s`, assuming that partial batches compile as slowly as the full batch did."""
+        """Estimate load balancing's start-up time, assuming that partial batches compile as slowly as full ones."""
         tensors = sum(len(model.parameters) for model in self._models)
         return _SETUP_S + _SETUP_S_PER_TENSOR * tensors + compilation_seconds()
 
@@ -328,7 +328,7 @@ class Passes:
         if reduced and self._machine.trains:
             with self._faults.backward_pass():
                 self._member.read_reports()
-            # A gradient correction in `read_reports` may have run backward passes.
+            # `read_reports` may have run extra backward passes to correct the gradients.
             self._local_gradients.forget(reduced)
 
     def _watching_gradients(self, reduced: list[DDPModel]) -> contextlib.AbstractContextManager[None]:
@@ -347,7 +347,7 @@ class Passes:
 
     @contextlib.contextmanager
     def further_batch(self) -> Iterator[None]:
-        """Mark a context that computes an offloaded micro-batch, whose passes do not count as the script's own."""
+        """Enclose the computation of an offloaded micro-batch, so that its passes do not count as the script's own."""
         self._is_in_extra_batch = True
         try:
             with self._replay.unwatched:
@@ -368,7 +368,6 @@ class Passes:
         return None
 
     def _all_reduce_gradients(self, model: DDPModel, call: CollectiveCall) -> ScriptWork:
-        """Start a gradient all-reduce that DDP or its communication hook has issued."""
         machine = self._machine
         is_first = not self._member.reduced
         if is_first and machine.role is Role.REJOINING and not self._ranks.is_extra_worker:
@@ -382,7 +381,7 @@ class Passes:
         model.count_bucket(call)
         prepare_restore = functools.partial(model.restoration.prepare, call, is_of_hook=self.hook_model is not None)
         self._is_journal_pass_open |= is_first
-        # End the pass now, so that the GPU copies the journal entries to the host before the commit.
+        # Record the pass now, so that the GPU copies its journal entries to the host before the all-reduce commits.
         if model.has_begun_all_buckets and not is_first:
             self._end_journal_pass()
         work = self._group.begin_gradients(call, model.defers, prepare_restore)
@@ -395,7 +394,7 @@ class Passes:
         return work
 
     def _on_autograd_end(self) -> None:
-        """Commit the all-reduces at the end of the whole backward pass, but not after a reentrant checkpoint's pass."""
+        """Commit the all-reduces if the whole backward pass has ended, not just a reentrant checkpoint's inner pass."""
         self._is_finish_queued = False
         if any(model.has_begun_all_buckets for model in self._member.reduced):
             self._finish_all_reduces()
@@ -429,5 +428,4 @@ class Passes:
         return self.accumulated_batches.note_operation(call, is_for_log)
 
     def close(self) -> None:
-        """Close the connections used for load balancing."""
         self.rows.close()

@@ -30,8 +30,6 @@ _log = logging.getLogger("gosgd")
 
 
 class RunRecords:
-    """Reports one process's progress, log messages and reason for exiting."""
-
     def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
         self._run = files.run
         self._directory = files.directory
@@ -113,7 +111,6 @@ class RunRecords:
         self.log(line, key=f"{zlib.crc32(line.encode()):x}")
 
     def mark_plain(self, why: str) -> None:
-        """Tell the launcher and the user that the script runs as under torchrun."""
         self._marks.mark_plain()
         self.log(
             f"the script runs as under torchrun, without load balancing or fault tolerance, because {why}", key="plain"

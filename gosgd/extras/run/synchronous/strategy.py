@@ -55,8 +55,7 @@ _UNSUPPORTED_DDP_OPTIONS = ("delay_all_reduce_named_params", "mixed_precision", 
 class Synchronous(Strategy):
     """Forwards a script's events to `Passes` and `ScriptMember`, or runs an unsupported script as under torchrun.
 
-    Attributes:
-        has_updated_without_ddp: whether an optimizer took a step before any model was wrapped in DDP.
+    `has_updated_without_ddp` is true if an optimizer took a step before any model was wrapped in DDP.
     """
 
     def __init__(self, process: ScriptProcess, files: RunFiles, logs: LogFiles) -> None:
@@ -280,7 +279,7 @@ class Synchronous(Strategy):
                 recorder.name_line()
 
     def before_new_file(self) -> None:
-        """Before a replaying script saves tensors to a new file, load the trained weights or log a warning."""
+        """Load the trained weights, or log a warning, before a replaying script saves tensors to a new file."""
         if self._machine.is_followed:
             with self._unwatched:
                 self._member.weights.before_new_file()
@@ -389,7 +388,7 @@ class Synchronous(Strategy):
         step()
 
     def finish_pass(self, loader_pass: WatchedPass) -> None:
-        """Snapshot or load the weights at the end of an epoch, since the script may then read them unnoticed."""
+        """Snapshot or load the weights at the end of an epoch, when scripts may read them without gosgd noticing."""
         current = self._replay.batches.current
         if self._machine.is_followed and loader_pass is current and not current.waiting:
             with self._unwatched:

@@ -27,7 +27,7 @@ _STOCK_MODULES = ("transformers.trainer", "trl.trainer.sft_trainer")
 
 @contextlib.contextmanager
 def following(process: ScriptProcess, machine: StateMachine, passes: Passes, trainer: Any) -> Iterator[None]:
-    """Patch a Trainer to count tokens over the live ranks, balance micro-batches, and not save again during replay."""
+    """Patch a Trainer to count tokens over the live ranks, balance micro-batches, and skip checkpoints in replay."""
     handler = trainer.callback_handler
 
     def count_items(original: Any, *arguments: Any, **options: Any) -> Any:
@@ -79,7 +79,7 @@ def _has_stock_training_step(trainer: Any) -> bool:
 
 
 class _MicroBatchBalancer:
-    """Makes a slow rank's Trainer skip offloaded micro-batches, and a fast rank's compute them after its first one."""
+    """Patches a Trainer so that a slow rank skips its offloaded micro-batches and a fast rank computes them."""
 
     def __init__(self, machine: StateMachine, passes: Passes, trainer: Any) -> None:
         self._machine = machine
@@ -94,7 +94,6 @@ class _MicroBatchBalancer:
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
-        """Patch the Trainer's methods for the duration of the context."""
         trainer = self._trainer
         methods = {"get_batch_samples": self._offer_batches, "training_step": self._training_step}
         if hasattr(trainer, "_finalize_training"):

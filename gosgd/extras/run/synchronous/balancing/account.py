@@ -13,10 +13,7 @@ _COMPARED_STEPS = 3
 _MIN_ALL_REDUCE_STEPS, _MIN_ALL_REDUCE_S = 20, 10.0
 """Minimum training duration, in steps and seconds, before the all-reduce's share of the step time is reported."""
 _SLOW_FACTOR, _MIN_LOST_S = 1.2, 0.3
-"""A rank is reported as slow if a batch takes it `_SLOW_FACTOR` times as long as the fastest rank.
-
-It must also have lost `_MIN_LOST_S` seconds in total.
-"""
+"""A rank counts as slow if it takes this many times as long as the fastest, and has lost this many seconds in total."""
 _MIN_TIMED_STEPS = 10
 _MAX_REPORTED_RANKS = 3
 
@@ -87,7 +84,7 @@ class JobStatistics:
             self._usual[rank].add(one.seconds, batches[rank] or 1.0)
             self._data_s[rank] += one.data_s
             self._computation_s[rank] += max(0.0, self._usual[rank].seconds - one.data_s)
-        # Negative if the slowest rank started its step earlier than the others.
+        # The all-reduce's time. It comes out negative if the slowest rank started its step earlier than the others.
         rest_s = step_s - max(one.seconds for one in reports.values())
         self._steps += 1
         self._seconds += step_s
@@ -127,7 +124,6 @@ class JobStatistics:
         return lines
 
     def lines(self) -> list[str]:
-        """Return the lines of the summary that is printed at the end of the job."""
         lines = []
         for rank in sorted({*self._rank_steps, *self.deaths}):
             facts = []

@@ -71,7 +71,6 @@ class AccumulatedBatches:
 
     @property
     def mode(self) -> Mode:
-        """What the job can currently offload: samples, micro-batches or nothing."""
         return self._division.plan.mode
 
     # ---- one step, in the order of the calls
@@ -115,7 +114,7 @@ class AccumulatedBatches:
 
     @contextlib.contextmanager
     def computing(self) -> Iterator[None]:
-        """Mark the context in which the trainer computes micro-batches. A collective in it rules out offloading."""
+        """Enclose the trainer's computation of micro-batches. A collective inside this context disables offloading."""
         self._is_computing = True
         try:
             yield
@@ -130,8 +129,7 @@ class AccumulatedBatches:
     def note_operation(self, call: CollectiveCall, is_for_log: bool) -> bool:
         """Return whether all ranks take part in this collective. A collective in the loss disables offloading.
 
-        Raises:
-            MovedWorkError: the loss needs the collective, but micro-batches were already offloaded in this step.
+        Raises `MovedWorkError` if the loss needs the collective, but this step has already offloaded micro-batches.
         """
         if not self._is_computing:
             return True
@@ -148,12 +146,11 @@ class AccumulatedBatches:
         return self.has_moved and self._group.members == self._members
 
     def values_of_members(self, own: Any) -> list[Any]:
-        """All-gather a small JSON-serializable value among the live ranks."""
         return self._group.gather(own)
 
 
 def _serialize(batches: list[MovedBatch] | None) -> bytes:
-    """Serialize micro-batches. None is sent if the step has too few of them, or if they cannot be serialized."""
+    """Serialize micro-batches, or serialize None if the step has too few of them or they cannot be sent."""
     try:
         tree, tensors = to_tree(None if batches is None else [list(batch) for batch in batches])
     except UserError:

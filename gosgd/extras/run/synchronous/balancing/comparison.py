@@ -13,7 +13,7 @@ _SHORTEST_STEP_S = 0.15
 
 
 class Comparison:
-    """Estimates torchrun's time by counting each load-balanced step as long as the latest evenly split steps."""
+    """Estimates torchrun's time by replacing each load-balanced step's duration with that of the latest even split."""
 
     def __init__(self) -> None:
         self._equal: deque[float] = deque(maxlen=_STEPS_PER_MEASUREMENT)

@@ -90,7 +90,6 @@ class Plan:
 
     @property
     def moves_rows(self) -> bool:
-        """Whether samples may be offloaded in the current step."""
         return self.mode is Mode.ROWS and (bool(self.transfers) or self.has_extra_workers)
 
     @property
@@ -101,9 +100,6 @@ class Plan:
 
 class Division:
     """Collects the ranks' step times, and derives the same `Plan` from them on every rank.
-
-    Args:
-        log: logs a message to the terminal, once per job.
 
     Attributes:
         obstacle: the latest reason that this rank has found to restrict load balancing, or an empty string.
@@ -132,10 +128,9 @@ class Division:
             self.plan.mode, self._has_logged = Mode.EQUAL, True
 
     def request_equal_split(self, reason: str, allows_batches: bool = False) -> None:
-        """Stop offloading samples, for a `reason` shown to the user. Other ranks learn of it at the next all-reduce.
+        """Stop offloading samples, and micro-batches too unless `allows_batches` is true.
 
-        Args:
-            allows_batches: whether whole micro-batches may still be offloaded.
+        The `reason` is shown to the user. Other ranks learn of the request at the next all-reduce.
         """
         limit = Mode.BATCHES if allows_batches and self.can_move_batches else Mode.EQUAL
         if limit > max(self._limit, self.plan.mode):
@@ -166,7 +161,6 @@ class Division:
 
     @property
     def allows_rows(self) -> bool:
-        """Whether offloading individual samples is still allowed."""
         return max(self._limit, self.plan.mode) is Mode.ROWS
 
     @property
@@ -176,12 +170,11 @@ class Division:
 
     @property
     def can_move_batches(self) -> bool:
-        """Whether whole micro-batches could be offloaded instead of samples."""
         return self.accumulation > KEPT_BATCHES and not self._are_micro_batches_pinned
 
     @property
     def kept_fraction(self) -> float:
-        """The fraction of its batch that this rank computes in one pass. A fixed ratio caps it, as more may not fit."""
+        """The fraction of its batch that this rank computes in one pass. A fixed ratio caps it, to limit memory use."""
         plan, rank = self.plan, self._ranks.rank
         planned = (
             min(1.0, plan.parts[rank] / plan.units) if rank in plan.parts and not self._ranks.is_extra_worker else 1.0
@@ -191,7 +184,7 @@ class Division:
         return min(planned, self._option[rank] * len(self._option) / sum(self._option))
 
     def smallest_part(self, rows: int, has_batch_norm: bool = False) -> int:
-        """Return the minimum samples per pass. Size 1 hits special cases in models, so only small batches allow it."""
+        """Return the minimum samples per pass. Models special-case one sample, so only small batches allow that."""
         return (
             _MIN_BATCH_NORM_SAMPLES
             if self.has_batch_norm or has_batch_norm
@@ -203,11 +196,9 @@ class Division:
     # ---- one step
 
     def count_batch(self, rows: int) -> None:
-        """Count a batch of `rows` samples in this rank's next report."""
         self.work = self.work._replace(samples=self.work.samples + rows, rows=max(self.work.rows, rows))
 
     def note_move(self) -> None:
-        """Record in the next report that work was offloaded in this step."""
         self.work = self.work._replace(has_moved=True)
 
     def note_room(self, batches: float) -> None:
@@ -225,7 +216,6 @@ class Division:
         self.forget_work()
 
     def forget_work(self) -> None:
-        """Reset this rank's counts of samples and offloaded work."""
         self.work = StepReport(room=self.work.room)
 
     def end_step(self) -> None:
@@ -236,7 +226,6 @@ class Division:
             self._observe(reports)
 
     def begin_step(self, members: Collection[int], may_move: bool) -> None:
-        """Finish the previous step, and choose each rank's share of the next one."""
         plan, ranks, reports = self.plan, sorted(members), self.plan.reports
         self.end_step()
         plan.mode = Mode(max([plan.mode, *(int(one.limit) for one in reports.values())]))
@@ -285,7 +274,7 @@ class Division:
             plan.link_s = step_s - max(seconds)
         self._split.observe(list(reports), parts, seconds, self._smallest_units(), step_s - plan.link_s)
         if not (plan.lag.is_certain or plan.has_extra_workers):
-            # The next steps still use an even split, so they cannot evaluate a new one.
+            # The next steps still use an even split, so their times must not be attributed to the proposed split.
             plan.split.in_effect, plan.split.change = {}, None
 
     def _choose_units(self) -> None:

@@ -80,7 +80,6 @@ class Lag(NamedTuple):
     failures: int = 0
 
     def after_equal_step(self, reports: Mapping[int, StepReport]) -> Lag:
-        """Return the state after a step in which each rank has computed its own batches."""
         step_s = step_seconds(reports)
         if self.equal_steps_due:
             lag = self._replace(equal_s=(*self.equal_s, step_s), equal_steps_due=self.equal_steps_due - 1)
@@ -104,14 +103,12 @@ class Lag(NamedTuple):
         return max(one.seconds for one in reports.values()) - max(divided)
 
     def after_moved_step(self, reports: Mapping[int, StepReport]) -> Lag:
-        """Return the state after a load-balanced step."""
         step_s = step_seconds(reports)
         moved_s, since_equal_s = (*self.moved_s, step_s)[-_COMPARED_STEPS:], self.since_equal_s + step_s
         if len(moved_s) == _COMPARED_STEPS:
             gain_s = fmean(self.equal_s) - fmean(moved_s)
-            if (
-                _EVEN_TRIAL_BUDGET * since_equal_s >= _EVEN_TRIAL_STEPS * gain_s
-            ):  # immediately true if load balancing shows no gain
+            # With no gain from load balancing, this condition holds immediately.
+            if _EVEN_TRIAL_BUDGET * since_equal_s >= _EVEN_TRIAL_STEPS * gain_s:
                 return self._replace(equal_s=(), moved_s=moved_s, since_equal_s=0.0, equal_steps_due=_EVEN_TRIAL_STEPS)
         return self._replace(moved_s=moved_s, since_equal_s=since_equal_s)
 

@@ -63,7 +63,6 @@ class WorkLedger:
         return int.from_bytes(hashlib.blake2b(repr(identity).encode(), digest_size=_NUMBER_BYTES).digest(), "big")
 
     def add(self, entry: MovedWork) -> None:
-        """Record offloaded work, to be checked at the next gradient all-reduce."""
         self._entries.append(entry)
 
     def clear(self, models: Collection[int] | None = None) -> None:

@@ -66,7 +66,6 @@ class LocalGradients:
                 )
 
     def forget(self, models: list[DDPModel]) -> None:
-        """Stop watching these models, because their gradients have been all-reduced."""
         for model in models:
             self._unreduced.pop(model, None)
 

@@ -52,7 +52,6 @@ class StepClock:
         return self._timer.seconds() if self.is_timed else 0.0, time.perf_counter() - self._began_at
 
     def restart(self, is_timed: bool = True) -> None:
-        """Reset all times for the next step."""
         self._began_at, self.is_timed = time.perf_counter(), is_timed
         self.data.restart()
         self._timer.reset()

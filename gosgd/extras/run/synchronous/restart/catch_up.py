@@ -36,11 +36,7 @@ class NoMemberLeftError(RuntimeError):
 
 
 class PeerAnswer(NamedTuple):
-    """The state that an active rank has sent for a step.
-
-    Attributes:
-        admits: whether the receiver has also been admitted as an active rank.
-    """
+    """The state that an active rank has sent for a step. If `admits` is true, the receiver is now active too."""
 
     snapshot: StateSnapshot
     admits: bool
@@ -49,11 +45,7 @@ class PeerAnswer(NamedTuple):
 class CatchUp:
     """Requests the training state from the active ranks and waits for it, in a process that is catching up.
 
-    Args:
-        read_checkpoint: returns the checkpoint in the run directory, or None.
-
-    Attributes:
-        has_newer_state: whether the last state received is from a later position, as the right one was unavailable.
+    `has_newer_state` is true if the requested state was unavailable, and that of a later position came instead.
     """
 
     def __init__(
@@ -86,7 +78,6 @@ class CatchUp:
         return position
 
     def has_members(self) -> bool:
-        """Return whether any other process has the training state."""
         return bool(self._members())
 
     def wait_for_first_step(self) -> None:
@@ -111,7 +102,7 @@ class CatchUp:
         return NEVER if record is None else pickle.loads(record)
 
     def _raise_unless_rank_0_can_finish(self) -> None:
-        """Handle the case that no active rank is left: raise unless training is complete and this is rank 0."""
+        """Raise an error because no active rank is left, unless training is complete and this is rank 0."""
         if self.end == NEVER:
             raise NoMemberLeftError
         if self._ranks.rank:  # only rank 0 still has to save the model

@@ -57,13 +57,10 @@ class Saved(NamedTuple):
 
     @property
     def snapshot(self) -> StateSnapshot:
-        """The state with its position."""
         return StateSnapshot(self.at.position.for_status(), self.state)
 
 
 class ScriptCheckpointStore:
-    """One process's access to the checkpoint files of a run."""
-
     def __init__(self, files: RunFiles, job: Job, ranks: Ranks) -> None:
         self._run = files.run
         self._directory = files.directory
@@ -145,7 +142,6 @@ class ScriptCheckpointStore:
         return False
 
     def wait_for_checkpoint(self) -> None:
-        """Wait until a checkpoint that is being written in the background is complete."""
         if self._writer is not None:
             self._writer.join()
             self._writer = None
@@ -187,11 +183,7 @@ class ScriptCheckpointStore:
     def read(self, verifies: bool = True) -> Saved | None:
         """Return the checkpoint, or None if there is none or it was not written by synchronous training.
 
-        Args:
-            verifies: whether to verify the checksum. If False, the returned `state` must not be used.
-
-        Raises:
-            UserError: the checkpoint is corrupt.
+        Raises `UserError` if it is corrupt. `verifies=False` skips the checksum, and `state` must then not be used.
         """
         return self._read(self._checkpoint.path, verifies)
 
@@ -217,7 +209,6 @@ class ScriptCheckpointStore:
         return Saved(at, state, about.workers, *division, script["reached"], script.get("journals"))
 
     def check_ranks(self, saved: Saved) -> None:
-        """Raise a `UserError` if the checkpoint was saved with a different world size."""
         if saved.ranks != self._ranks.size:
             raise UserError(
                 f"got {self._ranks.size} ranks, expected {saved.ranks} as in {self.path}, because the script's steps"
@@ -225,7 +216,6 @@ class ScriptCheckpointStore:
             )
 
     def read_snapshot(self) -> StateSnapshot | None:
-        """Return the state in the checkpoint."""
         saved = self.read()
         return None if saved is None else saved.snapshot
 
@@ -236,7 +226,6 @@ class ScriptCheckpointStore:
 
     @property
     def path(self) -> os.PathLike[str]:
-        """The path of the checkpoint file."""
         return self._checkpoint.path
 
     # ---- weights of earlier evaluations, which let a resumed script select the same best model

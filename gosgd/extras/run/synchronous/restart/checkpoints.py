@@ -23,7 +23,7 @@ _log = logging.getLogger("gosgd")
 
 _RESTORED = "restored-journals"
 _JOURNAL_TIMEOUT_S, _PAUSE_S = 10.0, 0.002
-"""Timeout and polling interval of a checkpoint's wait for the peers' journals. A resume recomputes what is missing."""
+"""Timeout and polling interval when a checkpoint waits for other ranks' journals. A resume recomputes missing steps."""
 
 
 class Checkpointer:
@@ -63,7 +63,8 @@ class Checkpointer:
         self._saved = saved if may_resume else None
         self.resumed_at = saved.at.updates
         self._division.plan.short_of_memory = set(saved.short_of_memory)
-        if saved.obstacle and self._run.may_be_new_start:  # after a manual resume, the script may have been fixed
+        # A manual resume tries load balancing again, because the user may have fixed the script.
+        if saved.obstacle and self._run.may_be_new_start:
             self._division.request_equal_split(saved.obstacle)
             self._division.plan.mode = Mode.EQUAL
 
@@ -137,15 +138,10 @@ class Checkpointer:
 
     @property
     def has_journals(self) -> bool:
-        """Whether this process resumes from a checkpoint that has the journals of its ranks."""
         return self._saved is not None and bool(self._saved.journals)
 
     def restore(self, load: Load | None) -> None:
-        """Load the checkpoint into the script's models and optimizers, unless `load` is None.
-
-        Raises:
-            UserError: the checkpoint belongs to a different model.
-        """
+        """Load the checkpoint unless `load` is None. Raise a `UserError` if it belongs to a different model."""
         if load is None:
             return
         assert self._saved is not None
@@ -163,7 +159,7 @@ class Checkpointer:
     # ---- saving
 
     def is_writer(self, among: Iterable[int]) -> bool:
-        """Return whether this rank should write the checkpoint, as the lowest live rank that uses its run directory.
+        """Return whether this is the lowest live rank that uses this run directory, and so writes the checkpoint.
 
         The lowest rank is preferred because scripts keep some state only on rank 0.
         """

@@ -17,8 +17,6 @@ from gosgd.extras.run.synchronous.step.step_group import StepGroup
 
 
 class RankContext(NamedTuple):
-    """A rank's state machine, and the objects that apply its decisions to the process group, the script and files."""
-
     machine: StateMachine
     ranks: Ranks
     group: StepGroup

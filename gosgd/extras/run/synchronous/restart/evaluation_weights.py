@@ -38,8 +38,7 @@ class EvaluationWeights:
     def before_use(self, reads: bool = False) -> None:
         """Load this position's weights during a replay, or store them for later replays on an active rank.
 
-        Args:
-            reads: whether the script copies or saves the weights, as opposed to running a forward pass.
+        `reads` is true if the script copies or saves the weights, and false if it runs a forward pass.
         """
         machine, journal, recorder = self._machine, self._journal, self._recorder
         machine.on_step_left()
@@ -60,7 +59,7 @@ class EvaluationWeights:
         # A resumed job stores the weights again, so that its own checkpoints include them.
         if machine.trains or (machine.is_member and not recorder.has_stale_weights):
             with recorder.safeguard:
-                if machine.is_at_checkpoint:  # the checkpoint may hold swapped-in evaluation weights
+                if machine.is_at_checkpoint:  # the checkpoint may hold weights that were swapped in for evaluation
                     self._server.keep_again(self._store.read_evaluated(self._ranks.own.position))
                 self._server.keep_weights(is_needed or not (machine.trains or journal.replays))
         if is_needed:

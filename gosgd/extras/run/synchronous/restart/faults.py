@@ -26,11 +26,7 @@ class StepAbandonedError(RuntimeError):
 
 
 class FaultHandler:
-    """Handles shutdown signals, and the failures that the process group reports to it as a `GroupListener`.
-
-    Attributes:
-        is_in_backward: whether the script is inside `backward_pass`.
-    """
+    """Handles shutdown signals, and the failures that the process group reports to it as a `GroupListener`."""
 
     def __init__(
         self, context: RankContext, checkpoints: Checkpointer, server: RecoveryServer, handlers: SignalHandlers
@@ -58,7 +54,6 @@ class FaultHandler:
             self._handlers.end_unless_handled()
 
     def stop(self, saves: bool = True) -> NoReturn:
-        """Flush the journal, write the checkpoint if `saves` is true, then leave the process group and exit."""
         self._checkpoints.flush_journal()
         has_saved = not saves or self._checkpoints.save()
         self._group.leave()
@@ -77,7 +72,7 @@ class FaultHandler:
             self.stop_if_requested()
 
     def stop_if_requested(self) -> None:
-        """During a shutdown, save and exit instead of giving the script a collective's result that lacks a rank."""
+        """If a shutdown was requested, save and exit instead of completing a collective without one of the ranks."""
         if self._machine.action_without_rank() is RecoveryAction.SAVE_AND_STOP:
             self.stop()
 
@@ -122,11 +117,7 @@ class FaultHandler:
         return True
 
     def on_member_lost(self, rank: int) -> None:
-        """Count the failure of an active rank.
-
-        Raises:
-            LostRankError: the rank did not fail, but finished its script after fewer steps than this one.
-        """
+        """Count a rank's failure, or raise `LostRankError` if the rank finished its script after fewer steps."""
         self._run.end_if_all_start_again()
         self._abandon_step_if_stopping()
         self._clock.is_timed = False
@@ -144,7 +135,6 @@ class FaultHandler:
         self._abandon_step_if_stopping()
 
     def on_minority(self, unreachable: Sequence[int]) -> None:
-        """Warn that the step is waiting for ranks that may be training on the other side of a network partition."""
         self._abandon_step_if_stopping()
         if all(self._ranks.is_out_of_reach(rank) for rank in unreachable):
             step, names = self._machine.updates, ", ".join(map(str, unreachable))

@@ -121,10 +121,7 @@ class Joining:
         return machine.role is not Role.REPLAYING or machine.is_near_members
 
     def is_poll_due(self) -> bool:
-        """Return whether it is time for a replay to exchange positions with the other ranks.
-
-        If so, log its progress.
-        """
+        """Return whether a replay should now exchange positions with the other ranks, and if so log its progress."""
         journal, now = self._journal, time.monotonic()
         is_far = journal.replays and self._models.are_warm and journal.to_last_step > self._replay.batches.lead
         if is_far and now < self._next_poll:
@@ -156,7 +153,6 @@ class Joining:
         ranks.announce()
 
     def check_extra_worker(self) -> None:
-        """Raise a `UserError` if this is an additional worker that would get no samples, as load balancing is off."""
         if self._ranks.is_extra_worker and (reason := self._ranks.board.get(EQUAL_PARTS)) is not None:
             self._group.leave()
             raise UserError(f"an additional worker would get no samples, because {reason.decode()}; {ADVICE_TO_JOIN}")
@@ -176,7 +172,7 @@ class Joining:
         has_journals, updates = self._checkpoints.has_journals, resume.saved_at.updates
         self._checkpoints.release()
         inexact = self._end_replay(updates)
-        if inexact and has_journals:  # without journals, the message at the start of the resume said so
+        if inexact and has_journals:  # without journals, `Checkpointer` has already logged the inexactness
             self._run.log(f"rank {self._ranks.rank} trains from step {updates} on{inexact}")
 
     def _ask_members(self) -> None:

@@ -35,8 +35,7 @@ _SLOW_LINK_FRACTION = 1 / 3
 class ScriptMember:
     """Handles membership and recovery for one process, whether it is an active rank or still catching up.
 
-    Attributes:
-        reduced: the models whose gradients have been all-reduced in the current backward pass.
+    `reduced` lists the models whose gradients the current backward pass has all-reduced.
     """
 
     def __init__(self, context: RankContext, process: ScriptProcess, handlers: SignalHandlers) -> None:
@@ -242,10 +241,7 @@ class ScriptMember:
             self.faults.stop_if_rank_is_missing()
 
     def _log_remote_replays(self, returning: list[int], others: dict[int, Status]) -> None:
-        """Log the progress of replays on other hosts, whose output is not shown here.
-
-        Only the lowest local rank logs.
-        """
+        """Log the progress of replays on other hosts, whose output is not shown here. One rank per host does this."""
         own = self._ranks.own
         if any(rank < self._ranks.rank and status.host == own.host for rank, status in others.items()):
             return
@@ -260,13 +256,9 @@ class ScriptMember:
     # ---- the end of the script
 
     def complete(self) -> None:
-        """Write the final checkpoint and the summary, after the script has ended without an error.
-
-        Raises:
-            LostRankError: the script exited before its replay caught up.
-        """
+        """Write the final checkpoint and the summary. Raise `LostRankError` if the script ended during its replay."""
         ending = self._machine.on_script_end(self._handlers.were_called)
-        self._collectives.publish_last_results()  # a restart after this point must not repeat them
+        self._collectives.publish_last_results()  # a rank that restarts from now on must not repeat these collectives
         self._store.wait_for_checkpoint()
         is_too_early = ending is Ending.IN_REPLAY and self.catch_up.members_are_past(self._ranks.own.position)
         if is_too_early or ending is Ending.BEFORE_CHECKPOINT:

@@ -19,18 +19,13 @@ _PHASES = tuple(Phase)
 
 
 class LoopPosition(NamedTuple):
-    """A position in the training loop. It has the same value on all ranks, and later positions compare greater.
+    """A position in the training loop. It has the same value on all ranks, and later positions compare greater."""
 
-    Attributes:
-        passes: the number of backward passes through DDP so far.
-    """
-
-    passes: int
+    passes: int  # backward passes through DDP so far
     phase: Phase
 
     @classmethod
     def from_number(cls, number: int) -> LoopPosition:
-        """Decode a position from its `number`."""
         return cls(number // 2, _PHASES[number % 2])
 
     @property
@@ -39,15 +34,13 @@ class LoopPosition(NamedTuple):
         return 2 * self.passes + self.phase
 
     def for_status(self) -> Position:
-        """Convert to the `Position` that a rank publishes in its status."""
         return Position(1, 0, self.number)
 
     def after_backward(self) -> LoopPosition:
-        """Return the position after the next backward pass."""
         return LoopPosition(self.passes + 1, Phase.AFTER_BACKWARD)
 
     def after_update(self) -> LoopPosition:
-        """Return the position after the next optimizer step. If no backward pass preceded it, it counts as one."""
+        """Return the position after an optimizer step. A second one in a row advances it like a backward pass."""
         if self.phase is Phase.AFTER_UPDATE:
             return self.after_backward()
         return LoopPosition(self.passes, Phase.AFTER_UPDATE)

@@ -38,5 +38,4 @@ class ReplayProgress:
             self._log(f"rank {rank} has replayed {position / end:.0%} of its steps; expected time left: {left}")
 
     def clear(self) -> None:
-        """Forget all replays, because they have ended."""
         self._samples.clear()

@@ -7,7 +7,6 @@ from gosgd.extras.run.synchronous.restart.state_machine import StateMachine
 
 
 def update_status(ranks: Ranks, machine: StateMachine, *, resets_in_step: bool = False) -> None:
-    """Copy the state machine's fields to this rank's status."""
     own = ranks.own
     ranks.behind_until = machine.behind_until
     own.in_exchange = machine.is_member

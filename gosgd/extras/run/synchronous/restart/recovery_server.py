@@ -46,11 +46,7 @@ class RecoveryServer:
         self.is_admitting = False
 
     def poll(self, is_blocked: bool) -> None:
-        """Read the status of all other processes, and answer the state requests that can be served now.
-
-        Args:
-            is_blocked: whether this rank is waiting, possibly for one of the requesters.
-        """
+        """Answer the state requests that are due. `is_blocked` means that this rank may be waiting for a requester."""
         for rank, status in self._read_requests():
             assert status.needs is not None
             wanted = LoopPosition.from_number(status.needs.step)
@@ -61,10 +57,7 @@ class RecoveryServer:
                     self._send(name)
 
     def _read_requests(self) -> list[tuple[int, Status]]:
-        """Set `applicant`, and return the processes that request state.
-
-        Leave the group if another group is ahead.
-        """
+        """Set `applicant` and return the processes that request state. Leave the group if another group is ahead."""
         ranks, group = self._ranks, self._group
         group.serve()
         self.applicant = None
@@ -172,7 +165,7 @@ class RecoveryServer:
             self._snapshots.keep(StateSnapshot(position, state.read(is_whole=lacks_rank)), is_news=lacks_rank)
 
     def keep_again(self, kept: StateSnapshot | None) -> None:
-        """Put weights stored before a resume back on the board, so that `keep_weights` does not store others."""
+        """Put a snapshot from before the resume back on the board, so that `keep_weights` does not replace it."""
         if kept is not None and not self._snapshots.has_kept(kept.position):
             self._snapshots.keep(kept, is_news=not self._group.has_all_initial_ranks)
 
@@ -193,7 +186,6 @@ class RecoveryServer:
         return {rank: max(one.position, one.earlier).step if one else 0 for rank, one in statuses.items()}
 
     def all_kept(self) -> list[StateSnapshot]:
-        """Return the snapshots that `keep_weights` has stored on this host."""
         return self._snapshots.all_kept()
 
     def publish_end(self) -> None:

@@ -116,14 +116,13 @@ class StepReplay:
             and machine.updates_in_step
             and machine.may_rejoin_all_reduce(machine.updates)
         ):
-            # The peer's state already includes the GAN's first optimizer step, which this rank skipped.
+            # The state from the peer already includes this step's first update (as in a GAN), which this rank skipped.
             self._mark_weights_current()
 
     def end_pass(self, sums: bool) -> None:
         """Record or restore module state after a backward pass.
 
-        Args:
-            sums: whether the pass all-reduces gradients. If so, call this before the all-reduce is committed.
+        `sums` is true if the pass all-reduces gradients. In that case, call this before the all-reduce is committed.
         """
         journal, machine = self.journal, self._machine
         if machine.is_behind and not journal.replays:  # the job ran this pass without this rank
@@ -152,8 +151,7 @@ class StepReplay:
     ) -> tuple[dict[str, RecordedValue], list[str]]:
         """Look up an `OwnRecord` in the journal, and return its values and the names of the slots that it omits.
 
-        Args:
-            name: a template for the journal key, in which {} stands for "state" (or "buffers N" in gosgd 0.5.0).
+        `name` is a template for the journal key, in which {} stands for "state" (or "buffers N" in gosgd 0.5.0).
         """
         position, values = self.journal.position, dict[str, RecordedValue]()
         if (entry := find(Key(position, name.format("state")))) is not None:
@@ -174,7 +172,7 @@ class StepReplay:
                 model.buffers.expect(functools.partial(self._slots.restore, buffers))
 
     def follow_saved_buffers(self) -> None:
-        """Record or restore this rank's buffers when the script saves a model. A snapshot has only one rank's."""
+        """Record or restore this rank's buffers when the script saves a model, as snapshots hold only one rank's."""
         journal = self.journal
         if journal.replays:
             self._slots.restore(self._find_values(journal.find, "saved {}")[0])
@@ -216,7 +214,7 @@ class StepReplay:
 
     @contextlib.contextmanager
     def real_backward(self, roots: Any) -> Iterator[None]:
-        """Wrap a backward pass that really runs, and check its loss. A replay runs one to order DDP's buckets."""
+        """Wrap a backward pass that is not skipped, and check its loss. Replay runs one only to order DDP's buckets."""
         self.make_gradients_writable()
         loss = roots[0] if isinstance(roots, tuple | list) and roots else roots
         is_real = not self.journal.replays and not self._machine.is_behind and not self.recorder.has_stale_weights

@@ -75,7 +75,6 @@ class Snapshots:
         return StateSnapshot(position, from_tree(tree, dict(zip(names, tensors, strict=True))), membership)
 
     def has_kept(self, position: Position) -> bool:
-        """Return whether a snapshot is stored for `position`."""
         return self._board.has(self._history.record(position))
 
     def keep(self, snapshot: StateSnapshot, is_news: bool) -> None:
@@ -84,11 +83,9 @@ class Snapshots:
         self._history.remove_oldest()
 
     def kept(self, position: Position) -> StateSnapshot | None:
-        """Return the snapshot stored for `position`, or None."""
         return self.read(self._history.record(position))
 
     def all_kept(self) -> list[StateSnapshot]:
-        """Return all snapshots that `keep` has stored and not evicted."""
         return [snapshot for snapshot in map(self.kept, self._history.positions()) if snapshot is not None]
 
 
@@ -108,7 +105,6 @@ def due_record(snapshot: str) -> str:
 
 
 def invitation_record(position: Position) -> str:
-    """Return the name of the record that invites a restarted process to the all-reduce at `position`."""
     return f"invitation-at-{position}"
 
 

@@ -26,8 +26,6 @@ from gosgd.extras.run.synchronous.restart.positions import FIRST_POSITION, LoopP
 
 
 class Role(Enum):
-    """Whether this process is training, recovering, or running without gosgd's involvement."""
-
     STARTING = auto()
     """The process has not yet run a forward pass through DDP."""
     TRAINING = auto()
@@ -53,8 +51,6 @@ TRANSITIONS: dict[Role, set[Role]] = {
 
 
 class Gradients(Enum):
-    """What the gradients of the current step contain."""
-
     LOCAL = auto()
     """Only this rank's local gradients, if any. They have not been all-reduced."""
     REDUCED = auto()
@@ -81,8 +77,6 @@ class Load(Enum):
 
 
 class Rejoin(Enum):
-    """What a replaying process does at the start of a step."""
-
     LATER = auto()
     """Replay the step, because the active ranks have already passed it."""
     AWAIT_STATE = auto()
@@ -95,7 +89,6 @@ class RecoveryAction(Enum):
     CONTINUE = auto()
     WAIT_FOR_RESTART = auto()
     SAVE_IF_DUE = auto()
-    """Write the periodic checkpoint if it is due, then continue."""
     SAVE_AND_STOP = auto()
     SAVE_AND_RESTART_ALL = auto()
     EXIT = auto()
@@ -122,10 +115,7 @@ class Restored(Enum):
 
     NOT_YET = auto()
     AFTER_UPDATE = auto()
-    """Before the line that saved it.
-
-    The script may redo updates that the checkpoint contains, so it is loaded again later.
-    """
+    """Before the line that saved it. The script may then repeat updates that it contains, so it is reloaded later."""
     IN_COLLECTIVE = auto()
     """In the collective operation that saved it. Loading it again would undo the script's subsequent changes."""
 
@@ -151,14 +141,10 @@ class Applicant(NamedTuple):
 
 
 class Agreed(NamedTuple):
-    """Requests that all active ranks received during a step, and act on at the start of the next step.
-
-    Attributes:
-        stopping: the ranks that have received a shutdown signal.
-    """
+    """Admission and shutdown requests that all active ranks received in a step, and act on when the next one starts."""
 
     applicant: Applicant | None = None
-    stopping: Sequence[int] = ()
+    stopping: Sequence[int] = ()  # the ranks that have received a shutdown signal
 
 
 _NOTHING_AGREED = Agreed()
@@ -179,8 +165,7 @@ class StateMachine:
         updates_in_step: the number of optimizer steps since `step_start`. A GAN takes two per step.
         updates_of_peer: the number of optimizer steps in the peer's state that this process loaded for `REJOINING`.
         is_in_step: False once the script starts to evaluate or save, or its `DataLoader` is exhausted.
-        skips_work: whether this step's forward and backward passes are skipped, and their results read from the
-            journal.
+        skips_work: whether this step's forward and backward passes are replaced by results from the journal.
         resume: set only while the role is `RESUMING`.
         behind_until: steps before this position are replayed and must have no side effects.
         is_near_members: whether this process may rejoin within a few steps, and so must load real batches.
@@ -279,14 +264,12 @@ class StateMachine:
         return Role.PLAIN in TRANSITIONS[self.role]
 
     def on_unsupported_feature(self) -> None:
-        """Run the rest of the script unmodified, as under torchrun."""
         self._become(Role.PLAIN)
 
     # ---- the events of one step, in order
 
     @property
     def has_updated(self) -> bool:
-        """Whether there has been an optimizer step since the last backward pass."""
         return self.gradients is Gradients.APPLIED
 
     def on_new_model(self) -> None:
@@ -294,7 +277,6 @@ class StateMachine:
         self.gradients = Gradients.APPLIED
 
     def on_step_start(self) -> None:
-        """Begin a step at the current position."""
         self.step_start = self.position
         self.gradients = Gradients.LOCAL
         self.updates_in_step = 0
@@ -329,11 +311,9 @@ class StateMachine:
         return RecoveryAction.SAVE_AND_STOP if agreed.stopping else RecoveryAction.CONTINUE
 
     def on_passes_planned(self, needs_real_passes: bool) -> None:
-        """Decide whether to skip the forward and backward passes of this step."""
         self.skips_work = self.is_behind and not needs_real_passes
 
     def on_all_reduce(self) -> None:
-        """Record that the gradients have been all-reduced."""
         self.gradients = Gradients.REDUCED
 
     def on_backward_end(self) -> None:
@@ -346,9 +326,8 @@ class StateMachine:
     def on_commit(self, farthest: LoopPosition, applicant: Applicant | None, stopping: Sequence[int]) -> None:
         """Store the positions and requests that the ranks exchanged with the last gradient all-reduce.
 
-        Args:
-            farthest: the highest position of any rank before that backward pass. Positions can differ, because ranks
-                may accumulate different numbers of micro-batches.
+        `farthest` is the highest position of any rank before that backward pass. Positions can differ, because ranks
+        may accumulate different numbers of micro-batches.
         """
         self.position = farthest.after_backward()
         if applicant or stopping:
@@ -366,9 +345,8 @@ class StateMachine:
     def on_update(self, final_position: LoopPosition | None) -> Load | None:
         """Count an optimizer step. If a replay has now reached the job's last optimizer step, return the state to load.
 
-        Args:
-            final_position: where the other ranks finished the script. None if they have not, or if this rank is still
-                replaying its journal.
+        `final_position` is where the other ranks finished the script. It is None if they have not, or if this rank is
+        still replaying its journal.
         """
         self.gradients = Gradients.APPLIED
         self.updates += 1
@@ -467,15 +445,10 @@ class StateMachine:
 
     @property
     def saves_after_error(self) -> bool:
-        """Whether to save a checkpoint if the job fails now."""
         return self.trains and not self.is_in_optimizer
 
     def place_of_checkpoint(self, collective: str | None, has_script_ended: bool) -> SavedAt:
-        """Return where in the script a checkpoint that is saved now must be restored.
-
-        Args:
-            collective: the name of the collective operation in which the script is blocked, if any.
-        """
+        """Return where to restore a checkpoint saved now. `collective` names the operation that blocks the script."""
         if not self.has_updated:  # no optimizer step has followed the step's start
             point = SavePoint.AFTER_UPDATE if has_script_ended else SavePoint.STEP_START
             return SavedAt(self.step_start, self.updates, point)
@@ -508,9 +481,7 @@ class StateMachine:
     def action_for_restarting_rank(self, has_gradient: bool, can_restart_all: bool) -> RecoveryAction:
         """Return what to do when a gradient all-reduce is missing a rank that is being restarted.
 
-        Args:
-            has_gradient: False if a failed all-reduce has overwritten this rank's gradient.
-            can_restart_all: whether the launcher can restart all ranks.
+        `has_gradient` is False if a failed all-reduce has overwritten this rank's gradient.
         """
         if self.is_stop_requested or not self.trains:
             return RecoveryAction.CONTINUE

@@ -23,19 +23,13 @@ _FREE_MEMORY_FRACTION = 0.05
 
 
 class _Slot(NamedTuple):
-    """The location of a parameter's gradient in its bucket."""
-
     parameter: Tensor
     offset: int
     strides: Sequence[int]
 
 
 class BucketRestoration:
-    """Restores the gradient buckets of one DDP instance after a failed all-reduce.
-
-    Attributes:
-        has_backups: whether the current or most recent backward pass made backups of its buckets.
-    """
+    """Restores one DDP instance's buckets. `has_backups` says whether the latest backward pass made backups."""
 
     def __init__(self, ddp: Any) -> None:
         self._world_size = ddp.process_group.size()
@@ -104,7 +98,7 @@ class _ZerosLikeReturnsInput(TorchDispatchMode):  # type: ignore[no-untyped-call
 
 
 def _slots_by_address(reducer: Any) -> dict[int, list[_Slot]]:
-    """Map each bucket's address to its slots. Buckets that are not just their gradients back to back are left out."""
+    """Map each bucket's address to its slots. Omit buckets that are not a plain concatenation of their gradients."""
     try:
         with _ZerosLikeReturnsInput():  # type: ignore[no-untyped-call]
             buckets = reducer._get_zeros_like_grad_buckets()

@@ -13,8 +13,6 @@ _MAX_DEFERRED_BYTES = 2**20
 
 
 class Buffers:
-    """Replaces DDP's buffer broadcast for one module."""
-
     def __init__(self) -> None:
         self._received: list[Callable[[], object]] = []
 
@@ -73,7 +71,7 @@ class Buffers:
 
 
 def _flatten(buffers: Sequence[Tensor]) -> Tensor:
-    """Concatenate buffers into a new vector. Avoid views: for batch norm's many buffers they cost more than copying."""
+    """Concatenate buffers. Avoid creating views, which for batch norm's many small buffers cost more than the copy."""
     with torch.no_grad():
         if not any(map(Tensor.dim, buffers)):
             return torch.stack(list(buffers))

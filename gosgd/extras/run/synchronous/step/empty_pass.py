@@ -13,7 +13,6 @@ from gosgd.extras.run.synchronous.step.models import DDPModel
 
 
 def make_empty_pass(models: Iterable[DDPModel]) -> None:
-    """Make DDP all-reduce the models' current gradients, by running a backward pass that adds nothing to them."""
     due = [(model, model.summed_parameters()) for model in models]
     if parameters := [one for _, model_parameters in due for one in model_parameters]:
         with torch.enable_grad():

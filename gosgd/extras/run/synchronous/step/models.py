@@ -68,7 +68,7 @@ class DDPModel:
 
     @property
     def takes_further_passes(self) -> bool:
-        """Whether extra passes for other ranks are safe. With `static_graph`, DDP counts all passes of step one."""
+        """Whether extra passes for other ranks are safe: not in the first step, which `static_graph` records."""
         return self.syncs > 0 or not self.has_static_graph
 
     @property
@@ -89,12 +89,10 @@ class DDPModel:
         self.restoration.begin_pass(may_back_up)
 
     def count_bucket(self, call: CollectiveCall) -> None:
-        """Record that the all-reduce of one bucket has started."""
         self._elements_to_reduce -= call.inputs[0].numel()
 
     @property
     def has_begun_all_buckets(self) -> bool:
-        """Whether the current backward pass has started the all-reduce of every bucket."""
         return self._elements_to_reduce <= 0
 
     def count_all_reduce(self) -> None:
@@ -154,7 +152,6 @@ class DDPModel:
 
     @property
     def broadcasts_buffers(self) -> bool:
-        """Whether DDP broadcasts this module's buffers from the lowest rank."""
         ddp = self.ddp()
         syncs = getattr(ddp, "forward_sync_buffers", None)
         return ddp is not None and bool(ddp.broadcast_buffers if syncs is None else syncs) and bool(ddp.modules_buffers)
@@ -173,11 +170,7 @@ class DDPModel:
 
 
 class Models:
-    """The script's current DDP models.
-
-    Attributes:
-        slots: tracks the state of all modules; set by `StepReplay`.
-    """
+    """The script's current DDP models. `StepReplay` sets `slots`, which tracks the state of all modules."""
 
     slots: ModuleState
 
@@ -206,7 +199,6 @@ class Models:
 
     @property
     def are_warm(self) -> bool:
-        """Whether at least one model has been used, and all used models are past DDP's first iterations."""
         used = [one for one in self._models if one.is_used]
         return bool(used) and all(one.is_warm for one in used)
 

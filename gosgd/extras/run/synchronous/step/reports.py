@@ -42,7 +42,7 @@ class StepReport(NamedTuple):
 
     @property
     def computation_s(self) -> float:
-        """Working time minus data loading time, but at least 1% of it, since a GPU may compute while its host loads."""
+        """Working time without data loading. A GPU may compute while its host loads, so at least 1% is counted."""
         return max(self.seconds - self.data_s, 0.01 * self.seconds)
 
     def encode(self) -> bytes:

@@ -100,7 +100,6 @@ class StepWork(ScriptWork):
 
     @property
     def can_be_restored(self) -> bool:
-        """Whether the inputs are still intact or can be restored."""
         return not self._is_overwritten or self._restore is not None
 
     def restore(self) -> bool:
@@ -130,7 +129,6 @@ class StepWork(ScriptWork):
         return self._future
 
     def complete(self) -> None:
-        """Complete the future, which tells DDP that its tensors hold the results."""
         self.running = self._restore = None
         self._future.set_result(list(self.call.results))
 
@@ -174,11 +172,7 @@ class StepGroup:
         self.is_waiting = self.awaits_restart = False
 
     def attach(self, listener: GroupListener, report: Callable[[], bytes]) -> None:
-        """Set the callbacks. Must be called before the first operation.
-
-        Args:
-            report: returns the bytes that this rank all-gathers with each commit, of equal length on all ranks.
-        """
+        """Set the callbacks before the first operation. `report` must return bytes of equal length on all ranks."""
         self._listener = listener
         self._report = report
 
@@ -189,12 +183,10 @@ class StepGroup:
 
     @property
     def has_all_initial_ranks(self) -> bool:
-        """Whether all of the job's initial ranks are currently in the group."""
         return all(rank in self.members for rank in range(self._ranks.size))
 
     @property
     def has_pending(self) -> bool:
-        """Whether any operation has been started but not yet committed."""
         return bool(self._pending)
 
     # ---- operations
@@ -235,7 +227,6 @@ class StepGroup:
         return [json.loads(row.numpy().tobytes().rstrip(b"\0")) for row in rows if row.any()]
 
     def gather_bytes(self, own: bytes) -> dict[int, bytearray]:
-        """All-gather byte strings of any length, and return them by rank."""
         lengths = dict(self.gather((self._ranks.rank, len(own))))
         joined = torch.zeros(sum(lengths.values()), dtype=torch.uint8, device=CPU)
         parts = dict(zip(lengths, torch.split(joined, list(lengths.values())), strict=True))
@@ -297,7 +288,7 @@ class StepGroup:
     def _commit(self, messages: dict[int, bytes]) -> None:
         assert self._uncommitted is not None
         present, values = self._uncommitted
-        # Workers that joined later have no samples of their own.
+        # Extra workers, which joined the running job, have no samples of their own.
         initial_ranks = sum(rank < self._ranks.size for rank in present)
         for work, results in zip(self._pending, values, strict=True):
             work.call.scale(results, self._ranks.size / max(1, initial_ranks))
@@ -385,7 +376,7 @@ class StepGroup:
         return is_awaited
 
     def _has_quorum(self, present: Collection[int]) -> bool:
-        """Return whether `present` is a majority of every membership since the last commit, as YAML jobs require."""
+        """Return whether `present` is a majority of each member list since the last commit, as in YAML jobs."""
         for members in (*self._earlier_members, self.members):
             liveness = {rank: self._liveness(rank, member, rank in present) for rank, member in members.items()}
             if not has_majority(sorted(members), present, liveness, needs_member=False):
@@ -540,7 +531,6 @@ def _short_id(commit: str) -> str:
 
 
 def sum_of(tensor: Tensor, reduction: Any = dist.ReduceOp.SUM) -> CollectiveCall:
-    """Return a `CollectiveCall` that all-reduces `tensor`."""
     options = dist.AllreduceOptions()
     options.reduceOp = reduction
     return CollectiveCall("all_reduce", "allreduce", ([tensor],), options, [tensor], [tensor])

@@ -35,8 +35,7 @@ class Batch:
     """A module's inputs with a guess of their batch dimensions, which the sample-independence check must confirm.
 
     Args:
-        dims: the batch dimension of each leaf, or None if it has none. By default, dimension 0 or 1 if its size
-            matches.
+        dims: the batch dimension of each leaf, or None if it has none. By default, 0 or 1 if its size matches.
 
     Attributes:
         rows: the batch size; 0 if the inputs have no batch dimension.
@@ -70,7 +69,6 @@ class Batch:
         return self.tree.skeleton, *kinds
 
     def pairs(self) -> Iterator[tuple[Any, int | None]]:
-        """Yield each leaf with its batch dimension."""
         return zip(self.tree.leaves, self.dims, strict=True)
 
     @property
@@ -80,12 +78,10 @@ class Batch:
         return inputs
 
     def take(self, rows: range) -> Inputs:
-        """Return the inputs restricted to a range of samples."""
         inputs: Inputs = self.tree.build([_take(leaf, dim, rows) for leaf, dim in self.pairs()])
         return inputs
 
     def subset(self, rows: list[int]) -> Batch:
-        """Return a batch of the samples with the given indices."""
         return self._with_leaves([_take(leaf, dim, rows) for leaf, dim in self.pairs()], len(rows))
 
     def replaced(self, change: Callable[[Tensor], Tensor]) -> Batch:
@@ -108,7 +104,7 @@ def guesses(inputs: Inputs) -> list[Batch]:
     batches: dict[Any, Batch] = {}
     for source in sources:
         batch = Batch(inputs, source)
-        # Also try without the other dimension, whose size may equal the batch size by coincidence.
+        # Also try leaving tensors unsplit that match the batch size only in another dimension, perhaps by chance.
         strict = Batch(inputs, source, [dim if dim == (source.dim or 0) else None for dim in batch.dims])
         for one in (batch, strict):
             if one.rows and any(dim is not None for dim in one.dims):

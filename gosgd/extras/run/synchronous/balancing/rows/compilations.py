@@ -14,7 +14,6 @@ _MAX_GRAPHS_PER_PASS = 64
 
 
 def compilation_seconds() -> float:
-    """Return the time that this process has spent in `torch.compile`."""
     utils = sys.modules.get("torch._dynamo.utils")
     return 0.0 if utils is None else float(utils.cumulative_time_spent_ns.get("entire_frame_compile", 0)) / 1e9
 

@@ -115,7 +115,7 @@ class Computation:
 
     @contextlib.contextmanager
     def aside(self) -> Iterator[None]:
-        """Context for extra passes on partial batches, which restores batch norm's running statistics afterwards."""
+        """Enclose an extra pass on a partial batch, and restore batch norm's running statistics afterwards."""
         batch_norms = (one for one in self.module.modules() if isinstance(one, _BatchNorm))
         statistics = [buffer.data for one in batch_norms for buffer in one.buffers(recurse=False)]
         before = [one.clone() for one in statistics]
@@ -154,7 +154,7 @@ class Computation:
 
     @contextlib.contextmanager
     def frozen(self) -> Iterator[None]:
-        """Freeze the parameters, to get only input gradients. `autograd.grad` fails with reentrant checkpointing."""
+        """Freeze the parameters to get only input gradients, since `autograd.grad` fails with reentrant checkpoints."""
         trained = [one for one in self.module.parameters() if one.requires_grad]
         for parameter in trained:
             parameter.requires_grad_(False)
@@ -166,7 +166,6 @@ class Computation:
 
 
 def differentiable(inputs: Inputs) -> list[Tensor]:
-    """Return the input tensors that require gradients."""
     return [one for one in Tree(inputs).tensors if one.requires_grad]
 
 

@@ -22,11 +22,7 @@ _METADATA_FUNCTIONS = {
 
 
 class MissingRows:
-    """The slices of an output that are still on the ranks that computed them.
-
-    Args:
-        fetch: downloads the slices, and returns each with its start index in the batch dimension.
-    """
+    """The slices of an output that are still on other ranks. `fetch` returns them as (start index, slice) pairs."""
 
     def __init__(self, dim: int, fetch: Callable[[], list[tuple[int, Tensor]]]) -> None:
         self._dim = dim
@@ -35,16 +31,13 @@ class MissingRows:
 
     @property
     def is_fetched(self) -> bool:
-        """Whether the slices have been downloaded to this process."""
         return self._fetch is None
 
     def fetch(self) -> None:
-        """Download the slices from the ranks that computed them, unless that has been done."""
         if self._fetch is not None:
             self._blocks, self._fetch = self._fetch(), None
 
     def write_into(self, output: Tensor) -> None:
-        """Download the missing slices if necessary, and copy them into `output`."""
         self.fetch()
         for start, block in self._blocks:
             output.narrow(self._dim, start, block.shape[self._dim]).copy_(block)

@@ -24,7 +24,6 @@ class DelayedSums:
         self._due: set[DDPModel] = set()
 
     def clear(self) -> None:
-        """Forget which models still need an all-reduce."""
         self._due.clear()
 
     def begin_forward(self, model: DDPModel, ddp: Any) -> None:
@@ -41,7 +40,6 @@ class DelayedSums:
                 node.metadata[_METADATA_KEY] = model
 
     def models_of(self, nodes: Iterable[Any]) -> list[DDPModel]:
-        """Return the models whose outputs are among these autograd nodes."""
         found = {node.metadata.get(_METADATA_KEY) for node in nodes} - {None}
         return sorted(found, key=lambda model: model.number)
 
@@ -51,7 +49,6 @@ class DelayedSums:
             model.prepare_all_reduce(roots)
 
     def all_reduce_now(self, models: Iterable[DDPModel]) -> None:
-        """All-reduce the models' existing gradients, by running an empty backward pass."""
         make_empty_pass(self._take_due(models))
 
     def _take_due(self, models: Iterable[DDPModel]) -> list[DDPModel]:

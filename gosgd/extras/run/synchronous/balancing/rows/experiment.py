@@ -90,7 +90,6 @@ def run_trial(call: Computation, trial: Trial) -> Probe:
 
 
 def summarize(probe: Probe) -> Summary:
-    """Return what another rank needs to compare its pass with this one."""
     outputs = [_finite(sketch(torch.as_tensor(one, device="cpu")))[None].double() for one in probe.leaves]
     return Summary(probe.skeleton, [*outputs, *probe.gradients.values()], probe.precision)
 
@@ -112,11 +111,7 @@ class Experiment:
         self._dispute = dispute
 
     def run(self, guesses: Sequence[Batch]) -> ExperimentResult:
-        """Run the check for each guess of the batch dimensions, and return the first successful result.
-
-        Raises:
-            NotDivisibleError: all guesses failed. The message is that of the most likely guess.
-        """
+        """Return the result for the first guess that passes the check. If none does, raise the first guess's error."""
         errors = []
         for batch in guesses:
             try:
@@ -225,11 +220,7 @@ class _Comparison:
         self.tolerance = max(one.precision for one in (whole, *parts)) ** _TOLERANCE_POWER
 
     def rules(self) -> list[JoinRule]:
-        """Return the merge rule of each output.
-
-        Raises:
-            NotDivisibleError: no rule reproduces an output or the gradients.
-        """
+        """Return each output's merge rule. Raise `NotDivisibleError` if no rule fits an output or the gradients."""
         whole, reason = self._whole, "has an output that depends on the other samples in the batch"
         if any(part.skeleton != whole.skeleton for part in self._parts):
             raise NotDivisibleError(reason, allows_batches=True)

@@ -32,7 +32,6 @@ class Graph(NamedTuple):
 
     @classmethod
     def between(cls, inputs: list[Tensor], outputs: list[Tensor]) -> Graph:
-        """Summarize the autograd graph between a forward pass's inputs and outputs."""
         edges, of_inputs = set(), {id(one) for one in inputs}
         leaves = [one for one in outputs if one.requires_grad and one.is_leaf]
         for node in nodes_behind(outputs, inputs):

@@ -55,25 +55,18 @@ class _CheckedModule(NamedTuple):
 
 
 class _PendingPart(NamedTuple):
-    """Offloaded samples whose forward pass has run, and that await their backward pass.
-
-    Attributes:
-        graph: the inputs that require gradients, and the outputs; None if the forward pass must be recomputed.
-    """
+    """Offloaded samples whose forward pass has run, and that await their backward pass."""
 
     call: Computation
     inputs: Parcel
     graph: tuple[list[Tensor], list[Tensor]] | None
+    """The inputs that require gradients, and the outputs. None if the forward pass must be recomputed."""
 
 
 class Helper:
     """Computes the samples that slower ranks offload to this process.
 
-    Args:
-        on_failure: called with the exception if computing offloaded samples fails.
-
-    Attributes:
-        recomputes: whether to discard the activations of offloaded samples, and recompute them during backward.
+    If `recomputes` is true, the activations of offloaded samples are discarded, and recomputed during backward.
     """
 
     def __init__(self, ledger: WorkLedger, on_failure: Callable[[BaseException], None]) -> None:
@@ -113,7 +106,7 @@ class Helper:
         return False
 
     def _run_independence_check(self, call: Computation, message: RowMessage) -> Any:
-        """Run the check's pass, and return its summary and the module's attributes, or an error text (None for OOM)."""
+        """Return the check's summary and the module's attributes, or an error text, or None if memory ran out."""
         try:
             state = ModuleSnapshot(call.module)
             summary = summarize(run_trial(call, message.parcels[0].open(call.device)))
@@ -135,7 +128,7 @@ class Helper:
         try:
             for number, inputs in zip(request.numbers, message.parcels, strict=True):
                 results.append(self._compute(call, owner, number, inputs, request.deferred))
-        except Exception as error:  # the owner rank then computes the full batch, where a script's own error recurs
+        except Exception as error:  # the owner rank falls back to the full batch, which re-raises a bug in the script
             self._on_failure(error)
         has_effect = any([state.undo_changes(), variables.take_back_tensors()])
         is_complete = len(results) == len(request.numbers) and not has_effect

@@ -20,10 +20,11 @@ _COMMON_PADDING_TESTS: tuple[Comparison, ...] = (("ne", -100), ("ne", -1), ("ne"
 
 
 class Divisor(NamedTuple):
-    """A candidate denominator of a mean: the count of an input's elements that satisfy `comparison`, or else their sum.
+    """A candidate denominator of a mean: the number of an input's elements that satisfy `comparison`.
 
     Attributes:
         leaf: index of that input among the batch's leaves; None to count the samples instead.
+        comparison: None to sum the elements instead of counting them.
         is_shifted: whether each sample's first element is skipped, as for the labels of a causal language model.
     """
 
@@ -56,7 +57,6 @@ class JoinRule(NamedTuple):
     counts: tuple[Divisor, ...] = ()
 
     def join(self, values: Sequence[Any], weights: Sequence[float] = ()) -> Any:
-        """Merge the parts' values into the output of the full batch."""
         if self.kind is JoinKind.ROWS:
             return torch.cat(list(values), self.dim)
         if self.kind is JoinKind.SUM:
@@ -105,7 +105,6 @@ class Divisors:
         return self._per_sample[count]
 
     def is_even(self, count: Divisor) -> bool:
-        """Return whether all samples contribute equally to the denominator."""
         return len(set(self.of_rows(count))) == 1
 
     def weights(self, count: Divisor, parts: Sequence[range]) -> list[float] | None:

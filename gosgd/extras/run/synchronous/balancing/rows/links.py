@@ -159,7 +159,7 @@ class Links:
         ranks.board.put(_address_record(ranks.rank, ranks.own.generation), pickle.dumps(endpoint))
 
     def _key(self, nonce: str) -> bytes:
-        """Derive the connection key. The nonce is private to the job's user on one host, but not between hosts."""
+        """Derive the key. Within a host only the job's user can read the nonce, but between hosts it is not secret."""
         return sign(self._ranks.key, "rows", nonce)
 
     def _accept_all(self, listener: socket.socket, nonce: str) -> None:
@@ -195,7 +195,6 @@ class Links:
         return ""
 
     def close(self) -> None:
-        """Close all connections and the listening socket."""
         for link in (*self.to_helpers.values(), *self.from_owners.values()):
             link.close()
         if self._listener is not None:

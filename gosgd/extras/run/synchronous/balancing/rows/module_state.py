@@ -65,12 +65,11 @@ class Contents:
         return ""
 
     def restore(self) -> None:
-        """Restore all containers to their copied contents."""
         for _, container, before in list(self._changed()):
             _restore_container(container, before)
 
     def take_back_tensors(self) -> str:
-        """Restore the containers that gained tensors, and return one's name. Other changes may be the script's own."""
+        """Undo changes that stored tensors, and return one such container's name. Other changes may be the script's."""
         found = ""
         for name, container, before in list(self._changed()):
             old = {id(one) for one in _items(before)}
@@ -133,8 +132,7 @@ class ModuleSnapshot:
 
     def _add_module(self, prefix: str, module: nn.Module) -> None:
         attributes = vars(module)
-        # A forward pass may register hooks and set a flag so that it does so only once, so both must be undone
-        # together.
+        # A forward pass may register a hook and set an attribute to remember that. Both must be undone together.
         self._containers += [(prefix, attributes), (prefix, module._forward_pre_hooks), (prefix, module._forward_hooks)]
         for key in [key for key in attributes if key not in _BUILTIN_MODULE_ATTRIBUTES]:
             self._add(f"{prefix}.{key}".lstrip("."), attributes[key])
@@ -178,7 +176,6 @@ class ModuleSnapshot:
         return found
 
     def has_same_objects(self, objects: list[Any]) -> bool:
-        """Return whether the module's parameters, hooks and other objects are identical to an earlier `objects`."""
         return len(objects) == len(self.objects) and all(map(operator.is_, objects, self.objects))
 
     def checksum(self, ignored: Collection[str]) -> int:

@@ -49,9 +49,6 @@ _MAX_FAILED_CONNECTIONS = 3
 class MovedRows:
     """Coordinates the samples that one process offloads to other ranks, or computes for them.
 
-    Args:
-        log: logs a message to the terminal, once per job.
-
     Attributes:
         is_active: whether module calls are intercepted in the current step.
         call_outside_compiler: the result of `_outside_compiler`, stored because Dynamo warns about cached functions.
@@ -110,11 +107,7 @@ class MovedRows:
         self._owner.verdicts = Verdicts(self._discard_step_time)
 
     def begin_step(self, step: int, is_member: bool, follows_plan: bool) -> None:
-        """Connect to the ranks with which this rank exchanges samples in this step.
-
-        Args:
-            follows_plan: whether this is the job's current step, rather than an earlier one that is being replayed.
-        """
+        """Connect to the ranks with which this rank exchanges samples. `follows_plan` is False in a replayed step."""
         division, rank = self._division, self._ranks.rank
         plan = division.plan
         moves = follows_plan and plan.moves_rows
@@ -160,9 +153,7 @@ class MovedRows:
 
     def _note_connection_error(self, rank: int, error: str) -> None:
         self._failed_connections += 1
-        if (
-            self._failed_connections >= _MAX_FAILED_CONNECTIONS
-        ):  # a single error may only mean that the helper rank has just failed
+        if self._failed_connections >= _MAX_FAILED_CONNECTIONS:  # a single error may just mean that the helper failed
             self._division.request_equal_split(f"rank {self._ranks.rank} cannot connect to rank {rank} ({error})")
 
     def note_operation(self) -> None:
@@ -185,7 +176,7 @@ class MovedRows:
             self._division.request_equal_split(f"rank {self._ranks.rank} has no memory for additional samples")
         elif is_out_of_memory(error):
             self._division.note_room(0.0)
-        elif not isinstance(error, NotDivisibleError):  # that error is left to the next sample-independence check
+        elif not isinstance(error, NotDivisibleError):  # the owner rank's next independence check will find that error
             self._give_up(error)
 
     def _give_up(self, error: BaseException) -> None:
@@ -196,7 +187,6 @@ class MovedRows:
             partner.give_up()
 
     def describe_failure(self, error: BaseException) -> str:
-        """Describe an exception as the reason for disabling load balancing, for the user."""
         return f"computing another rank's samples has failed on rank {self._ranks.rank} ({describe_error(error)})"
 
     def lacks_memory(self) -> str | None:
@@ -328,7 +318,6 @@ class MovedRows:
             self._helper.add_gradients()
 
     def close(self) -> None:
-        """Close the connections to other ranks."""
         self._links.close()
 
 

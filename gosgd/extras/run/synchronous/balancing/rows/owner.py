@@ -43,10 +43,7 @@ class _UncheckedBehaviorError(Exception):
 class Owner:
     """Offloads some of this process's samples to faster ranks.
 
-    Args:
-        untime: called to exclude the current step from the speed measurements, because it includes one-time work.
-        log: logs a message to the terminal, once per job.
-        on_failure: called with any unexpected exception from a split forward pass.
+    It calls `untime` to exclude a step that includes one-time work from the speed measurements.
     """
 
     def __init__(
@@ -79,8 +76,7 @@ class Owner:
     ) -> Callable[[], Any] | None:
         """Return a function that runs the forward pass split across ranks, or None if this batch should stay whole.
 
-        Raises:
-            NotDivisibleError: the module's batches can never be split.
+        Raises `NotDivisibleError` if the module's batches can never be split.
         """
         state, kept = ModuleSnapshot(call.module), self._division.kept_fraction
         for _ in range(_MAX_CHECKS_PER_PASS):
@@ -103,7 +99,7 @@ class Owner:
         division = self._division
         smallest = division.smallest_part(rows, "batch normalization" in verdict.differences)
         if rows < 2 * smallest:
-            # Only this batch is small, like the last one of an epoch.
+            # If other batches were larger, skip only this one. It may be the last of an epoch.
             if rows < max(division.plan.rows, division.work.rows):
                 return [(None, range(rows))]
             why = " with batch normalization" * (smallest > 2)
@@ -117,8 +113,7 @@ class Owner:
             size = min(rows - end, max(smallest, round(rows * helper.fraction)))
             size = rows - end if rows - end - size < smallest else size
             if size >= smallest:
-                # A helper rank that recomputes activations gets half a batch at a time, which fits if its own batch
-                # does.
+                # A helper rank that recomputes activations gets at most half a batch per pass, which surely fits.
                 largest = rows // 2 if helper.rank in division.plan.recomputing else None
                 cut += [(helper, one) for one in split_into_micro_batches(range(end, end + size), largest, smallest)]
                 end += size
@@ -192,11 +187,7 @@ class Owner:
 
 
 class _SplitPass:
-    """One forward pass whose batch is split across ranks.
-
-    Attributes:
-        missing: the slices of its outputs that are still on helper ranks.
-    """
+    """One forward pass whose batch is split across ranks. `missing` holds the output slices still on helper ranks."""
 
     def __init__(
         self, call: Computation, verdict: Verdict, batch: Batch, cut: Cut, weights: Sequence[Any], state: ModuleSnapshot
@@ -265,11 +256,7 @@ class _SplitPass:
                 helper.send(kinds.NO_ROWS, (call.key, False))
 
     def _compute_own(self, variables: Contents) -> Tree:
-        """Run the forward pass on the samples that stay on this rank.
-
-        Raises:
-            _UncheckedBehaviorError: the pass did something that the sample-independence check did not observe.
-        """
+        """Run the forward pass on the local samples, and raise if it does anything that the check did not observe."""
         call, verdict, inputs = self._call, self.verdict, self.batch.take(self.cut[0][1])
         with call.guard.part():
             output = Tree(call.run(inputs))

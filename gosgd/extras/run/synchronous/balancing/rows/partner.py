@@ -59,7 +59,6 @@ class Partner:
         return status is not None and status.generation == self.process[1] and self._ranks.responds(self.rank, status)
 
     def send(self, kind: str, about: Any = None, parcels: list[Parcel] | None = None) -> None:
-        """Send a message, unless this rank has stopped cooperating with the peer for this step."""
         if self.is_in_step and self.link is not None:
             self.link.send(self._step, kind, about, parcels)
 
@@ -113,7 +112,7 @@ class Partner:
                 self._ranks.while_waiting()
                 if link.is_closed or not self.is_alive() or time.monotonic() > deadline:
                     return None
-                # The peer is blocked in a collective before the start of its step, where it cannot notify this rank.
+                # The peer is blocked in a collective before its step has begun, so it cannot tell this rank.
                 if self._ranks.is_awaited_by(self.rank):
                     return None
                 continue

@@ -117,7 +117,7 @@ def _check_autocast(dtype: torch.dtype | None) -> None:
 
 
 def _check_rng_use(call: Computation, probe: Probe, before: tuple[Any, Any]) -> None:
-    """Record a deviation from torchrun for unexplained RNG use, which may be another thread's under our seed."""
+    """Record a deviation from torchrun if the pass does not explain a change of RNG state, e.g. by another thread."""
     host_state, torch_state = comparable_rng_states(call.device)
     is_seen = bool(probe.differences & {"dropout", "random numbers"})
     if is_seen:
@@ -360,7 +360,7 @@ class _OperatorMonitor(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
     def _compute(self, function: Any, name: str, given: dict[str, Any], positional: int) -> Any:
         is_random = torch.Tag.nondeterministic_seeded in function.tags
-        # Also check terms with weight 0, because a schedule may raise the weight later.
+        # Replace a factor of 0 with 1 so that the term is checked too, as a schedule may raise its weight later.
         if name == "mul" and _is_zero(given["other"]):
             given["other"] = 1
         for key in _DROPOUT_ARGUMENTS if is_random else ():

@@ -40,7 +40,6 @@ class PartResult(NamedTuple):
 
     @classmethod
     def of(cls, call: Computation, inputs: Inputs, output: Tree) -> PartResult:
-        """Return the detached outputs of a pass, and which parameters it has used."""
         reached = {id(leaf) for leaf in Graph.between(differentiable(inputs), output.tensors).leaves}
         parameters = [index for index, one in enumerate(call.module.parameters()) if id(one) in reached]
         leaves = [
@@ -179,7 +178,6 @@ class RemotePart:
 
 
 def output_number(part: int, index: int) -> int:
-    """Return the ID under which the helper rank stores output `index` of an offloaded part."""
     return -(part * 2**16 + index)
 
 

@@ -15,7 +15,6 @@ _CHUNK_ELEMENTS = 2**20
 
 
 def sketch(tensor: Tensor) -> Tensor:
-    """Project a whole tensor to a vector of `SKETCH_SIZE` numbers."""
     return sketch_rows(tensor.detach().to_dense()[None])[0]
 
 

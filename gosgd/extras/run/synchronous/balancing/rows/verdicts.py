@@ -86,7 +86,6 @@ class Verdict:
         self._expires_at = next((one for one in _EARLY_RECHECKS if one > self.passes), self.passes + _RECHECK_PERIOD)
 
     def expire(self) -> None:
-        """Force a new sample-independence check before the next pass."""
         self._expires_at = 0
 
     def knows_graph(self, signature: int) -> bool:
@@ -111,8 +110,7 @@ class Verdict:
 class Verdicts:
     """Caches the results of a rank's sample-independence checks, and limits the time spent on new ones.
 
-    Args:
-        untime: called before each check, to exclude the current step from the speed measurements.
+    It calls `untime` before each check, to exclude the current step from the speed measurements.
     """
 
     def __init__(self, untime: Callable[[], None]) -> None:
@@ -133,11 +131,8 @@ class Verdicts:
     ) -> tuple[Verdict, Batch] | None:
         """Return the check's result and the `Batch` for a call, or None if a new check would exceed the time budget.
 
-        Args:
-            fits: the fraction of the batch that is known to fit in memory.
-
-        Raises:
-            NotDivisibleError: the check failed, or the inputs cannot be sent to another rank.
+        `fits` is the fraction of the batch that is known to fit in memory. Raises `NotDivisibleError` if the check
+        fails, or if the inputs cannot be sent to another rank.
         """
         known = self._known.setdefault((call.key, place, state.switches, call.autocast), [])
         try:
