@@ -16,12 +16,11 @@ KNOWN_LIBRARIES = (
     "lightning",
     "pytorch_lightning",
 )
-"""Modules that gather scalars during a step only to log their mean, or to scale the loss by it."""
+"""Modules that gather scalars during a step only to log their mean or to scale the loss by that mean."""
 _LAUNCHER_MODULE = "gosgd.extras.run.launcher.script_main"
 
 
 def stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers."""
     while frame is not None:
         yield frame
         frame = frame.f_back
@@ -63,8 +62,7 @@ def is_trainers_own(frame: FrameType) -> bool:
 class RoutineUses:
     """Detects call sites that use the model in every iteration, such as an EMA update or a teacher's forward pass.
 
-    Args:
-        first_iterations: the number of initial iterations in which every use counts as routine, for lack of history.
+    In the first `first_iterations` iterations, every use counts as routine, because there is no history yet.
     """
 
     def __init__(self, first_iterations: int) -> None:

@@ -81,5 +81,4 @@ class SharedSettings(Config):
 
     @classmethod
     def of_run(cls, run: ScriptRun) -> SharedSettings:
-        """Return the shared settings of `run`."""
         return cls(script=run.script, steps=run.run.steps, group_size=run.run.group_size, exchange=run.run.exchange)

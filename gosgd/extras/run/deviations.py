@@ -20,7 +20,7 @@ _log.setLevel(logging.INFO)
 
 
 def record(reason: str) -> None:
-    """Record a deviation at the current step. It is printed only at the end of the job."""
+    """Record a deviation at the current step, to be printed only at the end of the job."""
     _log.info("%s", reason)
 
 
@@ -30,11 +30,7 @@ def warn(reason: str) -> None:
 
 
 class Deviations(logging.Handler):
-    """Collects a job's deviations. Each reason appears once, with the step at which it was first recorded.
-
-    Attributes:
-        present_step: returns the number of optimizer steps so far.
-    """
+    """Collects a job's deviations. Each reason appears once, with the optimizer step at which it first occurred."""
 
     def __init__(self, board: Board) -> None:
         super().__init__()
@@ -54,6 +50,5 @@ class Deviations(logging.Handler):
             self._board.put(f"{_PREFIX}{zlib.crc32(ascii(entry['reason']).encode()):x}", json.dumps(entry).encode())
 
     def entries(self) -> list[Deviation]:
-        """Return the deviations of all ranks, sorted by step."""
         records = (self._board.get(name) for name in self._board.names() if name.startswith(_PREFIX))
         return sorted((json.loads(one) for one in records if one), key=lambda one: (one["step"], one["reason"]))

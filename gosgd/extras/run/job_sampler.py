@@ -92,9 +92,9 @@ class JobSampler(Sampler[list[int]]):
         strategy.finish_pass(loader_pass)
 
     def begin_pass(self) -> LoaderPass | None:
-        """Start the next epoch for a loader that reports when its loop receives each batch.
+        """Start the next epoch, or return None if the local-steps strategy is not tracking this sampler's exchange.
 
-        Return None if the local-steps strategy is not tracking this sampler's exchange.
+        The caller must tell the strategy when the script's loop receives each batch.
         """
         strategy = current_local_steps()
         training = None if strategy is None else strategy.trainings.active

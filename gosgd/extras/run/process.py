@@ -58,13 +58,10 @@ def _forget_process() -> None:
 class ScriptProcess:
     """The state of a script's process that both strategies share. `gosgd run` uses the subclass `ScriptWorker`.
 
-    Args:
-        job: the job of the script's first training phase.
-
     Attributes:
+        job: the job of the script's first training phase.
         captured: while this is a list, it collects the loader iterations that a library starts.
         own_checkpoint: if the script loaded a checkpoint of its own before training, the position where it was saved.
-        has_captured_graph: whether the script has captured a CUDA graph.
         on_backward: called after each of the script's backward passes, with the tensors that it started from.
     """
 
@@ -101,7 +98,7 @@ class ScriptProcess:
         self.strategy = _PASS_THROUGH
 
     def restore_strategy(self) -> int | None:
-        """Undo `suspend_strategy` after the script ends. Return the exit code passed to it, or None if not called."""
+        """Undo `suspend_strategy` once the script has ended. Return its `exit_code`, or None if it was never called."""
         if self._suspended is None:
             return None
         self.strategy, exit_code = self._suspended
@@ -144,8 +141,7 @@ class ScriptProcess:
     def read_through(self, batches: Iterator[Any], is_own: bool) -> Iterator[Any]:
         """Yield the batches of a library's prefetching loader, and notify the strategy when the loop receives each.
 
-        Args:
-            is_own: whether the batches correspond one-to-one to those of a `DataLoader` on this rank.
+        `is_own` tells whether the batches correspond one-to-one to those of a `DataLoader` on this rank.
         """
         captured: list[WatchedPass] = []
         self.captured = captured
@@ -177,11 +173,7 @@ class ScriptProcess:
     # ---- collective operations
 
     def begin_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> dist.Work:
-        """Start one of the script's `torch.distributed` operations.
-
-        Raises:
-            UserError: the operation is not supported with local steps.
-        """
+        """Start one of the script's `torch.distributed` operations. Raise `UserError` if local steps rule it out."""
         if group.plain is not None:
             self.note_plain_operation()
             return call.on(group.plain)

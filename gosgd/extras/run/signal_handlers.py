@@ -34,11 +34,7 @@ def end_script(marks: JobMarks, code: int) -> NoReturn:
 class SignalHandlers:
     """Installs gosgd's handler for stop signals, and forwards the signals to the script's own handlers.
 
-    Args:
-        grace_s: seconds after a stop signal until the launcher kills the process.
-
-    Attributes:
-        were_called: whether one of the script's handlers has been called for the shutdown.
+    `grace_s` is the time from a stop signal until the launcher kills the process.
     """
 
     def __init__(self, marks: JobMarks, grace_s: float) -> None:
@@ -46,7 +42,7 @@ class SignalHandlers:
         self._grace_s = grace_s
         self._sigterm_handlers: list[Handler] = []
         self._deadline = 0.0
-        self.were_called = False
+        self.were_called = False  # whether any of the script's handlers has been called for the shutdown
 
     def install(self, stop: Handler) -> None:
         """Install `stop` for SIGTERM, which the launcher sends, and for stop signals that the script leaves alone."""
@@ -57,7 +53,7 @@ class SignalHandlers:
                 signal.signal(number, stop)
 
     def install_for_plain_script(self) -> None:
-        """Forward the launcher's signal to a script that runs as under torchrun, for which `install` is not called."""
+        """Forward the launcher's signal to a script that runs as under torchrun, where `install` is never called."""
         previous = signal.getsignal(signal.SIGTERM)
 
         def stop(number: int, frame: FrameType | None) -> None:
@@ -84,7 +80,7 @@ class SignalHandlers:
             handler(number, frame)
 
     def end_unless_handled(self) -> None:
-        """End a script that gosgd has nothing to save for, unless one of the script's own handlers was called."""
+        """End the script unless one of its own handlers was called. Use this when gosgd has nothing to save."""
         if not self.were_called:
             end_script(self._marks, 0)
 

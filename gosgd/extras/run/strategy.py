@@ -100,7 +100,6 @@ class Strategy:
         return None
 
     def call_compiled(self, function: Function, arguments: Any, options: Any) -> Any:
-        """Call a function compiled by `torch.compile`."""
         return function(*arguments, **options)
 
     def call_on_gradients(self, name: str, run: Callable[[], Any]) -> Any:
@@ -114,7 +113,6 @@ class Strategy:
         construct(ddp, **options)
 
     def register_comm_hook(self, register: Function, ddp: Any, state: Any, hook: Function) -> None:
-        """Register a communication hook on DDP."""
         register(ddp, state, hook)
 
     def sends_buffers(self, ddp: Any) -> bool:
@@ -155,13 +153,12 @@ class Strategy:
     def backward(self, run: Callable[[], None], roots: Any, is_usual: bool, frame: FrameType) -> None:
         """Called in place of a backward pass from the tensors `roots`. `run` performs the real backward pass.
 
-        Args:
-            is_usual: whether it accumulates into the gradients of all leaves, and does not create a graph.
+        `is_usual` tells whether the pass accumulates into the gradients of all leaves and creates no graph.
         """
         run()
 
     def note_cuda_graph(self, may_contain_step: bool) -> None:
-        """Called before a CUDA graph is captured. If the script captures it, it may include DDP and the optimizer."""
+        """Called before CUDA graph capture. A graph that the script itself captures may contain a training step."""
 
     def note_gradient_call(self, creates_graph: bool) -> None:
         """Called when the script calls `torch.autograd.grad`."""
@@ -232,7 +229,7 @@ class Strategy:
 
     @property
     def is_outside_steps(self) -> bool:
-        """Whether the script is evaluating or saving, or has left its loop. A restart would repeat an error there."""
+        """Whether the script is evaluating, saving or past its loop, where an error would recur after a restart."""
         return False
 
     def close(self) -> None:

@@ -41,13 +41,9 @@ class _Unpickler(pickle.Unpickler):
 
 
 class Tree:
-    """An object flattened into its leaves and a pickled skeleton. Leaves are tensors, arrays and numbers.
+    """An object flattened into its leaves and a pickled `skeleton`, which is the same whatever the leaves are.
 
-    Args:
-        is_leaf: returns True for additional objects to treat as leaves.
-
-    Attributes:
-        skeleton: the pickled structure, which is the same for objects that differ only in their leaves.
+    Leaves are tensors, arrays, numbers and any other objects for which `is_leaf` returns True.
     """
 
     def __init__(self, value: Any, is_leaf: Callable[[Any], bool] | None = None) -> None:
@@ -78,7 +74,6 @@ class Tree:
 
     @property
     def tensors(self) -> list[Tensor]:
-        """The leaves that are tensors."""
         return [leaf for leaf in self.leaves if isinstance(leaf, Tensor)]
 
     def build(self, leaves: Sequence[Any]) -> Any:
@@ -92,7 +87,6 @@ class Tree:
         return other
 
     def with_tensors(self, change: Callable[[Tensor], Tensor]) -> Any:
-        """Return a new object in which each tensor is replaced by `change(tensor)`."""
         return self.build([change(leaf) if isinstance(leaf, Tensor) else leaf for leaf in self.leaves])
 
 

@@ -15,11 +15,8 @@ class WatchedPass(Iterator[Batch]):
     A batch passes through three stages, and loaders may prefetch between them: the loader draws the batch's indices,
     then it calls `accepts` for the loaded batch, and finally the script's loop receives the batch.
 
-    Args:
-        sampler: yields the indices of each batch.
-        samples: the length of the data set, or None if it cannot be indexed, like an `IterableDataset`.
-
     Attributes:
+        samples: the length of the data set, or None if it cannot be indexed, like an `IterableDataset`.
         length: the number of batches, if known.
         is_wrapped: whether a library prefetches one batch, and itself reports when the loop receives a batch.
         is_exhausted: whether the loader has yielded its last batch.
@@ -47,12 +44,10 @@ class WatchedPass(Iterator[Batch]):
         return True
 
     def abandon(self) -> None:
-        """Mark this iteration as dropped by the script's loop."""
         self.is_abandoned = True
 
 
 def length_of(sized: Any) -> int | None:
-    """Return the length of a data set or a sampler, or None if it has none."""
     try:
         return len(sized)
     except (TypeError, NotImplementedError):

@@ -27,7 +27,7 @@ def _new_strategy(job: Job, replaces_ddp: bool) -> LocalSteps:
 
 
 def follow_attached(exchange: Exchange) -> None:
-    """Track the loaders and optimizers for a script's own exchange until it closes. `gosgd run` already does this."""
+    """Track loaders and optimizers until the script's own `exchange` closes, unless `gosgd run` already does."""
     if (present := current_local_steps()) is not None:
         newest = present.trainings.newest
         if present.replaces_ddp or (newest is not None and newest.exchange is exchange):

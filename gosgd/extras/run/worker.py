@@ -42,12 +42,7 @@ _log = logging.getLogger("gosgd")
 
 
 class ScriptWorker(ScriptProcess):
-    """A script process started by `gosgd run`.
-
-    Attributes:
-        marks: marker files that tell the supervisor the outcome of the script.
-        logs: tracks the script's own log files.
-    """
+    """A script process started by `gosgd run`."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
         shard = job.shard or Shard()
@@ -139,7 +134,7 @@ class ScriptWorker(ScriptProcess):
 
     def _update_protection(self) -> None:
         ranks = self.ranks
-        # Until a new worker has received the job's weights, it must not overwrite files with its untrained model.
+        # Until a new worker has received the job's weights, it must not overwrite files with a model of its own.
         is_new_worker = (
             ranks.is_extra_worker and not ranks.own.has_weights and (self._protection or not self._has_exchange)
         )
@@ -202,7 +197,7 @@ class ScriptWorker(ScriptProcess):
         ranks, records = self.ranks, self._files.records
         if ranks.group.index:
             return
-        followers = range(ranks.rank + 1, ranks.rank + ranks.group.size)  # they are killed when this process exits
+        followers = range(ranks.rank + 1, ranks.rank + ranks.group.size)  # exiting before them would kill them
         ranks.move_to(Position(END))
         ranks.wait(lambda: all((status := ranks.status(rank)) and status.ended for rank in followers))
         self.marks.mark_completed(self.job.rank)

@@ -55,7 +55,6 @@ class CollectiveCall:
 
     @property
     def device(self) -> torch.device:
-        """The device of the call's tensors, or the CPU if it has none."""
         tensors = self.inputs or self.results
         return tensors[0].device if tensors else CPU
 
@@ -70,10 +69,7 @@ class CollectiveCall:
         """Start the operation on copies of its tensors, and return the `Work` and the copies that receive the results.
 
         Copies are needed because a failed operation leaves its tensors partly written, and an abandoned one may still
-        write to them much later.
-
-        Args:
-            spare: unused tensors that may be reused as copies. A reused tensor is removed from the list.
+        write to them much later. Matching tensors are removed from `spare` and reused as copies.
         """
         with torch.inference_mode(False) if torch.is_inference_mode_enabled() else contextlib.nullcontext():
             copies = {id(tensor): _copy(tensor, device, spare) for tensor in self.inputs}
@@ -105,7 +101,6 @@ class CollectiveCall:
         return work
 
     def deliver(self, values: Sequence[Tensor]) -> None:
-        """Copy values into the script's output tensors, and call `on_delivery`."""
         if self.delivers:
             _assign(self.results, values)
         if (on_delivery := self.on_delivery) is not None:

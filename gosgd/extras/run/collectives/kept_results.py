@@ -70,16 +70,12 @@ class _ResultQueue:
 
 
 class KeptResults:
-    """Caches results on the board. Results from training steps stay in this process until another rank needs them.
-
-    Attributes:
-        spare: large tensors of the most recently evicted results, which the next operation can reuse as buffers.
-    """
+    """Caches results on the board. Results from training steps stay in this process until another rank needs them."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._board = ranks.board
-        self.spare: list[Tensor] = []
+        self.spare: list[Tensor] = []  # large tensors of evicted results, which the next operation reuses as buffers
         self._held = _ResultQueue(*_LIMITS_IN_STEPS)
         self._written = {True: _ResultQueue(*_LIMITS_IN_STEPS), False: _ResultQueue(*_LIMITS_OUTSIDE_STEPS)}
 
@@ -118,9 +114,7 @@ class KeptResults:
     def write(self, result: KeptResult, is_in_step: bool, is_news: bool = False) -> None:
         """Write a result to the board, and evict old ones.
 
-        Args:
-            is_news: whether the ranks of another host may lack the result. If not, a large result is sent only if hosts
-                may still join.
+        A large result is sent to the other hosts only if they may lack it (`is_news`), or if hosts may still join.
         """
         is_kept = result.values is not None and not any(value.is_sparse for value in result.values)
         size, parts = encode((result.about, is_kept), result.values if result.values and is_kept else ())

@@ -30,10 +30,8 @@ class PointToPoint(ScriptWork):
     """A `send` or `recv` of the script. The constructor starts the transfer.
 
     It uses the process group of the last collective if that contains both processes. After one of them is restarted,
-    the two create a group of their own. A message that may have been partly delivered is not sent again.
-
-    Raises:
-        LostRankError: the transfer cannot be completed. `wait` can raise this too.
+    the two create a group of their own. A message that may have been partly delivered is not sent again. If the
+    transfer cannot be completed, the constructor or `wait` raises a `LostRankError`.
     """
 
     def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
@@ -127,7 +125,7 @@ class PointToPoint(ScriptWork):
         return is_dead or status.generation != team.entries[self._peer].generation
 
     def _check_failure(self, team: Team, error: Exception) -> None:
-        """Raise a `LostRankError` unless the peer has failed, in which case it repeats the call after its restart."""
+        """Raise a `LostRankError` unless the peer has failed. A failed peer repeats the call after its restart."""
         deadline = time.monotonic() + 1  # an exiting process closes its sockets before it releases its lock
         if self._peer is not None:
             self._ranks.wait(lambda: self._peer_has_failed(team) or time.monotonic() > deadline)

@@ -68,17 +68,14 @@ class _Intent(NamedTuple):
 class GroupState:
     """This process's state for one of the script's process groups.
 
-    Args:
+    Attributes:
         name: the group's name, which is the same in all processes.
         members: the global ranks in the group.
         uses_gpus: whether the script requested a backend that accepts GPU tensors.
-
-    Attributes:
         direct: for each device type, the `Team` that can be used without a membership agreement, and the training phase
             (`Position.training`) for which that holds.
         pending: the collectives that have started but have not been waited for, oldest first.
-        options: the script's `pg_options`.
-        device_id: the argument of `init_process_group`.
+        options, device_id: the `pg_options` and `device_id` with which the script created the group.
         plain: an unmodified process group that runs all operations once the members agree to run as under torchrun.
     """
 
@@ -124,7 +121,6 @@ class GroupState:
             )
 
     def warn_once(self, key: tuple[Any, ...], message: str) -> None:
-        """Warn about a deviation from torchrun's result, at most once per `key`."""
         if key not in self.warned:
             self.warned.add(key)
             deviations.warn(message)
@@ -138,20 +134,17 @@ class ScriptWork(dist.Work):
         self.call = call
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait until the results have been written to the script's tensors."""
         return True
 
     def is_completed(self) -> bool:
-        """Return whether the results have been written to the script's tensors."""
         return True
 
     def result(self) -> list[Tensor]:
-        """Wait for the results, and return them."""
         self.wait()
         return list(self.call.results)
 
     def get_future(self) -> Future[list[Tensor]]:
-        """Wait for the results, and return them in a completed future."""
+        """Block until the results are ready, and return them in a completed future."""
         future: Future[list[Tensor]] = Future()
         future.set_result(self.result())
         return future
@@ -422,7 +415,7 @@ class CollectiveWork(ScriptWork):
         living = [status for rank, status in others.items() if status and ranks.responds(rank, status)]
         if ranks.board.has(f"result-{self._name}"):
             return True
-        # Those ranks will publish their cached results when they notice that this rank is missing.
+        # Ranks that hold cached results will publish them when they notice that this rank is missing.
         if any(status.holds_results for status in living):
             return False
         has_passed = any(status and status.position > self._position for status in others.values())

@@ -35,9 +35,7 @@ def plain_group(
 ) -> dist.ProcessGroup:
     """Create a process group as `new_group` would. All members must call this together.
 
-    Args:
-        options: the script's `pg_options`, or None.
-        device_id: the argument of `init_process_group`. As in torch, it defaults to the GPU of `LOCAL_RANK`.
+    `options` are the script's `pg_options`. As in torch, `device_id` defaults to the GPU of `LOCAL_RANK`.
     """
     rank, size, timeout = members.index(ranks.rank), len(members), timedelta(seconds=timeout_s)
     if rank == 0:

@@ -55,10 +55,8 @@ class RollCallEntry(NamedTuple):
 class Team:
     """The live ranks found by a membership agreement, and their gloo or NCCL process group.
 
-    Args:
-        name: a unique name for this team, which is the same on all members.
-
     Attributes:
+        name: a unique name for this team, which is the same on all members.
         ranks: the members' global ranks, in the order of the process group.
         entries: the members' entries in the latest agreement.
         operations: the number of operations that this process has started on this team.
@@ -135,7 +133,6 @@ class Team:
         self.close()
 
     def close(self) -> None:
-        """Close this process's connections."""
         self.is_closed = True
         self._process_group = None
         self.group.close()
@@ -192,11 +189,7 @@ class Invitation(NamedTuple):
 class RollCalls:
     """Runs the membership agreements for one sequence of operations.
 
-    Args:
-        timeout_s: the timeout of an operation on the resulting process groups.
-
-    Attributes:
-        teams: the most recent `Team` for each device type.
+    `timeout_s` applies to operations on the resulting process groups, not to the agreement.
     """
 
     def __init__(self, ranks: Ranks, timeout_s: float) -> None:
@@ -204,15 +197,13 @@ class RollCalls:
         self._board = ranks.board
         self._timeout_s = timeout_s
         self._written: deque[str] = deque()
-        self.teams: dict[str, Team] = {}
+        self.teams: dict[str, Team] = {}  # the most recent team for each device type
 
     def attempts(self, invitation: Invitation) -> Iterator[Team]:
         """Yield a `Team` for each attempt at an operation, and stop once other ranks have completed the operation.
 
-        Advancing the iterator marks the previous attempt as failed.
-
-        Raises:
-            LostRankError: the same processes repeatedly fail to connect or to run the operation.
+        Advancing the iterator marks the previous attempt as failed. Raise a `LostRankError` if the same processes
+        repeatedly fail to connect or to run the operation.
         """
         ranks = self._ranks
         failures: Counter[tuple[tuple[int, int], ...]] = Counter()
@@ -300,6 +291,5 @@ class RollCalls:
             self._board.remove(self._written.popleft())
 
     def close(self) -> None:
-        """Close all process groups."""
         for team in self.teams.values():
             team.close()

@@ -55,7 +55,6 @@ class ScriptCollectives:
 
     @property
     def newest_group(self) -> GroupState:
-        """The group that the script created last."""
         return next(reversed(self._groups.values()))
 
     @property
@@ -72,8 +71,7 @@ class ScriptCollectives:
     def begin_step(self, forgets_before: Position | None) -> None:
         """Reset the numbering of collectives, so that all ranks agree on it even if a replay has skipped some.
 
-        Args:
-            forgets_before: drop cached results from before this position, because the journal has them.
+        Also drop the cached results from before the position `forgets_before`, because the journal has them.
         """
         for group in self._groups.values():
             group.counts["collective"] = _FIRST_NUMBER_IN_STEP
@@ -93,8 +91,7 @@ class ScriptCollectives:
     def once(self, kind: str, run: Callable[[], Any], repeat: Callable[[Any], Any]) -> Any:
         """Call `run`, which may issue several collectives, and record its result. In a replay, call `repeat` instead.
 
-        Args:
-            repeat: receives the result that `run` returned originally, or None if there is no record of it.
+        `repeat` receives the result that `run` returned originally, or None if there is no record of it.
         """
         ranks = self._ranks
         counts = next(reversed(self._groups.values())).counts if self._groups else None
@@ -133,11 +130,10 @@ class ScriptCollectives:
         return [result / len(group.members) for result in results] if call.reduction == Reduction.AVG else results
 
     def publish_last_results(self) -> None:
-        """Publish the results of the last collectives, since these may still fail on a slower rank."""
+        """Publish the results of the last collectives, because those collectives may still fail on a slower rank."""
         self._results.publish()
 
     def close(self) -> None:
-        """Publish the cached results, and close all process groups."""
         self.publish_last_results()
         for group in self._groups.values():
             group.roll_calls.close()

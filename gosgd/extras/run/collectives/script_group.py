@@ -24,13 +24,11 @@ _log = logging.getLogger("gosgd")
 
 
 def new_script_group(members: list[int]) -> dist.ProcessGroup:
-    """Return a new `ScriptGroup` with the given global ranks."""
     group: dist.ProcessGroup = dist.new_group(members, backend=BACKEND)
     return group
 
 
 def _existing_method(*names: str) -> str:
-    """Return the first of `names` that `ProcessGroup` has in the installed version of torch."""
     return next(name for name in names if hasattr(dist.ProcessGroup, name))
 
 
@@ -42,11 +40,7 @@ _ALL_TO_ALL_SINGLE = _existing_method("all_to_all_single", "alltoall_base")
 
 
 class ScriptGroup(dist.ProcessGroup):
-    """A process group that turns each call into a `CollectiveCall`. Its method names are dictated by torch.
-
-    Args:
-        begin: starts a `CollectiveCall` and returns its `Work`.
-    """
+    """A process group that turns each call into a `CollectiveCall` for `begin`. torch dictates the method names."""
 
     def __init__(self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work]) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg, arg-type, unused-ignore]

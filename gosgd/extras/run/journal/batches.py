@@ -25,7 +25,7 @@ from gosgd.extras.run.journal.stand_ins import Origin
 from gosgd.extras.run.watched_pass import Batch, WatchedPass
 
 _MAX_WAITING_BATCHES = 4096
-"""Cap on the count of batches received but not trained on. A loop that gets more than this is an evaluation."""
+"""Cap on the count of batches received but not yet trained on. A loop that exceeds it is an evaluation loop."""
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _DEPTH, _MAX_LIST_ITEMS = 4, 32
 
@@ -33,11 +33,9 @@ _DEPTH, _MAX_LIST_ITEMS = 4, 32
 class SkippingPass(WatchedPass):
     """An iteration over a loader that can skip loading batches in a replay.
 
-    Args:
-        loader: the `DataLoader`, or None for a library's loader that is not backed by a `DataLoader` on this rank.
-        place: the call site at which the script started the iteration.
-
     Attributes:
+        place: the call site at which the script started the iteration.
+        dataset: None for a library's loader that is not backed by a `DataLoader` on this rank.
         waiting: the number of batches that the loop has received but not trained on.
         processes: the number of DataLoader workers, or 0 if their RNG states are not recorded.
         may_skip: whether all state that the batches depend on can be restored, so that skipping is safe.
@@ -77,22 +75,17 @@ class SkippingPass(WatchedPass):
 
     @property
     def can_skip(self) -> bool:
-        """Whether the next batch can be skipped. The first and last are loaded, so the sampler starts and finishes."""
+        """Whether the next batch can be skipped. The first and last never are, so the sampler starts and finishes."""
         return self.may_skip and self.length is not None and 0 < self._given < self.length - 1
 
     def skip(self) -> None:
-        """Skip the next batch."""
         self._given += 1
 
 
 class BatchRecorder:
     """Records or skips the batches of a script's loaders, and identifies the training loader.
 
-    Args:
-        is_far: returns whether the end of the replay is so far away that no real step will use the next batch.
-
-    Attributes:
-        current: the loader iteration that provided the latest training batch.
+    `is_far` returns whether the end of the replay is so far away that no real step will use the next batch.
     """
 
     def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_far: Callable[[], bool]) -> None:
@@ -101,7 +94,7 @@ class BatchRecorder:
         self._layouts = layouts
         self._is_far_from_end = is_far
         self._thread = threading.get_ident()
-        self.current: SkippingPass | None = None
+        self.current: SkippingPass | None = None  # the loader iteration that provided the latest training batch
         self._training_candidate: SkippingPass | None = None
         self._longest_queue = 1
         self._processes = 0
@@ -125,7 +118,6 @@ class BatchRecorder:
         self._recorder.follow_generators_permanently(key if position is None else key._replace(position=position))
 
     def new_pass(self, sampler: Iterable[Batch], samples: int | None, loader: Any, frame: FrameType) -> SkippingPass:
-        """Return the iterator over the batch sampler of a loader."""
         loader_pass = SkippingPass(self, sampler, samples, loader, place_of_call(frame, "batch"))
         self._processes = max(self._processes, loader_pass.processes)
         return loader_pass

@@ -21,7 +21,7 @@ from gosgd.extras.run.journal.recorder import JournalRecorder, is_tracing
 from gosgd.extras.run.journal.stand_ins import SMALL, Origin, is_hollow, is_plain
 
 HELD_BYTES = 2**17
-"""Maximum bytes recorded of the latest forward pass's outputs, which a script may read after the optimizer step."""
+"""The maximum bytes to record of the last forward pass's outputs, which a script may read after its optimizer step."""
 _SAMPLED_INPUTS = 32
 
 
@@ -62,8 +62,7 @@ class ModuleCall:
 class CallRecorder:
     """Records the outputs of the script's outermost module calls, and skips these calls in a replay.
 
-    Args:
-        is_near: returns whether the replay is so close to its end that the script may be preparing a real step.
+    `is_near` returns whether the replay is so close to its end that the script may be preparing a real step.
     """
 
     def __init__(self, recorder: JournalRecorder, layouts: Layouts, is_near: Callable[[], bool]) -> None:
@@ -131,7 +130,7 @@ class CallRecorder:
             return output
 
     def _run(self, function: Callable[..., Any], arguments: Any, options: Any) -> Any:
-        """Call `function` with dense copies of placeholders, since it may write to them or recompile on strides."""
+        """Call `function` with dense copies of placeholders: it may write to them, or recompile for their strides."""
         if self._stand_ins:
             arguments, options = list(map(_dense, arguments)), {name: _dense(one) for name, one in options.items()}
         return function(*arguments, **options)
@@ -240,8 +239,7 @@ class CallRecorder:
         if not self._loop.trains:
             layouts.learn(call.owner, layout)
             layouts.restore(layout, call.entry, call.origin)
-            # Track tensors that `forward` stores in attributes, such as an auxiliary loss: a skipped call leaves them
-            # stale.
+            # A skipped call does not update tensors that `forward` stores in attributes, such as an auxiliary loss.
             if call.module is not None:
                 module, before = call.module
                 new = {place: one for place, one in _small_attributes(module).items() if one is not before.get(place)}

@@ -21,7 +21,7 @@ _to_json = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
 _from_json = json.JSONDecoder().raw_decode
 
 OPEN = -1
-"""The tick of a frame written between two cuts. As the `end` of a journal, it means that the journal is empty."""
+"""The tick (see journal.py) of a frame written between two cuts. A journal whose `end` is `OPEN` is empty."""
 
 
 class Key(NamedTuple):
@@ -83,7 +83,6 @@ class Frame(NamedTuple):
         return cls(number, tick, first, max(positions), _to_json(rows).encode(), b"".join(pieces))
 
     def entries(self) -> Iterator[tuple[Key, Entry]]:
-        """Yield the keys and the entries in this frame."""
         for position, name, about, spans in _from_json(self.text.decode())[0]:
             yield Key(self.first + position, name), Entry(about, [self.data[start:end] for start, end in spans])
 
@@ -120,7 +119,6 @@ def from_blocks(blocks: bytes) -> Iterator[Frame]:
 
 
 def describe(tensor: Tensor) -> list[Any]:
-    """Return a tensor's dtype and shape in JSON-serializable form."""
     return [_name_of(tensor.dtype), list(tensor.shape)]
 
 

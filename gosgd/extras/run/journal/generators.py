@@ -34,12 +34,9 @@ class _GeneratorMemory:
 
 
 class Generators:
-    """Reads and sets the global RNG states of Python, NumPy, torch on the CPU, and torch on one device.
+    """Reads and sets the global RNG states of Python, NumPy, torch on the CPU, and torch on `device`.
 
     An entry has one part for each, in this order. An empty part leaves that RNG unchanged.
-
-    Attributes:
-        device: the device whose RNG state is the fourth part.
     """
 
     def __init__(self) -> None:
@@ -71,13 +68,13 @@ class Generators:
             return
         if self._numpy_memory is None or self._numpy_memory.generator is not generator:
             self._numpy_memory = _GeneratorMemory(generator, generator.ctypes.state_address, _TWISTER_STATE.size)
-        # Using up a cached Gaussian does not change the memory.
+        # NumPy caches one Gaussian sample outside this memory, so `has_changed` misses a draw that consumes it.
         if self._numpy_memory.has_changed() or self._numpy_rest[1]:
             state: Any = np.random.get_state()
             self._parts[1], self._numpy_rest = state[1].tobytes(), list(state[2:])
 
     def read_changed(self) -> Entry:
-        """Return only the states that changed since the last call. The others will be correct in a replay anyway."""
+        """Return only the RNG states that changed since the last call. A replay does not advance the others either."""
         about, parts = self.read()
         states = [parts[0], (parts[1], about[1]), *parts[2:]]  # NumPy's index is stored separately from its words
         changed = [b"" if old == new else part for old, new, part in zip(self._lasting, states, parts, strict=True)]
@@ -85,7 +82,6 @@ class Generators:
         return Entry(about, changed)
 
     def write(self, entry: Entry) -> None:
-        """Set the RNGs to the states in `entry`."""
         (python_gauss, *numpy_rest), (python_state, numpy_state, torch_state, device_state) = entry
         if python_state:
             random.setstate((3, _TWISTER_STATE.unpack(python_state), python_gauss))

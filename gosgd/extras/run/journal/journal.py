@@ -35,7 +35,7 @@ _PASSING_BYTES = 2**14
 _AHEAD_POSITIONS = 2**11
 """`find_ahead` searches only if the replay is within this many positions of the last recorded step."""
 _MAX_PUBLISHED_FRAMES = 8
-"""Maximum number of frames that `publish` writes between two cuts. More would overwrite those of recent steps."""
+"""Maximum number of frames that `publish` writes between two cuts. More would overwrite the frames of recent steps."""
 _POSITIONS_AFTER_CUT = 3
 """A backward pass advances the position by at most 2, and the optimizer step by 1."""
 _INCOMPLETE = "incomplete"
@@ -77,17 +77,13 @@ class _Cut:
 
 
 class _EntryReader:
-    """Reads a rank's lasting entries in order, keeping only those near the current position in memory.
-
-    Attributes:
-        tick: the tick of the latest frame that has been read.
-    """
+    """Reads a rank's lasting entries in order, keeping only those near the current position in memory."""
 
     def __init__(self, store: Store) -> None:
         self._frames = store.frames()
         self._next: Frame | None = None
         self._entries: dict[Key, Entry] = {}
-        self.tick = OPEN
+        self.tick = OPEN  # the tick of the latest frame read so far
 
     @property
     def is_ahead(self) -> bool:
@@ -223,10 +219,8 @@ class Journal:
     def find_elsewhere(self, key: Key, waits: bool = False) -> tuple[int, Entry] | None:
         """Search all journals for `key`, and return the rank and its entry, or None.
 
-        This rank's journal is searched too, because it may have entries after its last cut.
-
-        Args:
-            waits: whether to wait briefly for ranks that have not reached this point yet.
+        This rank's journal is searched too, because it may have entries after its last cut. With `waits`, wait briefly
+        for ranks that have not reached this point yet.
         """
         ranks, deadline = self._ranks, time.monotonic() + _PEER_TIMEOUT_S
         found: list[tuple[int, Entry]] = []

@@ -69,7 +69,7 @@ class Layouts:
         return TreeLayout(_UNKNOWN, tensors_in(value))
 
     def entry_of(self, layout: TreeLayout, inputs: Any = None, room: int = 0) -> Entry:
-        """Return an entry that describes an object. It has the values of small tensors, plus `room` bytes of others."""
+        """Return an entry for an object, with the values of its small tensors and up to `room` bytes of larger ones."""
         leaves: list[Any] = []
         parts = []
         for leaf in layout.leaves:
@@ -139,10 +139,9 @@ def without_values(entry: Entry) -> Entry:
 
 
 def _outline_of(value: Any) -> tuple[Hashable, list[Tensor]]:
-    """Return a cache key and the tensors if `value` is a flat list, tuple or dict of distinct tensors.
+    """Return a cache key and the tensors of a flat list, tuple or dict of distinct tensors, or else `(None, [])`.
 
-    Otherwise the key is None. Most batches and outputs are such containers, and the cache avoids pickling them in every
-    step.
+    Most batches and outputs are such containers, and the cache avoids pickling them in every step.
     """
     kind = type(value)
     if kind not in (dict, list, tuple):

@@ -67,8 +67,7 @@ class CollectiveRecorder:
             return False
         for result, value in zip(call.results, values, strict=True) if call.delivers else ():
             self._stand_ins.overwrite(result, value)
-        # The other ranks may still need this result: if this rank failed right after the collective, it may have failed
-        # for them.
+        # Cache the result for the other ranks, whose collective may have been aborted by this rank's failure.
         group.pass_operation(call, values if self._journal.to_last_step <= 0 and call.is_common else None)
         return True
 

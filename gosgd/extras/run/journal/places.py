@@ -9,7 +9,7 @@ from types import CodeType, FrameType
 from gosgd.extras.run.call_places import frames_of_script, is_installed
 
 _DEPTH = 3
-"""Stack frames per call site. One is too few: a helper may be called both per step and at timed intervals."""
+"""Stack frames per call site. One is too few: a logging function may be called both per step and on a timer."""
 _WRAPPERS = ("gosgd.utils.patches", "gosgd.extras.run.patches.", f"{__package__}.")
 _SKIP, _GOSGD, _STACK_END = "passed", "ours", "starts"
 

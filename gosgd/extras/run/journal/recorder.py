@@ -62,10 +62,7 @@ class Unwatched:
     """A reentrant context in which the journal does not intercept torch operations.
 
     It pops the journal's `TorchFunctionMode` off torch's stack, because the mere presence of a mode disables the fused
-    kernels of some modules.
-
-    Attributes:
-        is_watching: whether a mode is installed and the script is outside this context.
+    kernels of some modules. `is_watching` is True while a mode is installed and the script is outside this context.
     """
 
     def __init__(self) -> None:
@@ -99,9 +96,6 @@ class Unwatched:
 
 class JournalRecorder:
     """Holds this process's journal, placeholders and RNG access, which all recorder classes share.
-
-    Args:
-        log: prints a message on the terminal, optionally at a given log level.
 
     Attributes:
         safeguard: wraps all recording. An error inside it drops the journal, but propagates during a replay.

@@ -41,16 +41,12 @@ def is_hollow(tensor: Tensor) -> bool:
 
 
 class StandIns:
-    """Creates placeholders, and marks the storages that lack their original values. Falsy if none is marked.
-
-    Attributes:
-        may_exist: False only if no storage is marked. It is cheaper to read than `bool(self)`, which updates it.
-    """
+    """Creates placeholders, and marks the storages that lack their original values. Falsy if no storage is marked."""
 
     def __init__(self) -> None:
         self._origins: weakref.WeakKeyDictionary[Any, Origin] = weakref.WeakKeyDictionary()
         self._zeros: dict[Any, Tensor] = {}
-        self.may_exist = False
+        self.may_exist = False  # False only if no storage is marked; cheaper to read than `bool(self)`
 
     def __bool__(self) -> bool:
         self.may_exist = self.may_exist and bool(self._origins)
@@ -97,9 +93,8 @@ class StandIns:
                 self._origins.pop(tensor.untyped_storage(), None)
 
     def clear_memory(self, storages: Iterable[Any]) -> None:
-        """Unmark `storages`, skipping the None entries that stand for freed ones."""
         for storage in storages:
-            if storage is not None:
+            if storage is not None:  # None stands for a storage that has been freed
                 self._origins.pop(storage, None)
 
     def overwrite(self, tensor: Tensor, values: Tensor) -> None:

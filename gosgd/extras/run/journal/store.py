@@ -33,8 +33,7 @@ _HELD_FRAMES = 6
 class Store:
     """Reads and writes the board records of one rank's journal. Only that rank may write them.
 
-    Attributes:
-        segment_bytes: the total size of the segments, the only part of the journal that grows with training.
+    Only the segments grow with training, so their total size, `segment_bytes`, measures the journal's growth.
     """
 
     def __init__(self, board: Board, rank: int) -> None:
@@ -86,7 +85,6 @@ class Store:
         return next((frame.tick for frame in reversed(self.passing()) if frame.tick != OPEN), OPEN)
 
     def has_failed(self) -> bool:
-        """Return whether any process of this rank has called `mark_failed`."""
         return self._board.has(self._prefix + FAILED)
 
     # ---- writing
@@ -182,9 +180,7 @@ class Archive:
     def restore(self, journals: Mapping[str, Any], checkpoint: Path, rank: int) -> None:
         """Put the journal of `rank` on the board. `journals` is the result of `collect` stored in `checkpoint`.
 
-        Raises:
-            UserError: a segment is missing or damaged.
-            NewerFormatError: the journals were written by a newer release.
+        Raise `UserError` for a missing or damaged segment, and `NewerFormatError` for journals of a newer release.
         """
         JOURNAL.check_object(checkpoint, journals)
         self._files |= journals["segments"]

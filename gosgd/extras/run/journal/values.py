@@ -141,7 +141,7 @@ class ValueRecorder(TorchFunctionMode):
         return self._journal.find(key) or (self._recorder.borrow(key, origin) if origin else None)
 
     def _before_draw(self, name: str) -> None:
-        """Record or restore the RNG states before an infrequent random draw, whose result may be in use for long.
+        """Record or restore the RNG states before an infrequent random draw, whose result may be used for many steps.
 
         Draws that occur in every step need no entry, because the journal has the RNG states of the last steps.
         """
@@ -227,7 +227,7 @@ class ValueRecorder(TorchFunctionMode):
         return Origin.NOTHING
 
     def _move(self, function: Function, arguments: Any, options: Any, origin: Origin) -> Tensor:
-        """Apply `to()`, `cuda()` or `cpu()` to a placeholder without materializing it, which torch would do."""
+        """Apply `to()`, `cuda()` or `cpu()` to a placeholder. Unlike torch, do not allocate its elements."""
         tensor = arguments[0]
         corner = function(tensor[(slice(1),) * tensor.dim()], *arguments[1:], **options)
         return self._stand_ins.new(tensor.shape, corner.dtype, corner.device, origin, corner.requires_grad)

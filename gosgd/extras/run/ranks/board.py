@@ -34,7 +34,7 @@ _RESERVED_BYTES = 2**22
 """Shared memory that large records must leave free for small ones, without which the job cannot continue."""
 _ONLY_FOR = "only-for-"
 _COPIES_IN_MEMORY = 16
-"""A state sent to a restarted rank stays in memory only if this many copies fit: a host's ranks may each get one."""
+"""State for a restarted rank is kept in memory only if this many copies fit, as all ranks of a host may need one."""
 
 
 def only_for(host: str, name: str) -> str:
@@ -48,8 +48,6 @@ def is_for(host: str, name: str) -> bool:
 
 
 class RecordChange(IntEnum):
-    """The kind of change made to a record."""
-
     PUT = 0
     REPLACED = 1
     REMOVED = 2
@@ -58,11 +56,9 @@ class RecordChange(IntEnum):
 class Board:
     """A store of named byte records. A name must not contain a slash or begin with a dot.
 
-    Args:
-        spill: a folder on disk for large records, which would otherwise fill the shared memory.
-
     Attributes:
-        on_change: called after each change made through this object, so that it can be sent to other hosts.
+        spill: a folder on disk for large records, which would otherwise fill the shared memory.
+        on_change: called after each change made through this object, so that the change can be sent to other hosts.
         fetch: copies the newest records with a given prefix from all reachable hosts. Only journals need this.
         make_room: called to remove optional records when a write fails because the shared memory is full.
     """
@@ -83,9 +79,7 @@ class Board:
     def put_parts(self, name: str, size: int, parts: Iterable[Data], is_news: bool = True) -> bool:
         """Like `put`, but stream the `size` bytes from `parts` instead of holding them all in memory.
 
-        Args:
-            is_news: whether to send the record to the other hosts now. Otherwise, a host that lacks it gets it only on
-                the next new connection.
+        Unless `is_news` is True, a host that lacks the record receives it only when a new connection is made.
         """
         in_memory = size <= LARGE_BYTES or (name.startswith(_ONLY_FOR) and self._has_ample_memory(size))
         temporary = self._write_temporary(parts, size) if in_memory else self._write_large_temporary(parts, size)
@@ -105,7 +99,7 @@ class Board:
         return _COPIES_IN_MEMORY * size + _RESERVED_BYTES < min(shutil.disk_usage(self.folder).free, free_memory())
 
     def _write_large_temporary(self, parts: Iterable[Data], size: int) -> str:
-        """Write a temporary file on disk, or in shared memory if that fails. A quota shows only as a failed write."""
+        """Write a temporary file on disk, or in shared memory if a write fails, e.g. because of a disk quota."""
         file = self._open_on_disk(size)
         if file is None:
             return self._write_keeping_reserve(parts, size)
@@ -160,7 +154,6 @@ class Board:
             os.unlink(temporary)
 
     def remove(self, name: str) -> None:
-        """Remove a record if it exists."""
         with contextlib.suppress(FileNotFoundError):
             on_disk = os.path.realpath(self._prefix + name) if os.path.islink(self._prefix + name) else None
             os.unlink(self._prefix + name)
@@ -169,7 +162,6 @@ class Board:
             self.on_change(name, RecordChange.REMOVED)
 
     def get(self, name: str) -> bytearray | None:
-        """Return a record, or None if it does not exist."""
         try:
             descriptor = os.open(self._prefix + name, os.O_RDONLY)
         except FileNotFoundError:
@@ -192,18 +184,15 @@ class Board:
             return None
 
     def has(self, name: str) -> bool:
-        """Return whether a record exists."""
         return os.access(self._prefix + name, os.F_OK)
 
     def size(self, name: str) -> int:
-        """Return the size of a record in bytes, or 0 if it does not exist."""
         try:
             return os.stat(self._prefix + name).st_size
         except FileNotFoundError:
             return 0
 
     def names(self) -> list[str]:
-        """Return the names of all records."""
         return [name for name in os.listdir(self._prefix) if not name.startswith(".")]
 
     def time_of(self, name: str) -> int | None:

@@ -63,9 +63,7 @@ class _Change(NamedTuple):
 class BoardLink:
     """Keeps this host's board in sync with the boards of the other hosts, using background threads.
 
-    Args:
-        capacity: the maximum number of ranks in the job.
-        host: the ID of this host's board. All processes that share the board pass the same ID.
+    `capacity` is the maximum number of ranks in the job. `host` is an ID common to all processes that share the board.
     """
 
     def __init__(self, board: Board, hosts: Hosts, rank: int, capacity: int, host: str) -> None:
@@ -97,8 +95,7 @@ class BoardLink:
     def close(self, timeout_s: float, dead_ranks: Iterable[int] = ()) -> None:
         """Send the remaining changes within `timeout_s`, then stop all threads and close all sockets.
 
-        Args:
-            dead_ranks: failed ranks whose journals are also sent to all hosts, as this host may have the only copy.
+        The journals of `dead_ranks` are also sent to all hosts, because this host may have the only copy.
         """
         deadline = time.monotonic() + timeout_s
         self._board.on_change, self._board.fetch = lambda name, change: None, lambda prefix: None
@@ -226,7 +223,7 @@ class BoardLink:
             _log.warning("worker %d: closed a control connection to another rank: %s", self._worker_id.rank, error)
 
     def _key(self, host: str) -> bytes:
-        """Return the authentication key for `host`. It differs by host, as a stale address may reach another board."""
+        """Return the authentication key for `host`. Keys differ by host, as a stale address may reach another host."""
         return sign(self._hosts.key, f"{self._hosts.prefix}/board", host)
 
     @contextlib.contextmanager
@@ -254,11 +251,7 @@ class BoardLink:
 
 
 class _Sender:
-    """Sends changes to one process of another host: either only heartbeats, or all other records.
-
-    Attributes:
-        is_silent: whether the last connection to the host timed out, in which case a fetch would waste time.
-    """
+    """Sends changes to one process of another host: either only heartbeats, or all other records."""
 
     def __init__(self, link: BoardLink, host: str, heartbeats: bool) -> None:
         self._link, self._board, self._host, self._heartbeats = link, link._board, host, heartbeats
@@ -288,7 +281,7 @@ class _Sender:
     def fetch(self, prefix: str) -> None:
         """Copy the host's missing or newer records that start with `prefix` to this board, in the calling thread."""
         for address in self._candidates():
-            if self.is_silent:
+            if self.is_silent:  # the last connection to this host timed out, so do not waste time on another one
                 return
             try:
                 with self._connect(address) as channel:
@@ -304,7 +297,6 @@ class _Sender:
                     return
 
     def _should_send(self, name: str) -> bool:
-        """Return whether this sender is responsible for the record `name`."""
         if is_journal_data(name):
             link = self._link
             gets_journals = link._backup is self or (link._closing.is_set() and not self._heartbeats)
@@ -414,14 +406,13 @@ class _Receiver:
         self._replied_at = time.monotonic()
 
     def run(self) -> None:
-        """Handle the sender's messages until it ends the connection."""
         link = self._link
         try:
             while True:
                 message, data = self._read()
                 match message["do"]:
                     case "hello":
-                        # Faster than polling the store, and works after the store is gone.
+                        # Learning the address here is faster than polling the store, and works after the store is gone.
                         link._add_peer(_Address(*message["address"]))
                         self._reply(answer=True)
                     case "offer":

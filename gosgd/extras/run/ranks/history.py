@@ -16,11 +16,9 @@ class History:
         self._prefix = prefix
 
     def record(self, position: Position) -> str:
-        """Return the name of the record for `position`."""
         return f"{self._prefix}{position}"
 
     def positions(self) -> list[Position]:
-        """Return the positions that have a record, in ascending order."""
         names = [name.removeprefix(self._prefix) for name in self._board.names() if name.startswith(self._prefix)]
         return sorted(Position(*map(int, name.split("."))) for name in names)
 

@@ -6,7 +6,6 @@ ALL_JOURNALS, SEGMENT, FAILED = "journal-", "segment-", "failed"
 
 
 def journal_prefix(rank: int) -> str:
-    """Return the name prefix of a rank's journal records."""
     return f"{ALL_JOURNALS}{rank}-"
 
 

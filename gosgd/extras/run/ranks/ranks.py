@@ -54,10 +54,6 @@ class Presence(Enum):
 class Ranks:
     """Publishes the status of this process, and reads the status and liveness of the other ranks.
 
-    Args:
-        job: the job of the worker that this process belongs to.
-        spill: see `Board`.
-
     Attributes:
         rank: the rank of this process. An *extra worker* joined after the job started, and has a rank >= `size`.
         size: the number of processes that the job started with.
@@ -153,7 +149,6 @@ class Ranks:
             self._link.drain(_DRAIN_S)
 
     def move_to(self, position: Position) -> None:
-        """Announce that this process has reached `position`."""
         self.own.position = position
         self.announce()
 
@@ -257,8 +252,7 @@ class Ranks:
     def is_awaited(self, rank: int, status: Status | None, restart_s: float) -> bool:
         """Return whether to keep waiting for a rank.
 
-        Args:
-            restart_s: how long to wait for a restarting rank, in total over all waits after the same failure.
+        A restarting rank is awaited for `restart_s` seconds in total, over all waits after the same failure.
         """
         presence = self.presence(rank, status)
         if presence is not Presence.RETURNING or not restart_s:

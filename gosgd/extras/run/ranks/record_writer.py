@@ -19,16 +19,12 @@ _NAMES_PER_OFFER = 1000
 
 
 class RecordWriter:
-    """Sends a board's records over one channel.
-
-    Attributes:
-        departures: how many connections from other senders the receiver had lost at the time of its last reply.
-    """
+    """Sends a board's records over one channel."""
 
     def __init__(self, board: Board, channel: SignedChannel) -> None:
         self._board, self._channel = board, channel
         self._heard_at = self._ticked_at = time.monotonic()
-        self.departures = 0
+        self.departures = 0  # how many connections from other senders the receiver had lost, as of its last reply
 
     def offer(self, names: Sequence[str]) -> dict[str, int]:
         """Ask which of `names` the receiver lacks or has stale copies of. Return their local modification times."""
@@ -62,7 +58,6 @@ class RecordWriter:
                     self._channel.write({"do": "piece"}, piece)
 
     def ask(self, message: dict[str, Any]) -> Any:
-        """Send a message, and wait for the receiver's answer."""
         self._channel.write(message)
         while "answer" not in (reply := self._read()):
             pass

@@ -19,7 +19,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.utils.atomic_files import write_shm_text
 
 _VALID_S = 8.0
-"""How long a report is valid: longer than the reporting interval, but shorter than a rank's failure timeout."""
+"""How long a report stays valid: longer than the reporting interval, but shorter than a rank's failure timeout."""
 
 
 class RunningRanks:

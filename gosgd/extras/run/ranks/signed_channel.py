@@ -49,16 +49,11 @@ class SignedChannel(SocketChannel):
         self.send({"nonce": nonce})
 
     def write(self, message: dict[str, Any], data: bytes = b"") -> None:
-        """Send a JSON message with an optional binary payload."""
         body = json.dumps(message).encode() + b"\n" + data
         self._connection.send_bytes(_signature(self._write_key, next(self._written), body) + body)
 
     def read(self) -> tuple[dict[str, Any], bytes]:
-        """Receive a message and its binary payload.
-
-        Raises:
-            AuthenticationError: the signature is wrong.
-        """
+        """Receive a message and its binary payload. Raise an `AuthenticationError` if the signature is wrong."""
         frame = self._connection.recv_bytes(_LONGEST_MESSAGE)
         signature, body = frame[:_SIGNATURE_BYTES], frame[_SIGNATURE_BYTES:]
         if not hmac.compare_digest(signature, _signature(self._read_key, next(self._read), body)):

@@ -23,7 +23,6 @@ class RankProcess(NamedTuple):
 
     @classmethod
     def of(cls, rank: int, status: Status) -> RankProcess:
-        """Return the process that published `status`."""
         return cls(rank, status.generation, status.host, status.pid)
 
 
@@ -41,7 +40,6 @@ class SignsOnBoard:
         return self._board.folder / f".{rank}-{generation}.lock"
 
     def advance_heartbeat(self) -> None:
-        """Write a new heartbeat for this rank."""
         self._board.replace(f"beat-{self._rank}", f"{os.getpid()} {next(self._beats)}".encode())
 
     def read_heartbeat(self, process: RankProcess) -> object:
@@ -52,11 +50,9 @@ class SignsOnBoard:
         return "stopped" if is_stopped(process.pid) else time.monotonic_ns()
 
     def has_ended(self, process: RankProcess) -> bool:
-        """Return whether `process` is on this host and has released its lock."""
         return self.is_local(process) and not is_held(self.lock_of(process.rank, process.generation))
 
     def is_local(self, process: RankProcess) -> bool:
-        """Return whether a process is on this host."""
         return process.host == self._host
 
 

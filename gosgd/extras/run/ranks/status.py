@@ -15,9 +15,7 @@ END = 2**62
 class Position(NamedTuple):
     """A point in the script's execution that has the same name on all ranks. Later positions compare greater.
 
-    Attributes:
-        training: the number of the training phase, since a script may train several times. It counts from 1, and is 0
-            before the first phase.
+    A script may train several times. `training` counts these training phases from 1, and is 0 before the first.
     """
 
     training: int = 0
@@ -46,10 +44,9 @@ class Status:
         has_weights: whether its weights count towards the consensus.
         holds_results: whether it has cached results of collectives that are not on the board yet.
         operations: how many of the script's collectives it has started on each `Team`, by the team's name.
-        ended: whether its script has ended.
         all_begun: once its script has finished normally, the counts of all operations it started; see `WaitTracker`.
         waits_in: the operation that it was waiting in when it published this status.
-        wants: the position whose consensus it is waiting for. With `balanced_sync`, where it asks to rejoin.
+        wants: the position whose consensus it is waiting for or, with `balanced_sync`, at which it asks to rejoin.
         met: the last position at which it received the consensus or, with `balanced_sync`, began a step as a member.
         needs: with `balanced_sync`, the position for which it requests the training state from the members.
         needs_at_once: whether the members should send that state even if they are not waiting for this process.

@@ -14,10 +14,9 @@ Value = TypeVar("Value")
 
 
 class WorkerGroup:
-    """The index of this process within a multi-process worker, and a way for the worker's processes to agree.
+    """This process's index within a multi-process worker, and a way to share decisions among the worker's processes.
 
-    Attributes:
-        process_group: their process group, with a CPU backend. None for a single process, and before the first DDP.
+    `process_group` has a CPU backend. It is None for a single process, and until the script builds its first DDP.
     """
 
     def __init__(self, index: int = 0, size: int = 1) -> None:

@@ -19,9 +19,7 @@ class BuiltObjects:
     """Names each object by its class and the source lines that built it, and holds only weak references.
 
     A counter alone would give different names on different ranks, because some modules exist only on rank 0.
-
-    Attributes:
-        recent: the live objects that have been added since `recent` was last cleared.
+    `recent` holds the live objects that have been added since it was last cleared.
     """
 
     def __init__(self) -> None:

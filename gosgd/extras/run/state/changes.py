@@ -33,10 +33,10 @@ def is_scan_due(before: int, now: int) -> bool:
 
 
 class Changes:
-    """Keeps the fields `has_changed`, `changes_in_step`, `is_shared` etc. of all slots in an index up to date.
+    """Keeps the observations in each `Slot` of an index up to date, such as `has_changed` and `is_shared`.
 
     Attributes:
-        version: incremented whenever those fields may have changed.
+        version: incremented whenever an observation may have changed.
         first_in_step: the slots that changed for the first time during the current step.
         diverged: the names of parameters that were assumed equal on all ranks, but were found to differ.
     """
@@ -102,10 +102,7 @@ class Changes:
         self._constant = self._constant or ConstantSlots(self._index.modules.values())
 
     def begin_step(self, position: int, scans: bool) -> None:
-        """Mark changes since the last all-reduce.
-
-        If `scans` is true, also scan and start comparing with other ranks.
-        """
+        """Mark the changes since the last all-reduce. With `scans`, also scan and start comparing with other ranks."""
         self.first_in_step.clear()
         self._steps_since_scan += 1
         self.compare()
@@ -130,7 +127,10 @@ class Changes:
         self._since_scan, self._searches = set(), 0
 
     def poll_in_step(self, has_updated: bool) -> None:
-        """Mark changes since the step began. If `has_updated`, as in a GAN, parameters are expected to differ."""
+        """Mark changes since the step began. After an optimizer step (`has_updated`), parameters are not scanned.
+
+        A GAN, for example, is expected to update one of its models in the middle of a step.
+        """
         self.poll(in_step=True)
         if self._scans_left:
             self._scans_left -= 1
@@ -174,7 +174,7 @@ class Changes:
                 was_shared = slot.is_shared or (slot.is_shared is None and slot.kind is SlotKind.TRAINED)
                 self.diverged += [slot.name] if was_shared and slot.is_parameter else ()
                 slot.is_shared = False
-            # False is final, since an RNN's hidden state is equal on all ranks just after a reset.
+            # Never go from False back to True: an RNN's hidden state, say, is equal on all ranks just after a reset.
             elif not self._awaited and slot.is_shared is None:
                 slot.is_shared = True
         self.version += 1

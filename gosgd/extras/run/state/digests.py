@@ -18,10 +18,9 @@ _FLOATS = (torch.float64, torch.float32, torch.bfloat16, torch.float16)
 
 
 class Digest(NamedTuple):
-    """The checksum of one value, and a sum for approximate comparison.
+    """The checksum of one value, and data for an approximate comparison.
 
-    Attributes:
-        total, tolerance: the sum of the value's floating-point GPU tensors, and the rounding error allowed in that sum.
+    `total` is the sum of the value's floating-point GPU tensors, and `tolerance` the rounding error allowed in it.
     """
 
     checksum: int

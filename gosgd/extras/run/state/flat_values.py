@@ -38,10 +38,9 @@ class NotRestorableError(Exception):
 
 
 class FlatValue(NamedTuple):
-    """A value split into its tensors, which are not copied, and a JSON description of everything else.
+    """A value split into its `tensors`, which are not copied, and a JSON `tree` that describes everything else.
 
-    Attributes:
-        tree: a list whose first item names the type. An "opaque" value, such as a file, cannot be restored.
+    The first item of `tree` names the type. An "opaque" value, such as a file, cannot be restored.
     """
 
     tree: list[Any]

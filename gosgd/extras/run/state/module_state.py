@@ -57,8 +57,7 @@ class SentSlot(NamedTuple):
 class ModuleState:
     """Records, sends and restores the parameters, buffers and attributes of all modules in one process.
 
-    Args:
-        is_mid_step: returns whether this rank is between a step's first forward pass and its first optimizer step.
+    `is_mid_step` returns whether this rank is between a step's first forward pass and its first optimizer step.
 
     Attributes:
         own: during a replay, the slots that were restored from this rank's own journal for the current position.
@@ -89,8 +88,7 @@ class ModuleState:
     def add_optimizer(self, optimizer: Optimizer, name: str) -> None:
         """Track an optimizer that updates tensors outside DDP. Call this before each of its steps.
 
-        Args:
-            name: empty unless the optimizer also updates a DDP model. A missing name is generated.
+        Only an optimizer that also updates a DDP model already has a `name`. If `name` is empty, one is generated.
         """
         optimizers = self.index.optimizers
         if not any(optimizer is known for known in optimizers.values()):
@@ -173,8 +171,7 @@ class ModuleState:
     def read(self, weights: dict[str, Tensor]) -> dict[str, Any]:
         """Return the non-constant slots, with their values from the start of the step where those were recorded.
 
-        Args:
-            weights: the tensors that the snapshot already contains. They are also replaced by their recorded values.
+        `weights` holds the tensors already in the snapshot. Its entries are also replaced by their recorded values.
         """
         is_mid_step = self._is_mid_step()
         recorded = self._step_start_record.values() if is_mid_step and self._step_start_record is not None else {}
@@ -196,8 +193,7 @@ class ModuleState:
     def write(self, state: Mapping[str, Any], weights: Mapping[str, Tensor], is_at_step: bool) -> Collection[str]:
         """Load the result of another process's `read`. Return the names of the `weights` that the caller must skip.
 
-        Args:
-            is_at_step: whether both processes are at the start of the same step.
+        `is_at_step` tells whether both processes are at the start of the same step.
         """
         self.changes.search()
         self.sender = state["rank"]
@@ -215,7 +211,7 @@ class ModuleState:
             value = FlatValue(sent.tree, [weights[name]] if sent.tensors is None else sent.tensors)
             if self.is_own(slot) or self._is_replayed(slot, value):
                 self.flaws.pop(name, None)
-            # Between steps, the script may still increment a counter.
+            # Load a value such as a counter only at the start of a step. Elsewhere, the script may yet increment it.
             elif value.tensors or value.is_opaque or is_at_step:
                 self._load_sent_value(slot, value, sent.is_mid_step)
         self._accept_constants({name.partition(".")[0] for name in state["slots"] if not name[0].isdigit()})
@@ -256,9 +252,8 @@ class ModuleState:
     def end_replay(self, is_after_update: bool = False) -> dict[str, Flaw]:
         """Resume tracking changes to the slots, and return the `flaws` of this recovery.
 
-        Args:
-            is_after_update: whether the rank rejoins between two optimizer steps of one iteration. A peer then sends
-                its current values, not those from the start of the iteration.
+        `is_after_update` tells whether the rank rejoins between two optimizer steps of one iteration. A peer then sends
+        its current values, not those from the start of the iteration.
         """
         for slot in self.index.slots.values() if is_after_update else ():
             if slot.changes_in_step and slot.is_shared and slot not in self.own:

@@ -46,12 +46,10 @@ class OwnRecord(NamedTuple):
     vectors: list[Tensor]
 
     def entry(self, part_of: Callable[[Tensor], Any]) -> Entry:
-        """Convert this record to a journal entry. For `part_of`, see `Journal.part_of`."""
         return Entry([self.trees, list(map(describe, self.vectors))], [self.layout, *map(part_of, self.vectors)])
 
     @classmethod
     def of(cls, entry: Entry) -> OwnRecord:
-        """Rebuild a record from its journal entry."""
         return cls(entry.parts[0], entry.about[0], list(map(tensor_of, entry.about[1], entry.parts[1:])))
 
     def omitted(self) -> list[str]:
@@ -81,8 +79,7 @@ def needs_record(slot: Slot) -> bool:
 class Selection:
     """Selects as many of the `wanted` slots as fit into `OWN_BYTES`, and copies their values.
 
-    Args:
-        unshared: the names of all slots that are known to differ between ranks.
+    `unshared` names all slots that are known to differ between ranks, so that a record can list the omitted ones.
     """
 
     def __init__(self, wanted: Iterable[Slot], unshared: Sequence[str]) -> None:

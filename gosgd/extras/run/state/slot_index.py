@@ -26,7 +26,7 @@ _INTERNAL_MODULES = (
     "lightning.pytorch.trainer.",
     "pytorch_lightning.trainer.",
 )
-"""Packages whose modules are ignored, as they are internal. For example, Lightning builds one per logged metric."""
+"""Packages whose `nn.Module`s are internal and ignored. For example, Lightning builds one per logged metric."""
 
 
 class ModuleSlots:
@@ -43,7 +43,6 @@ class ModuleSlots:
         return self.name[0].isdigit()
 
     def slot(self, key: str, kind: SlotKind) -> Slot:
-        """Return the slot for `key`, creating it if necessary."""
         field = {SlotKind.ATTRIBUTE: "__dict__", SlotKind.BUFFER: "_buffers"}.get(kind, "_parameters")
         if (slot := self.slots.get((field, key))) is None:
             slot = self.slots[field, key] = Slot("", kind, functools.partial(_field_of, self.module, field), key)
@@ -193,5 +192,4 @@ def _is_internal(module: nn.Module) -> bool:
 
 
 def stepped_by(optimizer: Optimizer) -> list[Tensor]:
-    """Return the tensors that an optimizer updates."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]

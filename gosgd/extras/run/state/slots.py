@@ -70,7 +70,6 @@ class Slot:
         return self.kind >= SlotKind.FROZEN if self.is_shared is None else self.is_shared
 
     def get(self) -> Any:
-        """Return the current value, or `ABSENT`."""
         holder = self.holder()
         if isinstance(holder, dict):
             return holder.get(self.key, ABSENT)
