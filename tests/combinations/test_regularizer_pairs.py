@@ -154,10 +154,7 @@ def check(row):
 
 
 def cases():
-    """Yield the test cases.
-
-    CI runs all eager rows, and the first row of each compile mode outside the initial `seen`.
-    """
+    """Yield the test cases. CI runs the eager rows, and one row per compile mode except the two named below."""
     seen = {"model_in_place", "blocks"}
     for row in ROWS:
         mark = pytest.mark.nightly if row["compiled"] in seen else pytest.mark.slow

@@ -84,7 +84,7 @@ def test_a_checkpoint_from_before_the_update_of_a_moving_average_counts_it_once(
 @pytest.mark.parametrize("kind", ["own_batches", "trainer"])
 @pytest.mark.in_ci("own_batches")
 def test_a_resume_of_a_finished_job_keeps_its_files(run, kind, monkeypatch):
-    """By then gosgd no longer has the best epoch's weights, which the Trainer has loaded into its model."""
+    """A finished job has no copy of the best epoch's weights, so saving the model again would write other ones."""
     monkeypatch.setenv("EPOCHS", "6")
     train(run, kind, "")
     expected = results.read(run.work, run.output)

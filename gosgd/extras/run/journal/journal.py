@@ -219,8 +219,8 @@ class Journal:
     def find_elsewhere(self, key: Key, waits: bool = False) -> tuple[int, Entry] | None:
         """Search all journals for `key`, and return the rank and its entry, or None.
 
-        This rank's journal is searched too, because it may have entries after its last cut. With `waits`, wait briefly
-        for ranks that have not reached this point yet.
+        This rank's journal is searched too, because `publish` may have written entries after the last complete flush.
+        With `waits`, wait briefly for ranks that have not reached this point yet.
         """
         ranks, deadline = self._ranks, time.monotonic() + _PEER_TIMEOUT_S
         found: list[tuple[int, Entry]] = []

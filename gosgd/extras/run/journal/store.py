@@ -113,7 +113,7 @@ class Store:
         return number
 
     def write(self, frame: Frame, passing: Frame, held: Frame | None) -> None:
-        """Write a cut's lasting, passing and held frames. Readers see the cut only once all of them are written."""
+        """Write one flush atomically: `frame` is kept forever, `passing` for recent steps, `held` for the last few."""
         board, encoded = self._board, frame.encode()
         board.check_room(len(passing.data) + (0 if held is None else len(held.data)))
         if held is not None:
