@@ -28,7 +28,7 @@ class JobShards:
         self._directory = directory
         self._data = data
         self._job = job = exchange.job
-        self._method_traits = exchange.kind
+        self._traits = exchange.traits
         self._partition = split_options(run.data).partition
         is_first_process = job.shard is None or job.shard.index == 0
         self._writes_shard_file = job.rank == min(job.local_ranks) and is_first_process
@@ -49,13 +49,13 @@ class JobShards:
         lengths = [length for length in gather(self._job, "epoch", batches.job_epoch) if length is not None]
         if num_missing := self._job.workers - len(lengths):
             problem = f"{num_missing} of {self._job.workers} workers have not loaded their data in time"
-            if self._method_traits.steps_together and not self._method_traits.rejoins:
+            if self._traits.steps_together and not self._traits.rejoins:
                 raise TimeoutError(problem)
             self._warn(f"{problem}; the epoch length is averaged over the other workers")
         batches.job_epoch = fmean(lengths)
         if self._partition is None and min(lengths) < max(lengths):
             mismatch = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
-            if self._method_traits.divides_batches:
+            if self._traits.divides_batches:
                 raise UserError(
                     f"got {mismatch} across the workers, expected the same data on every worker, because they split one"
                     " global batch; if each worker loads its own shard, set data.partition.name=own and"
@@ -71,9 +71,7 @@ class JobShards:
             return False
         if self._job.elastic:  # not all hosts are present yet, so each host checks its epoch length at launch
             return False
-        return isinstance(self._run.data, CustomData) or (
-            self._job.hosts is not None and not self._method_traits.rejoins
-        )
+        return isinstance(self._run.data, CustomData) or (self._job.hosts is not None and not self._traits.rejoins)
 
     def pool_target_scale(self) -> None:
         """Standardize regression targets with statistics pooled over all workers' data shards, once per run."""
