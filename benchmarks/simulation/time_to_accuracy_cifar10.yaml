@@ -82,7 +82,7 @@ variants:
   slow link and stragglers, AD-PSGD: {simulate: *both, exchange: *ad_psgd, tune: *extended_down}
   slow link and stragglers, GoSGD with int8: {simulate: *both, exchange: *int8, tune: *extended_up}
 
-  # These settings gave the best final validation accuracy in modulo_cifar10.yaml, which lists the trials.
+  # These variants have fixed settings. modulo_cifar10.yaml runs a single tuning trial.
   slow link, compressed GoSGD: &modulo
     {simulate: *slow, exchange: {method: gosgd, rho: auto, compress: modulo}, optimizer: {lr: 0.1}, tune: *fixed}
   slow link, compressed PerSyn: {<<: *modulo, exchange: {method: persyn, compress: int2, tau: 1, overlap_steps: 1}}
