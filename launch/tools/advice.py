@@ -12,7 +12,7 @@ import yaml
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
 VERY_SLOW_LINK = 0.2
-"""Model copies per step. An estimate, above the links of the CIFAR-10 (0.125) and language-model (0.03) studies."""
+"""Model copies per step. An estimate, above the link of the language-model study (0.03)."""
 MOST_DILOCO_WORKERS = 16
 """An estimate. Compressed DiLoCo and `async_diloco` connect all pairs of workers, and were studied with eight."""
 _MAX_PERIOD = 16
@@ -134,7 +134,7 @@ _TEMPLATES = [
         " AdamW or SGD",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
         _suits_diloco,
-        f"First with [AdamW]({_LANGUAGE_MODEL}#adamw) and [SGD]({_STUDY}#slow-link)",
+        f"First with [AdamW]({_LANGUAGE_MODEL}#adamw); no current result with SGD",
         optimizers=("adamw", "sgd"),
         exchange={"method": "async_diloco"},
     ),
