@@ -56,7 +56,7 @@ class Observer:
         spy(MailboxWriter, "announce", before=self.count_message)
         spy(CentralClient, "_move", after=self.count_request)
         spy(worker, "_start", after=self.watch_collectives)
-        spy(worker, "_finish", before=lambda **_: self.end_training())
+        spy(worker, "_finish", before=lambda _: self.end_training())
         if isinstance(exchange, gosgd.GoSGD | PeerToPeer):
             spy(exchange, "answer", after=self.note_late_bytes)
         spy(exchange, "count_step", after=lambda: self.note("before"))
