@@ -1,4 +1,4 @@
-"""The stages of `gosgd compare`: train all rows for the same time, give DDP more time, and write the verdict."""
+"""`gosgd compare`: train all rows for the same time, give DDP more time, and write the verdict."""
 
 from __future__ import annotations
 
@@ -9,31 +9,23 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.loader import LoadedConfig, with_values
-from gosgd.launch.compare.probe import JobProbe, probe
+from gosgd.launch.compare.probe import probe
 from gosgd.launch.compare.results import Result, find_winner, speedup_range
-from gosgd.launch.compare.rows import Row, select_rows
-from gosgd.launch.compare.study import DIVERGED, Grid, Study, check_own_files
+from gosgd.launch.compare.rows import select_rows
+from gosgd.launch.compare.stages import Stages
+from gosgd.launch.compare.study import Grid, Study, check_own_files
 from gosgd.launch.compare.verdict import format_rows, verdict_lines
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.jobs.yaml_plan import check_settings
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.sweep.comparison import update_comparison
 from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
-from gosgd.launch.sweep.progress import work_of
 from gosgd.launch.sweep.runs import write_text
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
 from gosgd.launch.tools.cluster_view import format_seconds
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.atomic_files import to_json
-
-_TIME_TOLERANCE = 0.05
-"""A row is trained again with other steps if its time misses the budget by this fraction."""
-_MAX_CORRECTIONS = 2
-_NARROW_RANGE = 1.35
-"""The ratio of two budgets at which bisection ends. That of a doubling gets there in one or two bisections."""
-_LONGER_JOBS = 4
-"""An estimate of the work of the longer DDP runs, in multiples of the job's."""
 
 
 def compare(
@@ -65,7 +57,7 @@ def compare(
     for name in ("best.yaml", "verdict.json"):  # an interrupted comparison must not leave those of an earlier one
         (folder.path / name).unlink(missing_ok=True)
 
-    stages = _Stages(study, found)
+    stages = Stages(study, found)
     rows = [planner.row(method) for method in selected] or planner.default_rows()
     print_message(f"training each row for {format_seconds(planner.budget_s)} simulated seconds")
     results = stages.train({row.method: row for row in rows})
@@ -127,70 +119,3 @@ def _record(result: Result) -> dict[str, Any]:
         "tuned": result.outcome.runs[0].tuning.values,
         "runs": [entry.run.name for entry in result.outcome.entries],
     }
-
-
-class _Stages:
-    """Trains rows within their budgets, and collects the `longer` runs of the DDP rows."""
-
-    def __init__(self, study: Study, found: JobProbe) -> None:
-        self._study, self._planner, self._metric = study, found.planner, found.metric
-        self._runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
-        study.later_work = _LONGER_JOBS * self._runs_per_row * work_of(study.job.config)
-        self.longer: list[Result] = []
-
-    def train(self, rows: dict[str, Row]) -> list[Result]:
-        """Train rows, and repeat with other steps those whose step time was predicted badly."""
-        results: dict[str, Result] = {}
-        for _ in range(1 + _MAX_CORRECTIONS):
-            outcomes = self._study.train({name: self._planner.variant(row) for name, row in rows.items()})
-            results |= {name: Result(name, row, outcomes[name], self._metric) for name, row in rows.items()}
-            if not (rows := {name: row for name in rows if (row := self._corrected(results[name]))}):
-                break
-        return list(results.values())
-
-    def give_more_time(self, baselines: Sequence[Result], winner: Result) -> None:
-        """Find two budgets that enclose the time in which the first DDP row reaches the winner's score."""
-        low, high = 1.0, math.inf
-        for baseline in sorted(baselines, key=lambda result: result.cost):
-            # A row that fails where the leading one fails cannot be first, so one run settles it.
-            if high == math.inf or self._attempt(baseline, low).cost <= winner.cost:
-                low, high = self._enclose(baseline, winner, high if high == math.inf else low)
-
-    def _enclose(self, baseline: Result, winner: Result, high: float) -> tuple[float, float]:
-        """Return a factor on the budget that is too small for a row, and one that suffices, or infinity."""
-        low, result = 1.0, baseline
-        while high > _NARROW_RANGE * low:
-            factor = min(2 * low, (low + high) / 2)
-            previous, result = result, self._attempt(baseline, factor)
-            if result.cost <= winner.cost:
-                high = factor
-            elif result.outcome.problem not in ("", DIVERGED) or (
-                result is previous and result.row.steps == result.row.max_steps
-            ):
-                return factor, high
-            else:
-                low = factor
-        return low, high
-
-    def _attempt(self, baseline: Result, factor: float) -> Result:
-        row = self._planner.row(baseline.row.method, factor)
-        for earlier in (baseline, *self.longer):
-            if (earlier.row.settings, earlier.row.steps) == (row.settings, row.steps):
-                return earlier
-        name = f"{row.method} {factor:g}x"
-        print_message(f"training {row.method} for {factor:g} times as long")
-        study = self._study
-        study.later_work = max(
-            0, study.later_work - self._runs_per_row * work_of(study.job.config) * row.steps / self._planner.steps
-        )
-        study.narrow_grid(name, baseline.outcome)
-        self.longer += self.train({name: row})
-        return self.longer[-1]
-
-    def _corrected(self, result: Result) -> Row | None:
-        """Return the row with its measured step time, if it has missed its budget and other steps would fit better."""
-        row, seconds = result.row, result.seconds
-        if not seconds or any(run.summary.get("stopped_early") for run in result.outcome.runs):
-            return None
-        is_new = self._planner.variant(row.measured(seconds)) not in self._study.variants.values()
-        return row.measured(seconds) if is_new and abs(seconds / row.budget_s - 1) > _TIME_TOLERANCE else None

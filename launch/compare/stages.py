@@ -1,0 +1,88 @@
+"""Trains the rows of a comparison within their budgets, and searches for the budget in which DDP catches up."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from gosgd.launch.compare.probe import JobProbe
+from gosgd.launch.compare.results import Result
+from gosgd.launch.compare.rows import Row
+from gosgd.launch.compare.study import DIVERGED, Study
+from gosgd.launch.errors import print_message
+from gosgd.launch.sweep.progress import work_of
+
+_TIME_TOLERANCE = 0.05
+"""A row is trained again with other steps if its time misses the budget by this fraction."""
+_MAX_CORRECTIONS = 2
+_NARROW_RANGE = 1.35
+"""The ratio of two budgets at which bisection ends. That of a doubling gets there in one or two bisections."""
+_LONGER_JOBS = 4
+"""An estimate of the work of the longer DDP runs, in multiples of the job's."""
+
+
+class Stages:
+    """Trains rows within their budgets, and collects the `longer` runs of the DDP rows."""
+
+    def __init__(self, study: Study, found: JobProbe) -> None:
+        self._study, self._planner, self._metric = study, found.planner, found.metric
+        self._runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
+        study.later_work = _LONGER_JOBS * self._runs_per_row * work_of(study.job.config)
+        self.longer: list[Result] = []
+
+    def train(self, rows: dict[str, Row]) -> list[Result]:
+        """Train rows, and repeat with other steps those whose step time was predicted badly."""
+        results: dict[str, Result] = {}
+        for _ in range(1 + _MAX_CORRECTIONS):
+            outcomes = self._study.train({name: self._planner.variant(row) for name, row in rows.items()})
+            results |= {name: Result(name, row, outcomes[name], self._metric) for name, row in rows.items()}
+            if not (rows := {name: row for name in rows if (row := self._corrected(results[name]))}):
+                break
+        return list(results.values())
+
+    def give_more_time(self, baselines: Sequence[Result], winner: Result) -> None:
+        """Find two budgets that enclose the time in which the first DDP row reaches the winner's score."""
+        low, high = 1.0, math.inf
+        for baseline in sorted(baselines, key=lambda result: result.cost):
+            # A row that fails where the leading one fails cannot be first, so one run settles it.
+            if high == math.inf or self._attempt(baseline, low).cost <= winner.cost:
+                low, high = self._enclose(baseline, winner, high if high == math.inf else low)
+
+    def _enclose(self, baseline: Result, winner: Result, high: float) -> tuple[float, float]:
+        """Return a factor on the budget that is too small for a row, and one that suffices, or infinity."""
+        low, result = 1.0, baseline
+        while high > _NARROW_RANGE * low:
+            factor = min(2 * low, (low + high) / 2)
+            previous, result = result, self._attempt(baseline, factor)
+            if result.cost <= winner.cost:
+                high = factor
+            elif result.outcome.problem not in ("", DIVERGED) or (
+                result is previous and result.row.steps == result.row.max_steps
+            ):
+                return factor, high
+            else:
+                low = factor
+        return low, high
+
+    def _attempt(self, baseline: Result, factor: float) -> Result:
+        row = self._planner.row(baseline.row.method, factor)
+        for earlier in (baseline, *self.longer):
+            if (earlier.row.settings, earlier.row.steps) == (row.settings, row.steps):
+                return earlier
+        name = f"{row.method} {factor:g}x"
+        print_message(f"training {row.method} for {factor:g} times as long")
+        study = self._study
+        study.later_work = max(
+            0, study.later_work - self._runs_per_row * work_of(study.job.config) * row.steps / self._planner.steps
+        )
+        study.narrow_grid(name, baseline.outcome)
+        self.longer += self.train({name: row})
+        return self.longer[-1]
+
+    def _corrected(self, result: Result) -> Row | None:
+        """Return the row with its measured step time, if it has missed its budget and other steps would fit better."""
+        row, seconds = result.row, result.seconds
+        if not seconds or any(run.summary.get("stopped_early") for run in result.outcome.runs):
+            return None
+        is_new = self._planner.variant(row.measured(seconds)) not in self._study.variants.values()
+        return row.measured(seconds) if is_new and abs(seconds / row.budget_s - 1) > _TIME_TOLERANCE else None
