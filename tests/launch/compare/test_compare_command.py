@@ -134,6 +134,18 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
 
 
 @pytest.mark.slow
+def test_only_the_two_budgets_that_enclose_the_speedup_get_all_seeds():
+    verdict, _, _ = compare("--methods=DDP bf16,one worker", "loop.lr=0.1", "--seeds=2")
+    best = by_name(verdict)["one worker"]
+    too_short, long_enough = verdict["longer_rows"]
+    assert too_short["score"] > best["score"] >= long_enough["score"]
+    assert [len(row["scores"]) for row in verdict["longer_rows"]] == [2, 2]
+    low, high = verdict["speedup_range"]
+    assert high == pytest.approx(long_enough["simulated_seconds"] / best["simulated_seconds"]) and high < 1.4 * low
+    assert Path("runs/job/DDP-bf16-4x_seed-0").exists() and not Path("runs/job/DDP-bf16-4x_seed-1").exists()
+
+
+@pytest.mark.slow
 def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     verdict, out, _ = compare(FAST, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
