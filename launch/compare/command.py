@@ -73,7 +73,7 @@ def compare(
     # The report has ten colours, which leaves two for the longer runs whose scores enclose the winner's.
     behind = sorted((result for result in longer if result.cost > winner.cost), key=lambda result: result.cost)
     ahead = sorted((result for result in longer if result.cost <= winner.cost), key=lambda result: result.seconds or 0)
-    study.run([result.name for result in (*results, *behind[:1], *ahead[:1]) if result.outcome.runs])
+    study.run([str(run.variant) for result in (*results, *behind[:1], *ahead[:1]) for run in result.outcome.runs[:1]])
     write_text(folder.path / "best.yaml", _best_job(folder, winner.outcome.entries[0], planner.job.config))
     low_and_high = speedup_range(winner, [*baselines, *longer]) if baselines and not winner.row.is_baseline else None
     verdict = {

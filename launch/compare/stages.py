@@ -101,9 +101,13 @@ class Stages:
 
     def _attempt(self, baseline: Result, factor: float) -> Result:
         row = self._planner.row(baseline.row.method, factor)
-        if earlier := self._trained.get(_key(row)):
-            return earlier
         name = f"{row.method} {factor:g}x"
+        if earlier := self._trained.get(_key(row)):
+            if earlier.row.method != row.method:  # the speed-up needs a result for each baseline
+                earlier = replace(earlier, name=name, row=replace(earlier.row, method=row.method))
+                self._trained[_key(row)] = earlier
+                self.longer.append(earlier)
+            return earlier
         print_message(f"training {row.method} for {factor:g} times as long")
         study = self._study
         study.later_work = max(

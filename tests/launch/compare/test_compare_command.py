@@ -146,6 +146,15 @@ def test_only_the_two_budgets_that_enclose_the_speedup_get_all_seeds():
 
 
 @pytest.mark.slow
+def test_a_run_that_two_baselines_share_counts_for_both():
+    """In longer runs, the row `DDP PowerSGD` gets the rank of the job."""
+    exchange = "exchange={method: fully_sync, compress: {name: powersgd, rank: 2, dtype: bfloat16}}"
+    verdict, _, _ = compare(exchange, "train.steps=10", "--bandwidth=250Mbit/s", "--methods=DDP PowerSGD,this job,none")
+    low, high = verdict["speedup_range"]
+    assert 2 < low < high < 1.4 * low
+
+
+@pytest.mark.slow
 def test_on_a_fast_network_ddp_is_recommended_and_its_job_runs_as_it_is():
     verdict, out, _ = compare(FAST, "loop.noise=10", "loop.lr=2", "--methods=DDP,PerSyn,one worker")
     assert (verdict["best"], verdict["speedup_range"], verdict["longer_rows"]) == ("DDP", None, [])
