@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from functools import partial
 
 from gosgd.launch.compare.probe import JobProbe
 from gosgd.launch.compare.results import Result
 from gosgd.launch.compare.rows import Row
-from gosgd.launch.compare.study import DIVERGED, Grid, Outcome, Study
+from gosgd.launch.compare.study import DIVERGED, Outcome, Study
 from gosgd.launch.errors import print_message
+from gosgd.launch.sweep.combinations import Settings
 from gosgd.launch.sweep.progress import work_of
 
 _TIME_TOLERANCE = 0.05
@@ -22,19 +22,6 @@ _NARROW_RANGE = 1.35
 """The ratio of two budgets at which bisection ends. That of a doubling gets there in one or two bisections."""
 _LONGER_JOBS = 4
 """An estimate of the work of the longer DDP runs, in multiples of the job's."""
-_Key = tuple[str, int]
-
-
-class _Bounds(NamedTuple):
-    """A factor on the budget that is too small for a row, and one that suffices, or infinity."""
-
-    low: float
-    high: float
-    is_stuck: bool = False  # a run has failed, or more time would not change the row
-
-    @property
-    def is_final(self) -> bool:
-        return self.is_stuck or self.high <= _NARROW_RANGE * self.low
 
 
 class Stages:
@@ -45,7 +32,6 @@ class Stages:
         self._runs_per_row = study.seeds + (math.prod(map(len, study.grid.values.values())) if study.grid.values else 0)
         study.later_work = _LONGER_JOBS * self._runs_per_row * work_of(study.job.config)
         self.longer: list[Result] = []
-        self._trained: dict[_Key, Result] = {}
 
     def train(self, rows: dict[str, Row]) -> list[Result]:
         """Train rows, and repeat with other steps those whose step time was predicted badly."""
@@ -59,70 +45,67 @@ class Stages:
 
     def give_more_time(self, baselines: Sequence[Result], winner: Result) -> None:
         """Find two budgets that enclose the time in which the first DDP row reaches the winner's score."""
-        self._trained = {_key(baseline.row): baseline for baseline in baselines}
         low, high = 1.0, math.inf
         for baseline in sorted(baselines, key=lambda result: result.cost):
             # A row that fails where the leading one fails cannot be first, so one run settles it.
             if high == math.inf or self._attempt(baseline, low).cost <= winner.cost:
-                low, high, _ = self._enclose(baseline, winner, high if high == math.inf else low)
+                low, high = self._enclose(baseline, winner, high if high == math.inf else low)
 
-    def _enclose(self, baseline: Result, winner: Result, high: float) -> _Bounds:
-        """Bisect a row's budget with pilot runs, and tune and train only the two budgets at which they end.
+    def _enclose(self, baseline: Result, winner: Result, high: float) -> tuple[float, float]:
+        """Return a factor on the budget that is too small for a row, and one that suffices, or infinity.
 
-        If one of these contradicts its pilot run, the search continues from it.
+        Pilot runs only propose factors. If they are right, the bisection with tuning and all seeds has nothing left.
         """
-        bounds = _Bounds(1.0, high)
-        while not bounds.is_final:
-            guess = bounds
-            while not guess.is_final:
-                factor = min(2 * guess.low, (guess.low + guess.high) / 2)
-                guess = self._narrowed(guess, factor, self._pilot(baseline, factor), winner)
-            for factor in (guess.low, guess.high):
-                if not bounds.is_final and bounds.low < factor < bounds.high:
-                    bounds = self._narrowed(bounds, factor, self._attempt(baseline, factor), winner)
-        return bounds
+        low, piloted_values = 1.0, []
+        while self._runs_per_row > 1 and (tuned := self._latest(baseline).runs[0].tuning.values) not in piloted_values:
+            piloted_values.append(tuned)
+            for factor in self._proposals(baseline, winner, tuned, low, high):
+                if low < factor < high and (result := self._attempt(baseline, factor)).score is not None:
+                    low, high = (low, factor) if result.cost <= winner.cost else (factor, high)
+        return _bisect(partial(self._attempt, baseline), self._attempt(baseline, low), winner, low, high)
 
-    def _narrowed(self, bounds: _Bounds, factor: float, result: Result, winner: Result) -> _Bounds:
-        if result.cost <= winner.cost:
-            return _Bounds(bounds.low, factor)
-        row, half = (self._planner.row(result.row.method, share * factor) for share in (1, 0.5))
-        has_stopped_growing = bounds.high == math.inf and _key(row) == _key(half) and row.steps == row.max_steps
-        return _Bounds(factor, bounds.high, has_stopped_growing or result.outcome.problem not in ("", DIVERGED))
+    def _proposals(self, baseline: Result, winner: Result, tuned: Settings, low: float, high: float) -> list[float]:
+        """Bisect with one run per budget. Return the factors of the best run behind the winner, and the first ahead."""
+        pilots: dict[float, Result] = {}
 
-    def _pilot(self, baseline: Result, factor: float) -> Result:
-        """Train a row with one seed and its latest tuned values. The verdict does not use the result."""
-        if self._runs_per_row == 1:
-            return self._attempt(baseline, factor)
-        row = self._planner.row(baseline.row.method, factor)
-        name, tuned = f"{row.method} {factor:g}x", self._latest(baseline).runs[0].tuning.values
-        print_message(f"a pilot run of {row.method} for {factor:g} times as long")
-        study = replace(self._study, seeds=1, grid=Grid({}), variants={}, grids={})
-        return Result(name, row, study.train({name: self._planner.variant(row) | tuned})[name], self._metric)
+        def pilot(factor: float) -> Result:
+            row = self._planner.row(baseline.row.method, factor)
+            result = _find(row, pilots.values())
+            if result is None:
+                print_message(f"a pilot run of {row.method} for {factor:g} times as long")
+                name = f"{row.method} {factor:g}x"
+                result = Result(name, row, self._study.pilot(name, self._planner.variant(row), tuned), self._metric)
+            # Other values may not diverge, so tune the row before it gets even more time.
+            pilots[factor] = result if result.score is not None else self._attempt(baseline, factor)
+            return pilots[factor]
+
+        _, enough = _bisect(pilot, self._attempt(baseline, low), winner, low, high)
+        behind = [factor for factor, result in pilots.items() if result.cost > winner.cost]
+        return [min(behind, key=lambda factor: pilots[factor].cost, default=low), enough]
 
     def _attempt(self, baseline: Result, factor: float) -> Result:
         row = self._planner.row(baseline.row.method, factor)
         name = f"{row.method} {factor:g}x"
-        if earlier := self._trained.get(_key(row)):
-            if earlier.row.method != row.method:  # the speed-up needs a result for each baseline
-                earlier = replace(earlier, name=name, row=replace(earlier.row, method=row.method))
-                self._trained[_key(row)] = earlier
-                self.longer.append(earlier)
-            return earlier
+        if own := _find(row, (baseline, *self._longer_runs_of(baseline))):
+            return own
+        if shared := _find(row, self.longer):  # the speed-up needs a result for each baseline
+            self.longer.append(replace(shared, name=name, row=replace(shared.row, method=row.method)))
+            return self.longer[-1]
         print_message(f"training {row.method} for {factor:g} times as long")
         study = self._study
         study.later_work = max(
             0, study.later_work - self._runs_per_row * work_of(study.job.config) * row.steps / self._planner.steps
         )
         study.narrow_grid(name, self._latest(baseline))
-        (result,) = self.train({name: row})
-        self._trained[_key(row)] = result
-        self.longer.append(result)
-        return result
+        self.longer += self.train({name: row})
+        return self.longer[-1]
+
+    def _longer_runs_of(self, baseline: Result) -> list[Result]:
+        return [result for result in self.longer if result.row.method == baseline.row.method]
 
     def _latest(self, baseline: Result) -> Outcome:
         """Return a row's last outcome with runs, whose tuned values suit a long budget better than the first."""
-        own = (result for result in (baseline, *self.longer) if result.row.method == baseline.row.method)
-        return [result.outcome for result in own if result.outcome.runs][-1]
+        return [result.outcome for result in (baseline, *self._longer_runs_of(baseline)) if result.outcome.runs][-1]
 
     def _corrected(self, result: Result) -> Row | None:
         """Return the row with its measured step time, if it has missed its budget and other steps would fit better."""
@@ -133,6 +116,29 @@ class Stages:
         return row.measured(seconds) if is_new and abs(seconds / row.budget_s - 1) > _TIME_TOLERANCE else None
 
 
-def _key(row: Row) -> _Key:
-    """Return what two rows share if they train the same runs."""
-    return json.dumps(row.settings, sort_keys=True), row.steps
+def _bisect(
+    train: Callable[[float], Result], result: Result, winner: Result, low: float, high: float
+) -> tuple[float, float]:
+    """Narrow two factors on a budget. `result` is that of `low`, and `train` must not repeat a run that it has."""
+    while high > _NARROW_RANGE * low:
+        factor = min(2 * low, (low + high) / 2)
+        previous, result = result, train(factor)
+        if result.cost <= winner.cost:
+            high = factor
+        elif result.outcome.problem not in ("", DIVERGED) or (
+            result is previous and result.row.steps == result.row.max_steps
+        ):
+            return factor, high
+        else:
+            low = factor
+    return low, high
+
+
+def _find(row: Row, results: Iterable[Result]) -> Result | None:
+    """Return the result with a row's settings, and with its steps or, after a correction of those, its budget."""
+    for result in results:
+        if result.row.settings == row.settings and (
+            result.row.steps == row.steps or result.row.budget_s == row.budget_s
+        ):
+            return result
+    return None

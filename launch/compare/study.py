@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -85,6 +85,7 @@ class Study:
     Attributes:
         later_work: the expected `work_of` the stages that follow, for the remaining time.
         grids: the `tune` section of each variant that has its own.
+        has_trials: False if each variant takes the first point of its grid without a search.
     """
 
     job: LoadedConfig[RunConfig]
@@ -97,6 +98,7 @@ class Study:
     printed_lines: set[str] = field(default_factory=set)
     variants: dict[str, Settings] = field(default_factory=dict)
     grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
+    has_trials: bool = True
 
     def train(self, variants: dict[str, Settings]) -> dict[str, Outcome]:
         """Add or replace variants, and tune and train them. Those that the sweep would reject are not added."""
@@ -119,17 +121,14 @@ class Study:
                 outcomes[name] = Outcome([run for run in runs if run.variant == name], own)
         return {name: outcomes[name] for name in variants}
 
+    def pilot(self, name: str, settings: Settings, tuned: Settings) -> Outcome:
+        """Train a variant's first seed with given values, without adding it. `train` reuses the run if they win."""
+        grids = {name: {key: [value] for key, value in tuned.items()}} if tuned else {}
+        return replace(self, seeds=1, variants={}, grids=grids, has_trials=False).train({name: settings})[name]
+
     def run(self, names: Sequence[str]) -> Sequence[SweepEntry]:
         """Tune and train some variants, which become the runs that the sweep's report shows."""
-        selected: Sequence[Combination] = []
-        for extensions in range(_MAX_EXTENSIONS + 1):
-            self.folder.tuning_failures = []
-            tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
-            if isinstance(tuned, int):
-                raise SystemExit(tuned)
-            selected = tuned
-            if extensions == _MAX_EXTENSIONS or not self._extend_grids(selected):
-                break
+        selected = self._tune(names) if self.has_trials else self._plan(names)
         entries: list[SweepEntry] = []
 
         def collect(_: SweepFolder, trained: Sequence[SweepEntry]) -> int:
@@ -148,6 +147,16 @@ class Study:
                 values = sorted(self._values(str(run.variant), key))
                 best = values.index(run.tuning.values[key])
                 self.grids.setdefault(name, {})[key] = values[max(0, best - 1) : best + 2]
+
+    def _tune(self, names: Sequence[str]) -> Sequence[Combination]:
+        for extensions in range(_MAX_EXTENSIONS + 1):
+            self.folder.tuning_failures = []
+            tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
+            if isinstance(tuned, int):
+                raise SystemExit(tuned)
+            if extensions == _MAX_EXTENSIONS or not self._extend_grids(tuned):
+                break
+        return tuned
 
     def _values(self, name: str, key: str) -> list[Any]:
         return self.grids.get(name, {}).get(key, self.grid.values[key])

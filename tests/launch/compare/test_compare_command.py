@@ -46,6 +46,13 @@ class Halfway(UpdateRule):
     def exchange(self, weights, state, mix):
         return (weights + mix(weights)) / 2
 """
+UNSTABLE = """
+import regression
+
+def main(worker):
+    diverges = worker.seed == 1 and 30 < worker.total_steps < 40
+    regression.main(worker, lr=1e30 if diverges else 0.1)
+"""
 JOB = """
 name: job
 loop: {name: "regression:main", lr: 0.2, file: "${run.dir}/own"}
@@ -134,15 +141,25 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
 
 
 @pytest.mark.slow
-def test_only_the_two_budgets_that_enclose_the_speedup_get_all_seeds():
-    verdict, _, _ = compare("--methods=DDP bf16,one worker", "loop.lr=0.1", "--seeds=2")
+def test_only_the_two_budgets_that_enclose_the_speedup_get_all_runs():
+    verdict, _, _ = compare("--methods=DDP bf16,one worker", "--seeds=2", "--tune", "loop.lr=0.05,0.1")
     best = by_name(verdict)["one worker"]
     too_short, long_enough = verdict["longer_rows"]
     assert too_short["score"] > best["score"] >= long_enough["score"]
     assert [len(row["scores"]) for row in verdict["longer_rows"]] == [2, 2]
     low, high = verdict["speedup_range"]
     assert high == pytest.approx(long_enough["simulated_seconds"] / best["simulated_seconds"]) and high < 1.4 * low
-    assert Path("runs/job/DDP-bf16-4x_seed-0").exists() and not Path("runs/job/DDP-bf16-4x_seed-1").exists()
+    assert [path.name for path in Path("runs/job").rglob("DDP-bf16-4x*") if path.is_dir()] == ["DDP-bf16-4x_seed-0"]
+    assert not [*Path("runs/job").glob("*_v2")], "a pilot run serves as the first seed"
+
+
+@pytest.mark.slow
+def test_a_budget_that_diverges_after_its_pilot_run_leaves_a_lower_bound():
+    Path("unstable.py").write_text(UNSTABLE)
+    loop = "loop={name: 'unstable:main'}"
+    verdict, _, _ = compare(loop, "--methods=DDP,one worker", "--seeds=2")
+    assert "diverged" in verdict["left_out"].values()
+    assert verdict["speedup_range"][0] > 1.9
 
 
 @pytest.mark.slow
