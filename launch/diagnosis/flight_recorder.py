@@ -26,8 +26,14 @@ class FlightRecorder:
             dump = functools.partial(getattr(c10d, _DUMP_FUNCTIONS[0]), backend="nccl2")
             dump(False, False)
             self._dump_functions.append(dump)
+        self._last_pg_status: list[Any] = []
         self._cached_pg_status: list[Any] = []
         self._cached_entries: list[dict[str, Any]] = []
+
+    def has_advanced(self) -> bool:
+        """Return whether a collective has started or ended since the previous call. This is cheap."""
+        previous, self._last_pg_status = self._last_pg_status, self._read_pg_status()
+        return previous != self._last_pg_status
 
     def pending_collective(self, in_blocking_call: bool) -> tuple[Wait | None, SequenceNumbers]:
         """Return the oldest pending collective of the last-used process group, and each group's latest sequence number.
@@ -54,9 +60,12 @@ class FlightRecorder:
             operation, json.loads(description), {group_name: (oldest_entry["collective_seq_id"],)}, is_blocking
         ), sequence_numbers
 
+    def _read_pg_status(self) -> list[Any]:
+        return [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
+
     def _read_entries(self) -> list[dict[str, Any]]:
         """Return the recorded collectives, oldest first. The large dump is cached until a collective starts or ends."""
-        pg_status = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
+        pg_status = self._read_pg_status()
         groups = [group for backend_status in pg_status for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):
             return []

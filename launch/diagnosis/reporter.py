@@ -181,7 +181,8 @@ class Reporter:
             state.wait = Wait("")
 
     def _add_pending_collective(self, state: RankState, stack: Stack) -> None:
-        if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
+        # A healthy DDP worker is nearly always in the same backward pass, and a full dump holds the GIL for long.
+        if self._flight_recorder.has_advanced() or len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
         in_blocking_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._cwd)
         # User code can keep running while an async collective is pending. Count the thread as waiting for the

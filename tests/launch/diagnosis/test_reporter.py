@@ -59,6 +59,44 @@ def test_thread_inside_compiler_is_reported_as_compiling():
     assert reporter.state.activity is Activity.COMPILES
 
 
+STARTS_COLLECTIVES = """
+import os, sys, torch, torch.distributed as dist
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.runtime.job import Job
+from gosgd.launch.diagnosis.reporter import Reporter
+
+class Printed(Reporter):
+    def _write(self, state, stacks):
+        print(state.wait is not None, flush=True)
+
+def init(rank):
+    dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=rank, world_size=2)
+
+read_end, write_end = os.pipe()
+if not os.fork():  # a peer that never joins the collectives
+    os.close(write_end)
+    init(1)
+    os.read(read_end, 1)
+    os._exit(0)
+directory = ShmDirectory.create(1, 1)
+reporter = Printed(Job(0, 1, 0, directory, supervised=True))
+directory.remove()
+init(0)
+for is_busy in (True, True, True, False):
+    if is_busy:
+        dist.all_reduce(torch.ones(1), async_op=True)
+    reporter.report()
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+def test_the_flight_recorder_is_not_dumped_while_collectives_start(tmp_path):
+    """A full dump holds the GIL for about 0.1 s, and a healthy DDP worker is nearly always in a collective."""
+    command = [sys.executable, "-c", STARTS_COLLECTIVES, str(tmp_path / "store")]
+    assert subprocess.check_output(command, text=True, timeout=120).split() == ["False", "False", "False", "True"]
+
+
 COLLECTS_THREAD_LOCALS = """
 import gc, threading
 from gosgd.launch.diagnosis.stacks import current_stacks
