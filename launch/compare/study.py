@@ -149,14 +149,16 @@ class Study:
                 self.grids.setdefault(name, {})[key] = values[max(0, best - 1) : best + 2]
 
     def _tune(self, names: Sequence[str]) -> Sequence[Combination]:
+        selected: Sequence[Combination] = []
         for extensions in range(_MAX_EXTENSIONS + 1):
             self.folder.tuning_failures = []
             tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
             if isinstance(tuned, int):
                 raise SystemExit(tuned)
-            if extensions == _MAX_EXTENSIONS or not self._extend_grids(tuned):
+            selected = tuned
+            if extensions == _MAX_EXTENSIONS or not self._extend_grids(selected):
                 break
-        return tuned
+        return selected
 
     def _values(self, name: str, key: str) -> list[Any]:
         return self.grids.get(name, {}).get(key, self.grid.values[key])
