@@ -44,7 +44,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # two tests run a released benchmark
+          fetch-depth: 0 # some tests run a released benchmark
       - run: .ci/install-programs
       - name: Prefer the small builds of torch for the CPU, except in the jobs that test what users get
         if: matrix.versions == 'pinned' || matrix.versions == 'oldest'

@@ -117,10 +117,14 @@ def finish(arguments: argparse.Namespace, found: dict[str, Any], results: Any) -
         "settings": {name: _told(value) for name, value in settings.items()},
         "results": results,
     }
-    # Put each innermost list or object on one line. JSON strings contain no line breaks, so they stay unchanged.
+    arguments.json.write_text(compact_json(document))
+
+
+def compact_json(document: Any) -> str:
+    """Return the text of a JSON file that has each innermost list or object on one line."""
+    # JSON strings contain no line breaks, so they stay unchanged.
     innermost = r"[\[{](?:[^][{}]|\[])*[]}]"
-    text = re.sub(innermost, lambda match: re.sub(r"\n *", " ", match[0]), json.dumps(document, indent=1))
-    arguments.json.write_text(text + "\n")
+    return re.sub(innermost, lambda match: re.sub(r"\n *", " ", match[0]), json.dumps(document, indent=1)) + "\n"
 
 
 def _told(setting: Any) -> Any:

@@ -202,7 +202,7 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "--slow-link", type=command_line.COUNT, metavar="MBITS", help="instead, time whole jobs on such a link"
     )
-    reason = "benchmarks.time_to_loss measures the time to a loss over a slow link"
+    reason = "gosgd compare measures the time to a loss over a slow link"
     command_line.ignore_options(parser, "--seeds", "--target", "--longest", reason=reason)
     given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10)
     if why := network_namespaces.why_none():

@@ -29,11 +29,15 @@ def record(folder: Path) -> dict[str, Any]:
         runs = read_all([folder / name for name in row.pop("runs")])
         own_trials = [trial for trial in trials if _untuned(trial) == _untuned(runs[0])]
         row["seeds"] = [run.config["seed"] for run in runs]
-        row["exchange"] = {key: value for key, value in runs[0].config.items() if key.startswith("exchange.")}
+        row["exchange"] = _exchange(runs[0])
         row["validation_losses"] = sorted((run.config["optimizer.lr"], run.summary.get("loss")) for run in own_trials)
     del verdict["text"]  # it names the folder
     environment = runs[0].environment
     return {"case": runs[0].config["name"], "python": environment["python"], **environment["packages"], **verdict}
+
+
+def _exchange(run: RunData) -> dict[str, Any]:
+    return {key.removeprefix("exchange."): value for key, value in run.config.items() if key.startswith("exchange.")}
 
 
 def _untuned(run: RunData) -> dict[str, Any]:
@@ -46,7 +50,7 @@ def main(arguments: list[str] | None = None) -> None:
     folders = parser.parse_args(arguments).folders
     with command_line.mistakes(parser):
         for case in map(record, folders):
-            (pages.CASES / f"{case['case']}.json").write_text(report.compact_json(case))
+            pages.result_file(case["case"], len(case["rows"][0]["seeds"])).write_text(report.compact_json(case))
     for page in pages.PAGES:
         page.write_text(pages.filled(page))
 

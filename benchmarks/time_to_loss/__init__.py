@@ -1,1 +1,1 @@
-"""The language-model study of docs/results/language_model.md."""
+"""The wall-clock comparison with torchft in docs/results/language_model.md."""

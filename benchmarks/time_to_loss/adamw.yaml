@@ -1,4 +1,4 @@
-# language_model.yaml with AdamW.
+# language_model.yaml with AdamW. benchmarks/study has replaced it.
 extends: language_model.yaml
 optimizer.name: adamw
 target: loss=2.5

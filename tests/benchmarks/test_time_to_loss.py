@@ -1,8 +1,7 @@
-"""The language-model sweep, and the benchmark command that applies its options to it."""
+"""The wall-clock comparison with torchft, and the released commands that `gosgd compare` has replaced."""
 
 import json
 import math
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -11,7 +10,7 @@ from torch import nn
 
 from benchmarks.common.network_namespaces import why_none
 from benchmarks.time_to_loss import __main__ as benchmark
-from benchmarks.time_to_loss import paced, pages, released_version, sweep_file, torchft_worker, wall_clock
+from benchmarks.time_to_loss import paced, torchft_worker, wall_clock
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.sweep.combinations import combinations
 
@@ -28,50 +27,12 @@ def working_directory(tmp_path, monkeypatch):
 
 @pytest.fixture
 def git_history():
-    if subprocess.run(["git", "cat-file", "-e", released_version.COMMIT], cwd=released_version.CHECKOUT).returncode:
+    if subprocess.run(["git", "cat-file", "-e", benchmark.COMMIT], cwd=benchmark.CHECKOUT).returncode:
         pytest.skip("the checkout lacks the git history")
 
 
-def planned(words):
-    return combinations(str(benchmark.write_sweep(benchmark._parser().parse_args(["--out=runs", *words.split()]))), [])
-
-
 @pytest.mark.slow
-def test_the_command_runs_the_study_in_which_all_variants_have_equally_many_trials():
-    study = combinations(str(sweep_file.STUDY), ["seed=0"])
-    assert len({len(run.alternatives) for run in study}) == 1
-    for ours, theirs in zip(planned("--seeds 0"), study, strict=True):
-        for one, other in zip(ours.alternatives, theirs.alternatives, strict=True):
-            assert one.config.model_dump(exclude={"simulate"}) == other.config.model_dump(exclude={"simulate"})
-            assert one.config.simulate.bytes_per_s == other.config.simulate.bytes_per_s
-
-
-def test_options_reach_the_configuration():
-    unequal, linked = planned(
-        '--engines gosgd --scenarios unequal,half_link --optimizer adamw --seeds 7 --gosgd-options {"rho":0.5}'
-        " --quick --layers 3 --width 8 --context 5 --batch 6 --warmup 0 --test-tokens 99 --steps 11 --step-ms 250"
-        " --target 3"
-    )
-    run = unequal.loaded.config
-    assert (run.model.layers, run.model.width, run.data.context, run.data.batch_size) == (3, 8, 5, 6)
-    assert (run.optimizer.name, run.optimizer.schedule.warmup, run.optimizer.weight_decay) == ("adamw", 0, 0.1)
-    assert (run.data.test_tokens, run.train.steps, run.seed, run.exchange.rho) == (99, 11, 7, 0.5)
-    assert (run.simulate.step_time, run.simulate.bandwidth) == ([0.25, 0.25, 0.5, 1.25] * 2, None)
-    assert linked.loaded.config.simulate.bytes_per_s == 0.5 * 500e6 / 0.25
-    assert linked.target.value == 3
-
-
-def test_a_variant_may_be_the_same_in_two_scenarios():
-    assert len(planned("--engines one_worker,balanced_sync --scenarios equal,unequal --seeds 0")) == 4
-
-
-def test_released_engines_and_options_outside_the_study_still_plan_runs():
-    runs = planned('--engines diloco,ideal_diloco,persyn,gosgd --seeds 0 --gosgd-options {"wire_dtype":"int8"}')
-    assert [run.loaded.config.exchange.method for run in runs] == ["matrix", "matrix", "persyn", "gosgd"]
-
-
-@pytest.mark.slow
-def test_a_sweep_trains_and_is_reported_again(monkeypatch):
+def test_the_released_command_trains_a_sweep_and_reports_it_again(git_history, capfd):
     Path("text").write_text("to be or not to be, that is the question " * 100)
     Path("matplotlib.py").write_text("raise ImportError")  # plots would take longer than the sweep
     benchmark.main(["--quick", "--text=text", "--engines=one_worker", "--results=runs.jsonl", "--json=a.json"])
@@ -83,11 +44,17 @@ def test_a_sweep_trains_and_is_reported_again(monkeypatch):
     assert record["curve"]["loss"][-1] == round(run["loss"], 3)
     assert len(record["trials"]) == 3
 
-    monkeypatch.setattr(pages, "PAGE", Path(shutil.copy(pages.PAGE, ".")))
     benchmark.main(["--phase=report", "--results=runs.jsonl", "--json=b.json", "--plot=loss.png", "--page"])
-    assert f"| one worker | {run['loss']:.3f}" in pages.PAGE.read_text()
+    assert f"| one worker | {run['loss']:.3f}" in capfd.readouterr().out
     assert json.loads(Path("b.json").read_text())["results"] == [record]
     assert Path("loss.png").stat().st_size > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["language_model", "adamw", "long", "stragglers"])
+def test_the_released_sweep_files_plan_their_runs(name):
+    runs = combinations(str(wall_clock.STUDY.with_stem(name)), ["seed=0"])
+    assert {run.variant for run in runs} >= {"GoSGD", "DDP", "one worker", "no communication"}
 
 
 @pytest.mark.slow
@@ -109,30 +76,21 @@ def test_saved_runs_of_the_release_give_its_published_table(git_history, capfd):
     assert "| a kill every 100 steps | torchft | 206 | 206 | 1.597 | 1.613 |" in capfd.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("words", "why"),
-    [
-        pytest.param("--text none --engines ddp", "found no file or folder none", marks=pytest.mark.slow),
-        ("--page", "got --page without --json"),
-        ("--phase report", "found no measured run"),
-        ("--scenarios killed", "expected a full clone"),
-        ("--phase measure", "expected a full clone"),
-        ("--phase report --rates 1", "--wire-dtype: ignored, because"),
-        ("--phase report --warmup 0", "--warmup: ignored, because"),
-    ],
-)
-def test_a_mistake_or_an_option_without_effect_is_reported_before_any_run(words, why, capfd, monkeypatch):
-    monkeypatch.setattr(released_version, "CHECKOUT", Path.cwd())
+@pytest.mark.slow
+def test_the_released_command_reports_a_mistake_when_it_runs_in_the_checkout(git_history, capfd, monkeypatch):
+    monkeypatch.chdir(benchmark.CHECKOUT)  # where today's package `benchmarks` is on the path, too
     with pytest.raises(SystemExit) as ended:
-        benchmark.main(words.split())
+        benchmark.main(["--page"])
     assert ended.value.code == 2
-    assert why in capfd.readouterr().err
+    assert "got --page without --json" in capfd.readouterr().err
 
 
-@pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
-def test_the_pages_show_the_stored_results(page):
-    assert "<!-- end -->" in page.read_text()
-    assert pages.filled(page) == page.read_text()
+def test_the_released_command_asks_for_the_git_history(capfd, monkeypatch):
+    monkeypatch.setattr(benchmark, "CHECKOUT", Path.cwd())
+    with pytest.raises(SystemExit) as ended:
+        benchmark.main(["--quick"])
+    assert ended.value.code == 2
+    assert "expected a full clone" in capfd.readouterr().err
 
 
 def test_a_paced_host_has_the_stragglers_of_the_simulation(monkeypatch):

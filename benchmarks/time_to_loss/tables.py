@@ -1,9 +1,8 @@
-"""Generates the study's tables and its plot, in the manual and in the README, from the stored results."""
+"""Formats the stored results of the jobs in this folder as Markdown tables."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -11,19 +10,8 @@ from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.simulation.time_to_accuracy import mean_and_deviation
-from gosgd.launch.output import load_pyplot
 
-PAGE = ROOT / "docs/results/language_model.md"
-PAGES = (ROOT / "README.md", PAGE)
 STORED = ROOT / "benchmarks/results"
-_PANELS = {"time_to_loss": "equally fast workers", "time_to_loss_stragglers": "random stragglers"}
-_CURVES = {
-    "GoSGD": "C0-",
-    "Streaming DiLoCo": "C1-",
-    "async_diloco": "C2-",
-    "one worker": "k--",
-    "no communication": "k:",
-}
 _STRAGGLERS = " with stragglers"
 Records = list[dict[str, Any]]
 
@@ -82,42 +70,9 @@ def _fidelity_table(records: Records) -> str:
     return report.grid(["round trip", "seconds", "test loss", "simulated", "MB sent", "simulated"], rows)
 
 
-def _table(name: str) -> str:
+def table(name: str) -> str:
     if name in ("wall_clock", "headline"):
         return _wall_clock_table(with_steps=name == "wall_clock")
     if name == "wall_clock_fidelity":
         return _fidelity_table(_stored(name))
     return _sweep_table(_stored(name))
-
-
-def filled(page: Path) -> str:
-    """Return a page with current tables."""
-    return report.filled(page.read_text(), _table)
-
-
-def filled_page(records: Records) -> str:
-    """Return the manual's page with these records in place of the stored ones of equal workers."""
-    return report.filled(
-        PAGE.read_text(), lambda name: _sweep_table(records) if name == "time_to_loss" else _table(name)
-    )
-
-
-def save_plot(path: Path) -> None:
-    figure, axes = load_pyplot("--page").subplots(1, 2, figsize=(9, 3.4), sharey=True, layout="constrained")
-    for axis, (name, title) in zip(axes, _PANELS.items(), strict=True):
-        # A later variant of a method, such as "Streaming DiLoCo, 250 steps", fits the plotted time and replaces it.
-        curves = {variant["method"].partition(",")[0]: variant["curve"] for variant in _stored(name)}
-        for method, style in _CURVES.items():
-            label = _label(method).replace("async_diloco", "asynchronous DiLoCo")
-            axis.plot(curves[method]["seconds"], curves[method]["loss"], style, label=label)
-        axis.set(title=title, xlabel="simulated seconds", xlim=(0, 430), ylim=(2, 2.9))
-        axis.grid(alpha=0.3)
-    axes[0].set_ylabel("test loss")
-    figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False)
-    figure.savefig(path, dpi=100)
-
-
-def update() -> None:
-    for page in PAGES:
-        page.write_text(filled(page))
-    save_plot(ROOT / "docs/plots/language_model.png")

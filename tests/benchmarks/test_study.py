@@ -1,0 +1,50 @@
+"""The stored results of the language-model study, and the pages that show them."""
+
+import json
+import platform
+from pathlib import Path
+
+import pytest
+from support.commands import main as forked
+
+from benchmarks.study import __main__ as study
+from benchmarks.study import pages
+
+
+@pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
+def test_the_pages_show_the_stored_results(page):
+    assert "<!-- end -->" in page.read_text()
+    assert pages.filled(page) == page.read_text()
+
+
+@pytest.mark.parametrize("case", pages.CASES)
+def test_each_stored_learning_rate_is_the_best_and_inside_its_grid(case):
+    for verdict in pages.verdicts(case):
+        for row in verdict["rows"] + verdict["longer_rows"]:
+            losses = dict(row["validation_losses"])
+            assert min(losses) < row["tuned"]["optimizer.lr"] == min(losses, key=losses.get) < max(losses)
+
+
+@pytest.mark.slow
+def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
+    assert (
+        forked(["compare", "digits", "train={steps: 4}", *cluster, "--tune", "optimizer.lr=0.01,0.1", "--out=a"]) == 0
+    )
+    monkeypatch.setattr(pages, "STORED", Path())
+    monkeypatch.setattr(pages, "PAGES", ())
+    study.main(["a"])
+    stored = json.loads(Path("digits_seeds_1.json").read_text())
+    (row,) = stored["rows"]
+    trials = sorted(Path("a/tuning").glob("*/final/summary.json"))
+    assert row["validation_losses"] == [
+        [lr, json.loads(file.read_text())["loss"]] for lr, file in zip((0.01, 0.1), trials, strict=True)
+    ]
+    assert (stored["python"], row["exchange"]["method"]) == (platform.python_version(), "none")
+
+
+def test_an_unfinished_comparison_is_rejected(tmp_path, capsys):
+    with pytest.raises(SystemExit) as ended:
+        study.main([str(tmp_path)])
+    assert ended.value.code == 2 and "has no verdict.json" in capsys.readouterr().err
