@@ -46,6 +46,11 @@ def _losses_table() -> str:
     names = dict.fromkeys(name for column in columns for name in column)
     rows = [[_LABELS.get(name, name), *(c for column in columns for c in cells(column.get(name)))] for name in names]
     rows.append(["winner's speed-up", *(cell for case in CASES for cell in (_speedup(case), ""))])
+    (ddp,) = json.loads(result_file("adamw", 3).read_text())["rows"]
+    rows.append(["DDP at equal tokens", *cells(ddp) * len(CASES)])
+    for name in ("async_diloco", "GoSGD"):
+        gaps = (f"{column[name]['score'] / ddp['score'] - 1:+.1%}" for column in columns)
+        rows.append([f"gap of {name} to it", *(cell for gap in gaps for cell in (gap, ""))])
     return report.grid(["test loss", *(title for label in CASES.values() for title in (label, "steps"))], rows)
 
 
