@@ -108,13 +108,23 @@ def _answer(winner: Result, tied: Sequence[Result], baselines: Sequence[Result])
     if not baselines:
         return f"{text} No DDP row has a result, so there is no speed-up."
     low, high, first = speedup_range(winner, baselines)
-    low, high = math.floor(10 * low + 1e-9) / 10, high and math.ceil(10 * high - 1e-9) / 10  # round outwards
     if first is None:
         is_exhausted = any(one.score is not None and one.row.steps == one.row.max_steps for one in baselines)
         limit = "in twice the job's steps" if is_exhausted else "in the runs that have a result"
-        return f"{text} No baseline gets there {limit}, so DDP needs over {low:.1f} times as long."
-    text += f" The best baseline, {first.row.method}, needs {low:.1f} to {high:.1f} times as long for that."
-    return text if low > 1 else f"{text} So a speed-up is not established."
+        return f"{text} No baseline gets there {limit}, so DDP needs {format_range(low, high)} times as long."
+    text += f" The best baseline, {first.row.method}, needs {format_range(low, high)} times as long for that."
+    return text if _round_down(low) > 1 else f"{text} So a speed-up is not established."
+
+
+def format_range(low: float, high: float | None) -> str:
+    """Round the bounds of a speed-up outwards, so that they still hold."""
+    if high is None:
+        return f"over {_round_down(low)}"
+    return f"{_round_down(low)} to {-_round_down(-high)}"
+
+
+def _round_down(factor: float) -> float:
+    return math.floor(10 * factor + 1e-9) / 10
 
 
 def _differences(results: Sequence[Result]) -> Iterator[str]:
