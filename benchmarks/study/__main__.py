@@ -24,7 +24,8 @@ def record(folder: Path) -> dict[str, Any]:
     if not (folder / "verdict.json").is_file():
         raise UserError(f"got {folder}, which has no verdict.json; expected the --out of a finished `gosgd compare`")
     verdict = json.loads((folder / "verdict.json").read_text())
-    trials = read_all([run.directory.path for run in SweepFolder(folder).trials_folder().runs()])
+    trial_dirs = [run.directory.path for run in SweepFolder(folder).trials_folder().runs()]
+    trials = read_all(trial_dirs) if trial_dirs else []
     for row in (*verdict["rows"], *verdict["longer_rows"]):
         runs = read_all([folder / name for name in row.pop("runs")])
         own_trials = [trial for trial in trials if _untuned(trial) == _untuned(runs[0])]
