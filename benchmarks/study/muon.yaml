@@ -1,5 +1,5 @@
 # The job of the four cases in this folder: 120,000 parameters and 20 tokens per parameter, on Python's standard library.
-# docs/results/language_model.md has the commands. With Muon, the grid starts as optimizer.lr=0.016,0.032,0.064,...
+# docs/results/language_model.md has the commands.
 # This file has no bandwidth, so DDP never waits and takes all 600 steps, which gives the reference at equal tokens.
 extends: gpt
 name: muon

@@ -3,23 +3,33 @@
 from __future__ import annotations
 
 import json
-import math
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.train_command import ROOT
 from benchmarks.papers.result_pages import spread
 from benchmarks.time_to_loss import tables
+from gosgd.launch.compare.rows import POWERSGD, THIS_JOB
+from gosgd.launch.compare.verdict import format_range
 
 PAGES = (ROOT / "README.md", ROOT / "docs/results/language_model.md")
 STORED = ROOT / "benchmarks/results/study"
-CASES = {
-    "1gbit_equal_adamw": "1 Gbit/s, equal workers",
-    "120mbit_stragglers_adamw": "120 Mbit/s, stragglers",
-}
-_LABELS = {"this job": "DDP PowerSGD, rank 8"}
 Record = dict[str, Any]
+
+
+class Case(NamedTuple):
+    link: str
+    workers: str
+    optimizer: str
+
+
+CASES = {
+    "1gbit_equal_adamw": Case("1 Gbit/s", "equal", "AdamW"),
+    "120mbit_stragglers_adamw": Case("120 Mbit/s", "stragglers", "AdamW"),
+    "1gbit_stragglers_muon": Case("1 Gbit/s", "stragglers", "Muon"),
+    "120mbit_equal_muon": Case("120 Mbit/s", "equal", "Muon"),
+}
 
 
 def result_file(case: str, seeds: int) -> Path:
@@ -31,29 +41,62 @@ def verdicts(case: str) -> list[Record]:
     return [json.loads(result_file(case, seeds).read_text()) for seeds in (1, 3)]
 
 
+def _rows(case: str) -> dict[str, Record]:
+    """Return a case's rows by name, each with as many seeds as it has."""
+    return {row["name"]: row for verdict in verdicts(case) for row in verdict["rows"]}
+
+
+def _winner(case: str) -> str:
+    (name,) = {verdict["best"] for verdict in verdicts(case)}  # otherwise, their speed-ups would not be comparable
+    return str(name)
+
+
 def _speedup(case: str) -> str:
     """Return a range that holds in both comparisons, because only the first has all baselines."""
     lows, highs = zip(*filter(None, (verdict["speedup_range"] for verdict in verdicts(case))), strict=True)
-    return f"{math.floor(10 * min(lows)) / 10} to {math.ceil(10 * max(highs)) / 10}"  # round outwards
+    return format_range(min(lows), None if None in highs else max(highs))
 
 
-def _losses_table() -> str:
-    columns = [{row["name"]: row for verdict in verdicts(case) for row in verdict["rows"]} for case in CASES]
+def _column(case: str) -> dict[str, list[str]]:
+    """Return the loss and the steps of each row, followed by the figures that derive from them."""
+    rows = _rows(case)
+    (ddp,) = json.loads(result_file(CASES[case].optimizer.lower(), 3).read_text())["rows"]
+    cells = {}
+    for name, row in (rows | {"DDP at equal tokens": ddp}).items():
+        label = f"{POWERSGD}, rank {row['exchange']['compress.rank']}" if name == THIS_JOB else name
+        cells[label] = [spread(row["scores"], 3), str(row["steps"])]
+    for label, name in (("winner's gap to it", _winner(case)), ("GoSGD's gap to it", "GoSGD")):
+        cells[label] = [f"{rows[name]['score'] / ddp['score'] - 1:+.1%}", ""]
+    return cells | {"winner's speed-up": [_speedup(case), ""]}
 
-    def cells(row: Record | None) -> list[str]:
-        return ["", ""] if row is None else [spread(row["scores"], 3), str(row["steps"])]
 
-    names = dict.fromkeys(name for column in columns for name in column)
-    rows = [[_LABELS.get(name, name), *(c for column in columns for c in cells(column.get(name)))] for name in names]
-    rows.append(["winner's speed-up", *(cell for case in CASES for cell in (_speedup(case), ""))])
-    (ddp,) = json.loads(result_file("adamw", 3).read_text())["rows"]
-    rows.append(["DDP at equal tokens", *cells(ddp) * len(CASES)])
-    for name in ("async_diloco", "GoSGD"):
-        gaps = (f"{column[name]['score'] / ddp['score'] - 1:+.1%}" for column in columns)
-        rows.append([f"gap of {name} to it", *(cell for gap in gaps for cell in (gap, ""))])
-    return report.grid(["test loss", *(title for label in CASES.values() for title in (label, "steps"))], rows)
+def _losses_table(optimizer: str) -> str:
+    header, columns = ["test loss"], []
+    for name, case in CASES.items():
+        if case.optimizer == optimizer:
+            header += [f"{case.link}, {case.workers}", "steps"]
+            columns.append(_column(name))
+    rows = []
+    for label in max(columns, key=len):
+        rows.append([label, *(cell for column in columns for cell in column.get(label, ["", ""]))])
+    return report.grid(header, rows)
+
+
+def _winners_table() -> str:
+    rows = []
+    for name, case in CASES.items():
+        winner = _winner(name)
+        losses = [f"{_rows(name)[method]['score']:.2f}" for method in (winner, "GoSGD", POWERSGD)]
+        rows.append([", ".join(case), winner, _speedup(name), *losses])
+    return report.grid(["case", "winner", "speed-up", "loss", "GoSGD", "PowerSGD"], rows)
+
+
+def _table(name: str) -> str:
+    if name in {case.optimizer for case in CASES.values()}:
+        return _losses_table(name)
+    return _winners_table() if name == "winners" else tables.table(name)
 
 
 def filled(page: Path) -> str:
     """Return a page with current tables."""
-    return report.filled(page.read_text(), lambda name: _losses_table() if name == "study" else tables.table(name))
+    return report.filled(page.read_text(), _table)

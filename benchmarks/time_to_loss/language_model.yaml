@@ -1,4 +1,5 @@
-# Equal workers with Muon, in docs/results/language_model.md: gosgd sweep language_model.yaml data.path=tinyshakespeare.txt
+# Equal workers with Muon: gosgd sweep language_model.yaml data.path=tinyshakespeare.txt
+# benchmarks/study has replaced this sweep.
 base: job.yaml
 target: loss=2.2
 tune:
@@ -10,7 +11,7 @@ sweep:
 variants:
   GoSGD:
     exchange: {method: gosgd, rho: auto, compress: modulo}
-  # The exchange settings of the next two won a separate search, whose trials the stored results list.
+  # The exchange settings of the next two won a separate search.
   Streaming DiLoCo:
     exchange: {method: diloco, compress: sign, tau: 2, blocks: 2, overlap_steps: 1, outer_lr: 1, outer_momentum: 0}
   async_diloco:

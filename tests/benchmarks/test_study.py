@@ -26,6 +26,17 @@ def test_each_stored_learning_rate_is_the_best_and_inside_its_grid(case):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("case", pages.CASES)
+def test_explain_recommends_the_winner_of_each_case(case, capsys):
+    verdict = pages.verdicts(case)[-1]
+    (winner,) = (row for row in verdict["rows"] if row["name"] == verdict["best"])
+    assert main(["explain", str(Path(study.__file__).with_name(f"{case}.yaml")), "--json"]) == 0
+    advised = yaml.safe_load(json.loads(capsys.readouterr().out)["link"]["exchange"])["exchange"]
+    advised.pop("evaluate", None)  # it changes only the intermediate evaluations
+    assert advised.items() <= winner["exchange"].items()
+
+
+@pytest.mark.slow
 def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
