@@ -12,9 +12,9 @@ import yaml
 FAST_LINK = 1.5
 """Model copies per step at which an all-reduce among four hosts takes as long as the computation."""
 VERY_SLOW_LINK = 0.2
-"""Model copies per step. An estimate, above the link of the language-model study (0.03)."""
+"""Model copies per step. An estimate, between the links of the language-model study (0.03 and 0.25)."""
 MOST_DILOCO_WORKERS = 16
-"""An estimate. Compressed DiLoCo and `async_diloco` connect all pairs of workers, and were studied with eight."""
+"""An estimate. Compressed PerSyn and `async_diloco` connect all pairs of workers, and were studied with eight."""
 _MAX_PERIOD = 16
 """An estimate. Plain averaging was studied only with periods up to 8."""
 _BITS = {None: 32, "int8": 8.5, "int4": 4.25, "int2": 2.125, "sign": 1}
@@ -57,13 +57,16 @@ class Recommendation(NamedTuple):
     n_formula: str = ""
     optimizers: tuple[str, ...] = ()  # those with which this row comes first; empty for any
     exchange: dict[str, Any] | None = None  # None in a row that only adds to another
+    fitted: Callable[[Cluster], dict[str, Any]] | None = None  # the options of `exchange` that depend on the cluster
 
     def filled_in(self, cluster: Cluster) -> Recommendation:
+        if self.fitted is not None:
+            rule = self._replace(exchange=(self.exchange or {}) | self.fitted(cluster))
+            return rule._replace(choice=self.choice.replace(self.exchange_line, rule.exchange_line))
         if self.n is None:
             return self
         situation, choice = (re.sub(r"\bN\b", str(self.n(cluster)), text) for text in (self.situation, self.choice))
-        exchange = {key: self.n(cluster) if value == "N" else value for key, value in (self.exchange or {}).items()}
-        return self._replace(situation=situation, choice=choice, exchange=exchange or None)
+        return self._replace(situation=situation, choice=choice)
 
     @property
     def exchange_line(self) -> str:
@@ -74,8 +77,9 @@ def yaml_line(section: str, options: dict[str, Any]) -> str:
     return f"{section}: {yaml.safe_dump(options, default_flow_style=True, sort_keys=False, width=math.inf).strip()}"
 
 
-def _suits_diloco(cluster: Cluster) -> bool:
-    return cluster.has_very_slow_link and cluster.workers <= MOST_DILOCO_WORKERS
+def _suits_persyn(cluster: Cluster) -> bool:
+    has_few_workers = cluster.workers <= MOST_DILOCO_WORKERS
+    return cluster.has_very_slow_link and has_few_workers and _one_bit_period(cluster) <= _MAX_PERIOD
 
 
 def _one_bit_period(cluster: Cluster) -> int:
@@ -130,38 +134,45 @@ _TEMPLATES = [
         exchange={"method": "gosgd", "rho": "auto"},
     ),
     Recommendation(
-        f"a very slow network (under {VERY_SLOW_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and"
-        " AdamW or SGD",
+        f"a slow network (under {FAST_LINK} copies per step), up to {MOST_DILOCO_WORKERS} workers, and Adam(W) or SGD",
         "`{}`, or `gosgd run --exchange method=async_diloco`",
-        _suits_diloco,
-        f"First with [AdamW]({_LANGUAGE_MODEL}#adamw); no current result with SGD",
-        optimizers=("adamw", "sgd"),
+        lambda cluster: cluster.has_slow_link and cluster.workers <= MOST_DILOCO_WORKERS,
+        f"[First with AdamW]({_LANGUAGE_MODEL}#adamw); no result with SGD",
+        optimizers=("adam", "adamw", "sgd"),
         exchange={"method": "async_diloco"},
     ),
     Recommendation(
-        f"a very slow network and up to {MOST_DILOCO_WORKERS} equally fast workers",
-        "`{}`",
-        lambda cluster: _suits_diloco(cluster) and _one_bit_period(cluster) <= _MAX_PERIOD,
-        f"[First with Muon]({_LANGUAGE_MODEL}#equal-workers)",
+        f"a slow network of at least {VERY_SLOW_LINK} copies per step, equally fast workers, and Adam(W)",
+        "DDP with PowerSGD: `{}`",
+        lambda cluster: cluster.has_slow_link and not cluster.has_very_slow_link,
+        f"[Ties with GoSGD]({_LANGUAGE_MODEL}#adamw); `gosgd compare` chooses the rank",
         stragglers="none",
-        n=_one_bit_period,
-        n_formula=f", if `gosgd explain` finds an N up to {_MAX_PERIOD}",
+        optimizers=("adam", "adamw"),
+        exchange={"method": "fully_sync", "compress": {"name": "powersgd", "dtype": "bfloat16"}},
+    ),
+    Recommendation(
+        f"a very slow network (under {VERY_SLOW_LINK} copies per step) and up to {MOST_DILOCO_WORKERS} equally fast"
+        " workers",
+        "`{}`",
+        _suits_persyn,
+        f"[First with Muon]({_LANGUAGE_MODEL}#muon)",
+        stragglers="none",
+        n_formula=f", if `gosgd explain` finds an N up to {_MAX_PERIOD}. It uses more bits if they fit",
         exchange={
-            "method": "diloco",
-            "compress": "sign",
+            "method": "persyn",
             "tau": "N",
             "blocks": "N",
             "overlap_steps": 1,
-            "outer_lr": 1,
-            "outer_momentum": 0,
+            "compress": "sign",
             "evaluate": "global",
         },
+        fitted=lambda cluster: persyn_settings(cluster, "none"),
     ),
     Recommendation(
         f"a slow network (under {FAST_LINK} copies per step), also with stragglers",
         "`{}`",
         lambda cluster: cluster.has_slow_link,
-        f"With Muon and stragglers, [first or second]({_LANGUAGE_MODEL})",
+        f"[First with Muon and stragglers]({_LANGUAGE_MODEL}#muon)",
         exchange={"method": "gosgd", "rho": "auto", "compress": "modulo"},
     ),
     Recommendation(

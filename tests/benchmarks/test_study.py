@@ -5,10 +5,12 @@ import platform
 from pathlib import Path
 
 import pytest
+import yaml
 from support.commands import main as forked
 
 from benchmarks.study import __main__ as study
 from benchmarks.study import pages
+from gosgd.launch.cli.main import main
 
 
 @pytest.mark.parametrize("page", pages.PAGES, ids=lambda page: page.name)
@@ -53,6 +55,14 @@ def test_a_comparison_is_stored_with_its_trials_and_the_python_version(tmp_path,
         [lr, json.loads(file.read_text())["loss"]] for lr, file in zip((0.01, 0.1), trials, strict=True)
     ]
     assert (stored["python"], row["exchange"]["method"]) == (platform.python_version(), "none")
+
+
+@pytest.mark.slow
+def test_a_comparison_without_tuning_has_no_trials(tmp_path):
+    cluster = "--bandwidth=1Gbit/s", "--step-time=1s", "--workers=2", "--methods=one worker"
+    assert forked(["compare", "digits", "train={steps: 4}", *cluster, f"--out={tmp_path / 'a'}"]) == 0
+    (row,) = study.record(tmp_path / "a")["rows"]
+    assert (row["tuned"], row["validation_losses"]) == ({}, [])
 
 
 def test_an_unfinished_comparison_is_rejected(tmp_path, capsys):

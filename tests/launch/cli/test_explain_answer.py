@@ -69,13 +69,13 @@ def test_a_huge_period_costs_no_time(explain, options):
     ("layout", "method"),
     [
         ("--workers=32 --hosts=32", "gosgd"),
-        ("--workers=4 train.replicate=8", "diloco"),
-        ("train.shard=2 train.channels_last=false", "diloco"),
+        ("--workers=4 train.replicate=8", "persyn"),
+        ("train.shard=2 train.channels_last=false", "persyn"),
         ("simulate.jitter=0.7 simulate.step_time=1", "gosgd"),
     ],
 )
 @pytest.mark.slow
-def test_diloco_is_advised_for_few_equal_workers(explain, layout, method):
+def test_persyn_is_advised_for_few_equal_workers(explain, layout, method):
     assert explain("cifar10", "--model-size=4GB", *LINK, *layout.split()).startswith(f"exchange: {{method: {method}")
 
 
