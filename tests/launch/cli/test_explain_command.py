@@ -230,7 +230,11 @@ def test_memory_check_assumes_separate_gpus_with_virtual_local_ranks(job, monkey
         (0.25, "--workers 17 optimizer.name=adamw", ["powersgd", "modulo"]),
         (0.25, "--workers 17 optimizer.name=adamw simulate.step_time=1 simulate.jitter=0.7", ["modulo", "powersgd"]),
         (0.125, "--workers 8", ["async_diloco", "tau: 2, blocks: 2, overlap_steps: 1, compress: int4", "modulo"]),
-        (0.03, "--workers 8 optimizer.name=muon", ["compress: sign", "modulo", "async_diloco"]),
+        (
+            0.03,
+            "--workers 8 optimizer.name=muon",
+            ["tau: 2, blocks: 2, overlap_steps: 1, compress: sign", "modulo", "async_diloco"],
+        ),
         (0.01, "--workers 16 optimizer.name=adamw", ["async_diloco", "sign", "modulo"]),
         (0.003, "--workers 8", ["async_diloco", "modulo"]),
         (0.01, "--workers 17", ["modulo"]),
