@@ -47,7 +47,8 @@ def _rows(case: str) -> dict[str, Record]:
 
 
 def _winner(case: str) -> str:
-    (name,) = {verdict["best"] for verdict in verdicts(case)}  # otherwise, their speed-ups would not be comparable
+    """Return the best row. Both comparisons must agree on it, because `_speedup` merges their ranges."""
+    (name,) = {verdict["best"] for verdict in verdicts(case)}
     return str(name)
 
 
@@ -77,7 +78,7 @@ def _losses_table(optimizer: str) -> str:
             header += [f"{case.link}, {case.workers}", "steps"]
             columns.append(_column(name))
     rows = []
-    for label in max(columns, key=len):
+    for label in max(columns, key=len):  # only the cases at 120 Mbit/s have a second PowerSGD row
         rows.append([label, *(cell for column in columns for cell in column.get(label, ["", ""]))])
     return report.grid(header, rows)
 

@@ -1,5 +1,4 @@
 # Equal workers with Muon: gosgd sweep language_model.yaml data.path=tinyshakespeare.txt
-# benchmarks/study has replaced this sweep.
 base: job.yaml
 target: loss=2.2
 tune:
