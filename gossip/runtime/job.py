@@ -88,7 +88,7 @@ class Job:
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # an alias in moved_names.txt
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.communication.parameter_server.server_process")
     clock: Clock = WALL_CLOCK
     collective_timeout: timedelta | None = None
 
