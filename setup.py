@@ -7,21 +7,6 @@ name gosgd would hide the package from scripts beside it.
 import shutil
 
 from setuptools import find_packages, setup
-from setuptools.command.build_py import build_py
-
-
-class BuildWithImportHook(build_py):
-    """Also installs the .pth file that activates src/gosgd_old_names.py; setuptools has no option for such files."""
-
-    def run(self) -> None:
-        super().run()
-        # An editable wheel contains only what is in the folder of the command `install`.
-        folder = self.get_finalized_command("install").install_lib if self.editable_mode else self.build_lib
-        self.copy_file("src/gosgd_old_names.pth", folder)
-
-    def get_source_files(self) -> list[str]:
-        return [*super().get_source_files(), "src/gosgd_old_names.pth"]
-
 
 PACKAGES = find_packages("src", include=["gosgd", "gosgd.*"])
 if "gosgd.launch" not in PACKAGES:
@@ -32,15 +17,13 @@ if "gosgd.launch" not in PACKAGES:
 shutil.rmtree("build/lib", ignore_errors=True)  # left by the last build; all modules in it would be installed
 setup(
     packages=PACKAGES,
-    py_modules=["gosgd_old_names"],
-    cmdclass={"build_py": BuildWithImportHook},
     package_dir={"": "src"},
     package_data={
-        "gosgd": ["py.typed", "moved_names.txt"],
+        "gosgd": ["py.typed"],
         "gosgd.configs": ["*.yaml", "sweeps/*.yaml"],
         "gosgd.launch.cli": ["*.bash", "*.zsh", "*.fish"],
         "gosgd.launch.cluster": ["*.sh", "*.yaml"],
-        "gosgd.launch.report": ["*.html"],
+        "gosgd.launch.experiments.report": ["*.html"],
     },
     zip_safe=False,
 )

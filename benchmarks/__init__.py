@@ -2,7 +2,3 @@
 
 The speed of a machine varies over time, so the variants of a benchmark take turns and are compared within one run.
 """
-
-from benchmarks import earlier_names
-
-earlier_names.install()

@@ -54,20 +54,13 @@ class Registry(Generic[Component]):
         self.custom: type[Custom] = create_model("Custom", __base__=custom, **{key: (str, ...)})  # type: ignore[call-overload]
         self.custom.key = key
         self._entries: dict[str, tuple[Component, Any]] = {}
-        self._replaceable: set[str] = set()
 
-    def register(self, config: type[BaseModel], replaceable: bool = False) -> Callable[[Component], Component]:
-        """Decorator that registers a component under the name in its config class, such as `name: Literal["sgd"]`.
-
-        Args:
-            replaceable: whether a user's component may take this name, which was free in an earlier release.
-        """
+    def register(self, config: type[BaseModel]) -> Callable[[Component], Component]:
+        """Decorator that registers a component under the name in its config class, such as `name: Literal["sgd"]`."""
         (name,) = get_args(config.model_fields[self.key].annotation)
 
         def decorator(component: Component) -> Component:
-            assert name not in self._entries or name in self._replaceable, f"{self.kind} {name!r} registered twice"
-            if replaceable:
-                self._replaceable.add(name)
+            assert name not in self._entries, f"{self.kind} {name!r} registered twice"
             self._entries[name] = component, config
             return component
 

@@ -29,7 +29,7 @@ from docs.site.api_tables import listed_names
 from gosgd.configs.component_registry import Registry
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.simulation.options import SimulateConfig
-from gosgd.launch.tools.advice import RULES
+from gosgd.launch.experiments.explain.advice import RULES
 from gosgd.regularizers import REGULARIZERS
 from gosgd.trainers.config import RunConfig, RunOptions, Train
 from gosgd.trainers.data import DATA

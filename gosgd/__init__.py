@@ -8,7 +8,6 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from gosgd import _compat
 from gosgd.utils import errors as _errors
 
 if TYPE_CHECKING:
@@ -52,7 +51,7 @@ if TYPE_CHECKING:
     from gosgd.trainers.loop.worker import Worker
     from gosgd.trainers.optim.muon import MuonAdamW
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 __all__ = [
     "EASGD",

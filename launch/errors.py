@@ -10,9 +10,7 @@ import errno
 import os
 import sys
 import traceback
-import warnings
 from collections.abc import Iterator
-from typing import Any
 
 DONE, FAILED, INVALID_INPUT = 0, 1, 2  # process exit codes
 CHECKPOINT_FAILED = 74
@@ -58,28 +56,6 @@ def convert_path_errors() -> Iterator[None]:
         raise UserError(
             f"got {os.fsdecode(error.filename)}, which cannot be used ({error.strerror}); expected another path"
         ) from error
-
-
-@contextlib.contextmanager
-def concise_deprecation_warnings() -> Iterator[None]:
-    """Print each gosgd deprecation warning only once, without the file name and source line that Python adds."""
-    from gosgd.utils.deprecation import GosgdDeprecationWarning
-
-    original_showwarning = warnings.showwarning
-    shown_warnings: set[str] = set()
-
-    def show_warning(message: Warning | str, category: type[Warning], *location: Any, **options: Any) -> None:
-        if category is not GosgdDeprecationWarning:
-            original_showwarning(message, category, *location, **options)
-        elif str(message) not in shown_warnings:
-            shown_warnings.add(str(message))
-            print_message(f"warning: {message}")
-
-    warnings.showwarning = show_warning
-    try:
-        yield
-    finally:
-        warnings.showwarning = original_showwarning
 
 
 def _has_working_directory() -> bool:

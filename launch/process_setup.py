@@ -29,9 +29,6 @@ import gosgd
 SUPERVISOR_ENV = "GOSGD_SUPERVISOR"
 """Environment variable with the launcher's process id; workers end when that process ends."""
 
-DETACHED_ENV = "GOSGD_DETACHED"
-"""Environment variable that `--detach` sets to the launcher's PID, so that workers keep running if it dies."""
-
 GRACE_PERIOD_ENV = "GOSGD_GRACE_S"
 """Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
 
@@ -151,7 +148,7 @@ def exit_when_launcher_dies() -> None:
 
     A worker that is still running after the grace period is killed together with its DataLoader workers.
     """
-    if SUPERVISOR_ENV not in os.environ or os.environ[SUPERVISOR_ENV] == os.environ.get(DETACHED_ENV):
+    if SUPERVISOR_ENV not in os.environ:
         return
     with contextlib.suppress(OSError, AttributeError):  # prctl exists only on Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

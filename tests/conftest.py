@@ -52,7 +52,7 @@ LONGEST_FIRST = (
     "extras",
     "system",
     "launch",
-    "releases",
+    "formats",
     "gossip/simulation",
     "trainers",
     "gossip/methods",
@@ -186,7 +186,7 @@ def pytest_runtest_setup(item):
 @pytest.fixture
 def few_plots(monkeypatch):
     """Limit the reports in this process to two charts. Drawing all charts is slow, and other tests cover them."""
-    from gosgd.launch.report import charts, group_charts
+    from gosgd.launch.experiments.report import charts, group_charts
 
     panels = group_charts.single_panels
     monkeypatch.setattr(charts, "_CHARTS", {name: charts._CHARTS[name] for name in ("mass", "pace")})

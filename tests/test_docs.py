@@ -53,16 +53,16 @@ NOT_HERE = {
     r"gosgd train .*--join": "needs a job that is running: tests/launch/jobs/test_join.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/models/test_pretrained.py",
     r"gosgd (sample|merge)": "needs a language model: tests/trainers/evaluation/test_final_language_model.py",
-    r"gosgd compare": "trains a dozen runs: tests/launch/compare/test_compare_command.py",
-    r"gosgd launch slurm \S+/best\.yaml": "needs a comparison: tests/launch/compare/test_compare_command.py",
-    r"gosgd chaos": "takes two runs: tests/launch/tools/test_chaos.py",
-    r"gosgd doctor": "tests/launch/tools/test_doctor.py",
+    r"gosgd compare": "trains a dozen runs: tests/launch/experiments/compare/test_compare_command.py",
+    r"gosgd launch slurm \S+/best\.yaml": "needs a comparison: test_compare_command.py",
+    r"gosgd chaos": "takes two runs: tests/launch/chaos/test_chaos.py",
+    r"gosgd doctor": "tests/launch/doctor/test_doctor.py",
     r"torchrun .* -m gosgd train": "tests/launch/cli/test_train.py",
     r"gosgd run .* examples/train_": "tests/extras/integrations/test_integrations.py runs them under torchrun",
     r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/extras/run/launcher/test_run.py",
     r"(OUT=\S+ )?(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
     r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/cluster/test_launch_scripts.py",
-    r"gosgd status [\d.]+:": "needs a running job; see tests/launch/tools/test_status_command.py",
+    r"gosgd status [\d.]+:": "needs a running job; see tests/launch/status/test_status_command.py",
 }
 """Patterns of commands that this module does not run, each with the reason or the test that covers it."""
 

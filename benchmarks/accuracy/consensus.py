@@ -23,7 +23,7 @@ from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
-from gosgd.launch.consensus.cases import PairwiseConfig
+from gosgd.launch.experiments.consensus.cases import PairwiseConfig
 
 CLOCKS: tuple[Clock, ...] = ("round", "tick")
 DELIVERIES: tuple[DeliveryMode, ...] = ("instant", "queued")

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import command_line, paired_training, report
-from gosgd.launch.report.run_reader import RunData
-from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.experiments.report.run_reader import RunData
+from gosgd.launch.experiments.sweep.comparison import read_runs
 from gosgd.trainers import models
 from gosgd.trainers.data.images.cifar import Cifar10Config, cifar10
 from gosgd.trainers.models.cnn import CnnConfig

@@ -47,15 +47,6 @@ def begin(command: Parser, arguments: list[str] | None, **quick: Any) -> tuple[a
     return given, found
 
 
-def ignore_options(command: Parser, *options: str, reason: str) -> None:
-    """Accept options of an earlier release, each with a value, and say why they have no effect."""
-
-    def tell(value: str) -> None:
-        report.progress(f"{', '.join(options)}: ignored, because {reason}")
-
-    command.add_argument(*options, type=tell, default=argparse.SUPPRESS, help=argparse.SUPPRESS)
-
-
 @contextmanager
 def mistakes(command: argparse.ArgumentParser) -> Iterator[None]:
     """Exit with one or two lines and code 2 if the user made a mistake."""

@@ -29,7 +29,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.divergence import NORM_CHECK_INTERVAL, DivergenceMonitor
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
 

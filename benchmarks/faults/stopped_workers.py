@@ -27,7 +27,7 @@ from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 WORKERS = 8
 STOPPED = 3

@@ -28,7 +28,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSync, Part
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import RunFailedError
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 _BATCHES = 4
 _WARM_UP = 5

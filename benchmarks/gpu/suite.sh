@@ -14,7 +14,7 @@ set -uo pipefail
 OUT=$(realpath -m "${OUT:-gpu-results}") # relative to the working directory of the caller
 WHEELS=${WHEELS:+$(realpath -m "$WHEELS")}
 CIFAR=${CIFAR:+$(realpath -m "$CIFAR")}
-cd "$(dirname "$(realpath "$0")")/../.." || exit 1 # realpath, because benchmarks/gpu_suite.sh is a link to this file
+cd "$(dirname "$0")/../.." || exit 1
 
 STAGES=(about transport hosts methods progress memory exchange balanced scripts steps training language_model profile)
 if [[ ${1:-} == --list ]]; then

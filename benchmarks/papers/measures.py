@@ -73,7 +73,7 @@ def points(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
 
 def reve_losses(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
     """`points`, and REVE's loss on held-out samples before and after training, even for a run without REVE."""
-    from gosgd.launch.tools.layer_analysis import first_batches
+    from gosgd.launch.inspection.layer_analysis import first_batches
 
     finished = load_completed_run(RunDirectory(folder))
     initial = build_initial_model(finished.run, finished.data, torch.device("cpu"))
@@ -90,7 +90,7 @@ def reve_losses(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
 
 def densities(folder: Path, summary: Summary, task: Task) -> dict[str, Any]:
     """Densities of the first coordinates of Z = P h: h is the input of the last layer, P projects on its row space."""
-    from gosgd.launch.tools.layer_analysis import first_batches, projected_inputs
+    from gosgd.launch.inspection.layer_analysis import first_batches, projected_inputs
 
     finished = load_completed_run(RunDirectory(folder))
     z = projected_inputs(finished.model, list(first_batches(finished.data.test_batches(), _SAMPLES)))

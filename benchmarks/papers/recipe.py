@@ -16,7 +16,7 @@ import yaml
 from pydantic import Field
 
 from gosgd.configs.schema_base import Config
-from gosgd.launch.sweep.combinations import merge_settings
+from gosgd.launch.experiments.sweep.combinations import merge_settings
 from gosgd.utils.errors import UserError
 
 RECIPES = Path(__file__).parent / "recipes"

@@ -23,14 +23,14 @@ from benchmarks.papers.measures import MEASURES, WITHOUT_RUN
 from benchmarks.papers.recipe import Recipe, Settings, Task
 from gosgd.configs.loader import dump_value, validate
 from gosgd.configs.yaml_document import parse
+from gosgd.launch.experiments.sweep.checks import check_runs
+from gosgd.launch.experiments.sweep.combinations import Candidate, Combination, GridSearch, merge_settings
+from gosgd.launch.experiments.sweep.comparison import read_runs
+from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.experiments.sweep.runs import State, SweepRun
+from gosgd.launch.experiments.sweep.scheduler import Machine, Scheduler
+from gosgd.launch.experiments.sweep.tuning import apply_best_candidates, tuning_trials
 from gosgd.launch.supervisor.fork_server import ForkServer
-from gosgd.launch.sweep.checks import check_runs
-from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch, merge_settings
-from gosgd.launch.sweep.comparison import read_runs
-from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
-from gosgd.launch.sweep.runs import State, SweepRun
-from gosgd.launch.sweep.scheduler import Machine, Scheduler
-from gosgd.launch.sweep.tuning import apply_best_candidates, tuning_trials
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError

@@ -42,7 +42,6 @@ def _parser() -> Parser:
         default="simulated",
         help="simulated has no GPU, and uses simulated time unless --link is given",
     )
-    command_line.ignore_options(parser, "--bus", reason="the bus of a GPU is no longer simulated")
     parser.add_argument(
         "--link",
         type=command_line.above_zero,

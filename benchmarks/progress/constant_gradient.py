@@ -23,7 +23,7 @@ from benchmarks.progress.timings import CPU, GPU_TIMINGS, CudaGpu
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 _JITTER = 0.03
 _PORT = 29500

@@ -45,8 +45,6 @@ def main(arguments: list[str] | None = None) -> None:
     command.add_argument("--step-s", type=command_line.above_zero, default=0.03, help="step time of the fast worker")
     command.add_argument("--steps", type=command_line.whole(12), default=152, help="steps of the job")
     comparison.add_options(command)
-    command_line.ignore_options(command, "--steps-with-imports", reason="all forms make the same steps")
-    command_line.ignore_options(command, "--turns", reason="benchmarks.scripts.overhead times a step")
     command.add_argument("--widths", nargs="+", default=argparse.SUPPRESS, help=argparse.SUPPRESS)  # the same
     given, machine = command_line.begin(command, arguments, scripts="loop", steps=12, step_s=0.01)
 

@@ -23,7 +23,7 @@ from benchmarks.simulation.jobs import train
 from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
-from gosgd.launch.report.run_reader import RunData
+from gosgd.launch.experiments.report.run_reader import RunData
 
 MBITS_PER_S = 16
 SIMULATE: Settings = {"step_time": 0.4, "jitter": 0.5, "bandwidth": f"{MBITS_PER_S}Mbit/s"}

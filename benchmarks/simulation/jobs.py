@@ -14,7 +14,7 @@ from pathlib import Path
 
 from benchmarks.common.train_command import Settings
 from gosgd.launch.cli.main import main
-from gosgd.launch.report.run_reader import RunData, read_all
+from gosgd.launch.experiments.report.run_reader import RunData, read_all
 
 FORK = multiprocessing.get_context("fork")
 

@@ -20,12 +20,12 @@ from typing import Any
 from benchmarks.common import command_line, report
 from benchmarks.papers.result_pages import spread
 from gosgd.launch.errors import DONE, FAILED
+from gosgd.launch.experiments.report import tables
+from gosgd.launch.experiments.report.curves import cost_to_target
+from gosgd.launch.experiments.report.groups import SeedGroup, group_runs
+from gosgd.launch.experiments.report.run_reader import RunData
+from gosgd.launch.experiments.sweep.comparison import read_runs
 from gosgd.launch.output import load_pyplot
-from gosgd.launch.report import tables
-from gosgd.launch.report.curves import cost_to_target
-from gosgd.launch.report.groups import SeedGroup, group_runs
-from gosgd.launch.report.run_reader import RunData
-from gosgd.launch.sweep.comparison import read_runs
 
 STUDY = Path(__file__).with_suffix(".yaml")
 STUDIES = {"mnist": STUDY, "cifar10": STUDY.with_name("time_to_accuracy_cifar10.yaml")}
@@ -117,7 +117,7 @@ def table_row(method: str, group: SeedGroup) -> list[str]:
 def plot(results: Results, clusters: Sequence[str], path: Path) -> None:
     """Draw the sweep's learning curves in one panel per cluster. A method has the same colour in all panels."""
     pyplot = load_pyplot("--plot")
-    from gosgd.launch.report.group_charts import draw_over_time  # needs matplotlib
+    from gosgd.launch.experiments.report.group_charts import draw_over_time  # needs matplotlib
 
     panels = {cluster: results[cluster] | results[CONTROLS] for cluster in clusters}
     methods = list(dict.fromkeys(method for groups in panels.values() for method in groups))

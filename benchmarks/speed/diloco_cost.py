@@ -27,7 +27,7 @@ from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 _NOISE = 1 << 20
 _GPU_FLOPS, _GPU_FLOAT32_FLOPS, _GPU_BYTES_PER_S, _KERNEL_S = 1e14, 1e13, 1e12, 5e-6

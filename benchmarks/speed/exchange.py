@@ -24,7 +24,7 @@ from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, Timing
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 PERIOD = 10
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}

@@ -21,7 +21,7 @@ from benchmarks.common.shared_memory import job_directories
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 WORKERS = 2
 MODELS = {"200k": 200_000, "7m": 7_000_000, "25m": 25_000_000}

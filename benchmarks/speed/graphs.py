@@ -12,7 +12,7 @@ from torch import nn
 import gosgd
 from benchmarks.common import command_line, peak_memory, report
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 
 class Worker:

@@ -32,7 +32,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 WORKERS = 2
 PORT = 29500
@@ -202,8 +202,6 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "--slow-link", type=command_line.COUNT, metavar="MBITS", help="instead, time whole jobs on such a link"
     )
-    reason = "gosgd compare measures the time to a loss over a slow link"
-    command_line.ignore_options(parser, "--seeds", "--target", "--longest", reason=reason)
     given, found = command_line.begin(parser, arguments, model="200k", rounds=1, steps=10)
     if why := network_namespaces.why_none():
         parser.error(why)

@@ -18,7 +18,7 @@ from benchmarks.common.shared_memory import job_directories
 from benchmarks.common.training_loops import NETWORKS, SYNCHRONOUS, Loop, synchronous_loop
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 VARIANTS: dict[str, dict[str, Any] | None] = {
     "no exchange": None,

@@ -19,7 +19,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.rules.base import State
 from gosgd.gossip.rules.peer_rule import PeerLink, PeerMessage
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 WORKERS = 2
 MODELS = {"200k": 200_000, "7m": 7_000_000, "25m": 25_000_000}

@@ -20,7 +20,7 @@ from benchmarks.common.shared_memory import SharedCounters, job_directories
 from benchmarks.common.training_loops import BATCH_SIZE, NETWORKS, Loop
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 METHODS = ["none", "gossip", "fully_sync"]
 RHO = 0.1
@@ -148,8 +148,6 @@ def main(arguments: list[str] | None = None) -> None:
     parser.add_argument(
         "--steps", type=command_line.COUNT, default=200, help="steps of worker 0 a round, a fifth for fully_sync"
     )
-    reason = "benchmarks.simulation.time_to_accuracy measures complete jobs with unequal workers"
-    command_line.ignore_options(parser, "--jobs", "--job-steps", reason=reason)
     given, found = command_line.begin(parser, arguments, rounds=2, steps=20)
     results = measure(given.rounds, given.steps)
     show(results)

@@ -16,7 +16,7 @@ import gosgd
 from benchmarks.common import command_line, report
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.rules.base import MixFunction, State
-from gosgd.launch.tools.worker_pool import WorkerPool
+from gosgd.launch.worker_pool import WorkerPool
 
 _LAYERS = 7
 _BASELINE = "no rule"

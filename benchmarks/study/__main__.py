@@ -12,8 +12,8 @@ from typing import Any
 from benchmarks.common import command_line, report
 from benchmarks.study import pages
 from gosgd.launch.argument_parser import Parser
-from gosgd.launch.report.run_reader import RunData, read_all
-from gosgd.launch.sweep.folder import SweepFolder
+from gosgd.launch.experiments.report.run_reader import RunData, read_all
+from gosgd.launch.experiments.sweep.folder import SweepFolder
 from gosgd.utils.errors import UserError
 
 _DIFFERENT_IN_TRIALS = ("optimizer.lr", "seed", "data.held_out", "run.dir", "run.checkpoint_every")

@@ -17,8 +17,8 @@ from benchmarks.common.joining_hosts import torchrun
 from benchmarks.common.torchft_job import require_torchft
 from benchmarks.simulation.automatic_rate import slow_links
 from benchmarks.simulation.jobs import train
+from gosgd.launch.experiments.sweep.combinations import combinations
 from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
-from gosgd.launch.sweep.combinations import combinations
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 

@@ -1,6 +1,6 @@
 """Version numbers of the on-disk file formats, which docs/reference/formats.md describes.
 
-To change a format, bump its version here, convert older versions in the reader, and add a run to tests/releases.
+To change a format, bump its version here, convert older versions in the reader, and add a run to tests/formats.
 """
 
 from __future__ import annotations

@@ -38,7 +38,6 @@ from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, cre
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
 from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.runtime.traits.flags import LegacyTraitNames
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.loaded_weights import LoadWatch
@@ -79,7 +78,7 @@ class Methods(Registry[type["Exchange"]]):
 METHODS = Methods("exchange method", key="method")
 
 
-class Exchange(LegacyTraitNames, contextlib.AbstractContextManager["Exchange"], ABC):
+class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Base class of all exchange methods. An instance handles one worker's communication with the others.
 
     A worker calls `start` once, `step` after every local step, and `close` at the end. After an error it calls
@@ -314,7 +313,7 @@ class Exchange(LegacyTraitNames, contextlib.AbstractContextManager["Exchange"], 
         )
         self.transport, self.status, self.view = runtime.transport, runtime.status, runtime.view
         self.publishing, self.tracer = runtime.publishing, runtime.tracer
-        self._bind_traits()
+        self.traits = self.traits.of_worker(self)
         self._consensus = ConsensusReader(self, runtime.guard)
 
         self.initial = self._initial_mass()  # initial push-sum weight, as a fixed-point integer
@@ -425,7 +424,7 @@ class Exchange(LegacyTraitNames, contextlib.AbstractContextManager["Exchange"], 
 
     def warn_of_skipped_steps(self, optimizer: Optimizer) -> None:
         """Warn if `GradScaler` skips a step on this worker, while synchronous peers may take it."""
-        if self.collective and not self.options.averages_gradients and self.job.workers > 1:
+        if self.traits.collective and not self.options.averages_gradients and self.job.workers > 1:
             self._hooks += after_each_step(optimizer, SkippedStepWarning(optimizer, self.job.rank).after_step)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:

@@ -71,7 +71,7 @@ class DiLoCoConfig(OverlappingConfig):
         return {"tau": 1 / rate}
 
 
-@METHODS.register(DiLoCoConfig, replaceable=True)
+@METHODS.register(DiLoCoConfig)
 class StreamingDiLoCo(MatrixExchange):
     """DiLoCo, which with `blocks`, `overlap_steps` and `compress` is Streaming DiLoCo (Douillard et al. 2025)."""
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field
 from torch import Tensor
 
 from gosgd.gossip.communication.parameter_server.client import CentralClient, LocalAddress, RemoteAddress
@@ -25,7 +25,6 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 from gosgd.gossip.weights.consensus_error import Consensus
-from gosgd.utils.deprecation import warn_deprecated
 
 _POLL_INTERVAL_S = 0.1
 
@@ -44,14 +43,6 @@ class ServerBasedConfig(MethodConfig):
     server_loss: Literal["restart", "stop"] = "restart"
     snapshot_s: float = Field(default=30.0, ge=0)
     server: Literal["process"] | None = None
-
-    @field_validator("server", mode="before")
-    @classmethod
-    def _replace_sharded(cls, server: Any) -> Any:
-        if server == "sharded":
-            warn_deprecated("server: sharded", "server: process")
-            return "process"
-        return server
 
 
 class ServerBased(Exchange):

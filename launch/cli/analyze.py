@@ -43,6 +43,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from gosgd.launch.tools import layer_analysis
+    from gosgd.launch.inspection import layer_analysis
 
     return layer_analysis.run(args)

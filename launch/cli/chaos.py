@@ -62,6 +62,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from gosgd.launch.tools.chaos import comparison
+    from gosgd.launch.chaos import comparison
 
     return comparison.run(args)

@@ -51,7 +51,7 @@ def run(args: Namespace) -> int:
     methods = [name for word in args.methods if "=" not in word for name in word.split(",") if name]
     import_torch()
     from gosgd.configs.loader import with_values
-    from gosgd.launch.compare.command import compare
+    from gosgd.launch.experiments.compare.command import compare
     from gosgd.launch.supervisor.fork_server import ForkServer
 
     with ForkServer() as fork_server:  # before any code of the user is imported

@@ -66,6 +66,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from gosgd.launch.consensus import study
+    from gosgd.launch.experiments.consensus import study
 
     return study.run(args)

@@ -24,6 +24,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     require_linux()
-    from gosgd.launch.tools.doctor import summary
+    from gosgd.launch.doctor import summary
 
     return summary.run(args.timeout, args.json)

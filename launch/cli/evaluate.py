@@ -59,7 +59,7 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: the run has no final model, or the data cannot be read or does not fit the model.
     """
-    from gosgd.launch.report.class_tables import class_table
+    from gosgd.launch.experiments.report.class_tables import class_table
     from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory

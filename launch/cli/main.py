@@ -17,7 +17,6 @@ from gosgd.launch.errors import (
     DONE,
     FAILED,
     INVALID_INPUT,
-    concise_deprecation_warnings,
     convert_path_errors,
     exit_code,
     print_message,
@@ -59,7 +58,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         from gosgd.launch.cli.parser import parse
 
         args = parse(arguments)
-        with concise_deprecation_warnings(), convert_path_errors():
+        with convert_path_errors():
             return int(args.function(args))
     except KeyboardInterrupt:
         print_message("interrupted")

@@ -55,9 +55,9 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: the configuration is invalid, or the data cannot be read.
     """
+    from gosgd.launch.inspection.preview import check_images, preview
+    from gosgd.launch.inspection.shard_preview import describe_shards
     from gosgd.launch.jobs.load_config import locate_errors, read_run_config
-    from gosgd.launch.tools.preview import check_images, preview
-    from gosgd.launch.tools.shard_preview import describe_shards
     from gosgd.trainers.data.text.token_coding import choose_codec
 
     if args.samples < 1:

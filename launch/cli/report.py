@@ -47,10 +47,10 @@ def add_target_option(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from gosgd.launch.report.page import write_report
-    from gosgd.launch.report.target import Target
-    from gosgd.launch.report.timelines import write_trace
-    from gosgd.launch.sweep.comparison import read_runs
+    from gosgd.launch.experiments.report.page import write_report
+    from gosgd.launch.experiments.report.target import Target
+    from gosgd.launch.experiments.report.timelines import write_trace
+    from gosgd.launch.experiments.sweep.comparison import read_runs
     from gosgd.utils.errors import UserError
 
     if args.timeline is not None and len(args.runs) > 1:

@@ -21,7 +21,7 @@ from gosgd.launch.rendezvous.address import Address, is_address
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from gosgd.launch.tools.status.job_status import JobStatus
+    from gosgd.launch.status.job_status import JobStatus
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -38,14 +38,14 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     """Print the job's status. The exit code is 0 even if the job has failed."""
-    from gosgd.launch.tools.status.text import format_status
+    from gosgd.launch.status.text import format_status
 
     if not args.over:
         raise UserError("--over: got 0, expected a time above 0 over which to measure throughput, such as 2s")
     if Path(args.job, "sweep.json").is_file():
         _print_sweep(args)
     elif args.watch:
-        from gosgd.launch.tools.status.watch import watch
+        from gosgd.launch.status.watch import watch
 
         watch(lambda: _read_status(args.job, args.over))
     else:
@@ -55,7 +55,7 @@ def run(args: Namespace) -> int:
 
 
 def _print_sweep(args: Namespace) -> None:
-    from gosgd.launch.sweep.folder import SweepFolder
+    from gosgd.launch.experiments.sweep.folder import SweepFolder
 
     if args.watch:
         raise UserError(f"--watch: got the sweep {args.job}, expected one of its runs; without --watch, all are listed")
@@ -67,13 +67,13 @@ def _print_sweep(args: Namespace) -> None:
 
 
 def _read_status(job: str, window_s: float) -> JobStatus:
-    from gosgd.launch.tools.status.of_directory import status_of_directory
+    from gosgd.launch.status.of_directory import status_of_directory
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     if not is_address(job) or Path(job).is_dir():
         return status_of_directory(RunDirectory(job), window_s)
     from gosgd.launch.rendezvous.tcp_store import StoreLostError
-    from gosgd.launch.tools.status.of_address import status_of_address
+    from gosgd.launch.status.of_address import status_of_address
 
     try:
         return status_of_address(Address.parse(job, "gosgd status"), window_s)

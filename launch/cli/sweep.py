@@ -66,7 +66,7 @@ def run(args: Namespace) -> int:
     import_torch()
     if args.slurm:
         return _write_slurm_array(args)
-    from gosgd.launch.sweep.command import run_locally
+    from gosgd.launch.experiments.sweep.command import run_locally
 
     return run_locally(args)
 
@@ -75,10 +75,10 @@ def _write_slurm_array(args: Namespace) -> int:
     from gosgd.launch.cluster import slurm
     from gosgd.launch.cluster.control_characters import reject_control_characters
     from gosgd.launch.cluster.slurm_array import write_job_array_script
-    from gosgd.launch.sweep import attempt, command
-    from gosgd.launch.sweep.checks import CheckedRun, check_runs
-    from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
-    from gosgd.launch.sweep.runs import JOBS_DIR
+    from gosgd.launch.experiments.sweep import attempt, command
+    from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
+    from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
+    from gosgd.launch.experiments.sweep.runs import JOBS_DIR
 
     def validate_runs(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         slurm.check_options(args, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")

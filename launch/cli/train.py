@@ -22,12 +22,10 @@ from gosgd.launch.argument_parser import NOT_RESUMED, add_config_arguments, add_
 from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_from_args
 from gosgd.launch.process_setup import is_worker
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
-from gosgd.utils.deprecation import warn_deprecated
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
-    from gosgd.launch.supervisor.supervisor import SupervisorCallback
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -48,7 +46,6 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--print-config", action="store_true", help="print the resolved configuration, including defaults"
     )
-    parser.add_argument("--detach", action="store_true", help="deprecated: run in the background; use nohup")
 
 
 def run(args: Namespace) -> int:
@@ -63,13 +60,11 @@ def run(args: Namespace) -> int:
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the configuration comes"
             " from the running job"
         )
-    if args.detach:
-        warn_deprecated("`--detach`", "`nohup gosgd train ... > train.log 2>&1 &`")
     if args.run and args.hosts is None:
         raise UserError("got --run without --hosts, expected both; pass --hosts A,B,C --run on each of the hosts")
     if args.hosts is not None:
-        if args.join is not None or args.detach or args.dry_run or args.print_config:
-            raise UserError("--hosts cannot be combined with --join, --detach, --dry-run or --print-config")
+        if args.join is not None or args.dry_run or args.print_config:
+            raise UserError("--hosts cannot be combined with --join, --dry-run or --print-config")
         from gosgd.launch.cluster import host_list
 
         return host_list.run(args.hosts, args.config, args.overrides, args.workers, args.resume, args.run)
@@ -83,20 +78,13 @@ def run(args: Namespace) -> int:
             )
         args.workers = int(os.environ["WORLD_SIZE"])
         target = LaunchTarget(torchrun=True)
-    detach_callback = None
-    if args.detach and not target.torchrun:
-        from gosgd.launch.supervisor.detach import DetachCallback
-
-        detach_callback = DetachCallback()  # forks into the background, so it must precede any child process
-    return launch(lambda: _job_definition(args, target, detach_callback), target)
+    return launch(lambda: _job_definition(args, target), target)
 
 
 def _check_options_with_address(args: Namespace) -> None:
     option = "--join" if args.listen is None else "--listen"
-    if args.hosts is not None or args.run or args.detach or args.dry_run or args.print_config or is_worker():
-        raise UserError(
-            f"{option} HOST:PORT cannot be combined with --hosts, --detach, --dry-run, --print-config or torchrun"
-        )
+    if args.hosts is not None or args.run or args.dry_run or args.print_config or is_worker():
+        raise UserError(f"{option} HOST:PORT cannot be combined with --hosts, --dry-run, --print-config or torchrun")
     if args.listen is not None:
         return
     if args.config is not None:  # --join takes no config file, so this is really the first key=value override
@@ -109,14 +97,11 @@ def _check_options_with_address(args: Namespace) -> None:
         )
 
 
-def _job_definition(
-    args: Namespace, target: LaunchTarget, callback: SupervisorCallback | None = None
-) -> YamlJobDefinition:
+def _job_definition(args: Namespace, target: LaunchTarget) -> YamlJobDefinition:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
     from gosgd.launch.supervisor.log_echo import LogEcho
 
-    if target.torchrun:
-        callback = LogEcho(echo_all=True)  # show all worker output, as torchrun does
+    callback = LogEcho(echo_all=True) if target.torchrun else None  # show all worker output, as torchrun does
     return YamlJobDefinition(
         config=args.config, overrides=args.overrides, workers=args.workers, resume=args.resume, callback=callback
     )

@@ -6,18 +6,14 @@ import ast
 import functools
 import importlib.util
 import os
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Protocol
 
-from gosgd_old_names import OldNames
-
 _SITE_PACKAGE_DIRS = ("site-packages", "dist-packages")
 _MAX_PARSED_FILES = 50
-_GOSGD_NAME_REGEX = re.compile(rb"gosgd|gossip")
 
 
 class ScriptCommand(Protocol):
@@ -76,8 +72,7 @@ def uses_gosgd(script: ScriptCommand) -> bool:
     while import_queue:
         name = import_queue.pop()
         root_name = name.partition(".")[0]
-        is_next_to_script = (script_dir / root_name).is_dir() or (script_dir / f"{root_name}.py").is_file()
-        if root_name == "gosgd" or (not is_next_to_script and _is_legacy_package(root_name)):
+        if root_name == "gosgd":
             return True
         if any(module_files(script_dir, name)):
             folders = [script_dir]
@@ -99,7 +94,7 @@ def uses_gosgd(script: ScriptCommand) -> bool:
 def _is_unrelated_library(package: Path) -> bool:
     """Return whether a package is large and never mentions gosgd, so that the slow import scan can skip it."""
     files = [file for file in package.rglob("*.py") if os.access(file, os.R_OK) and file.is_file()]
-    return len(files) > _MAX_PARSED_FILES and not any(_GOSGD_NAME_REGEX.search(file.read_bytes()) for file in files)
+    return len(files) > _MAX_PARSED_FILES and not any(b"gosgd" in file.read_bytes() for file in files)
 
 
 def _parse_imports(path: Path, package: Sequence[str]) -> list[str]:
@@ -115,12 +110,6 @@ def _find_spec(root_name: str) -> ModuleSpec | None:
         return importlib.util.find_spec(root_name)
     except (ImportError, ValueError):  # for example, __main__ may have no __spec__
         return None
-
-
-def _is_legacy_package(root_name: str) -> bool:
-    """Return whether a top-level module name, such as `gossip`, is a deprecated alias of a gosgd subpackage."""
-    spec = _find_spec(root_name)
-    return spec is not None and isinstance(spec.loader, OldNames)
 
 
 def _import_roots(root_name: str) -> list[Path]:

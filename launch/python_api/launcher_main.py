@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from gosgd.configs import stored_objects
 from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.launch import process_setup
-from gosgd.launch.errors import RunFailedError, concise_deprecation_warnings, convert_path_errors
+from gosgd.launch.errors import RunFailedError, convert_path_errors
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def _is_caller_alive() -> bool:
 
 def _run_request(request: TrainRequest) -> TrainOutcome:
     try:
-        with concise_deprecation_warnings(), convert_path_errors():
+        with convert_path_errors():
             return TrainOutcome(directory=str(_train(request)))
     except RunFailedError as error:
         return TrainOutcome(failure=str(error))

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from gosgd.launch.errors import concise_deprecation_warnings
 from gosgd.launch.process_setup import (
     add_working_directory_to_path,
     ensure_utf8_mode,
@@ -31,8 +30,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
         return train_worker(config_path, overrides, resume_flag == "1")
 
     restore_standard_streams()
-    with concise_deprecation_warnings():
-        run_as_worker(train, Path(config_path).parent)
+    run_as_worker(train, Path(config_path).parent)
 
 
 if __name__ == "__main__":

@@ -96,9 +96,9 @@ class Observer:
     def end_step(self):
         exchange, flat = self.exchange, self.exchange.flat
         # DDP all-reduces in C++, where the calls cannot be intercepted.
-        if exchange.collective and exchange.options.averages_gradients:
+        if exchange.traits.collective and exchange.options.averages_gradients:
             self.add_all_reduce(sum(one.nbytes for one in flat.parameters) + flat.vector[flat.parameter_size :].nbytes)
-        elif exchange.collective:
+        elif exchange.traits.collective:
             exchange.state_dict()  # waits for overlapped transfers
         self.note("after")
 

@@ -11,9 +11,9 @@ from observed_workers import read_states
 from trainer_options import SYNCHRONOUS
 
 import gosgd
-from gosgd.launch.report import tables
-from gosgd.launch.report.curves import worker_curve
-from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.experiments.report import tables
+from gosgd.launch.experiments.report.curves import worker_curve
+from gosgd.launch.experiments.sweep.comparison import read_runs
 
 BYTES = "sent_bytes_per_worker"
 KEYS = ("step", "loss", "consensus_error", "consensus_error_after_exchange", BYTES, "simulated_seconds")

@@ -19,8 +19,8 @@ from trainer_options import CONFLICTS, DIMENSIONS, INTERRUPTED_STEP, PINNED, SYN
 
 import gosgd
 from gosgd.launch.cli.main import main
-from gosgd.launch.report.page import write_comparison
-from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.experiments.report.page import write_comparison
+from gosgd.launch.experiments.sweep.comparison import read_runs
 
 SEED = 0
 ROWS_IN_CI = 3

@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.launch.tools.doctor import exchange_test
+from gosgd.launch.doctor import exchange_test
 
 
 class Prober(exchange_test.ExchangeTester):

@@ -1,4 +1,4 @@
-"""Run directories written by earlier releases of gosgd. tests/releases/make_runs.py generated them."""
+"""Run directories written by earlier releases of gosgd. tests/formats/make_runs.py generated them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _unpack() -> Path:
     target = Path(os.environ["TMPDIR"], "stored-runs")
     if not target.exists():
         folder = Path(tempfile.mkdtemp(dir=target.parent))
-        for file in Path(__file__).parents[1].glob("releases/stored/*.*"):
+        for file in Path(__file__).parents[1].glob("formats/stored/*.*"):
             if file.suffix == ".xz":
                 _extract(file, folder)
             else:

@@ -64,8 +64,7 @@ def test_consensus_error_is_measured_before_weight_exchange(
 
 
 @pytest.mark.slow
-def test_gossip_metrics_have_message_distance_key_and_no_consensus_estimate_key(source, tmp_path):
+def test_gossip_metrics_have_message_distance(source, tmp_path):
     train(source, tmp_path / "run", 1, "exchange={method: gosgd}")
     (line,) = lines(tmp_path / "run" / "workers" / "0" / "metrics.jsonl")
     assert line["exchange"]["message_distance"] is None
-    assert "consensus_estimate" not in line["exchange"]

@@ -11,7 +11,7 @@ from support.commands import main
 from support.run_files import lines
 
 from gosgd.gossip.communication.recorder import Recorder
-from gosgd.launch.report.timelines import describe_missing, read_timelines, write_trace
+from gosgd.launch.experiments.report.timelines import describe_missing, read_timelines, write_trace
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.time_breakdown import ACTIVITIES, WorkerTotals, find_bottleneck, find_stragglers
 

@@ -64,7 +64,9 @@ class ConsensusEvaluation:
         self._sent_bytes = sent_bytes or SentBytesCounter(exchange)
         self.measurement = Measurement(exchange, evaluator, stop_policy)
         self._training_start = self._evaluation_s = self._waiting_s = 0.0
-        self._may_advise_sharding = exchange.collective and exchange.job.workers > 1 and evaluator.sharding is None
+        self._may_advise_sharding = (
+            exchange.traits.collective and exchange.job.workers > 1 and evaluator.sharding is None
+        )
         self._may_advise_global = (
             exchange.options.has_global_weights() and not exchange.options.evaluates_global_weights()
         )
@@ -201,14 +203,16 @@ class ConsensusEvaluation:
 
     def is_aborted_on_any_worker(self) -> bool:
         """Return whether a stop signal aborted the evaluation on any synchronous worker. This is a collective call."""
-        return self._exchange.collective and any(self._exchange.gather_at_step(self.measurement.is_aborted) or ())
+        return self._exchange.traits.collective and any(
+            self._exchange.gather_at_step(self.measurement.is_aborted) or ()
+        )
 
     def resume(self, step: int, saved_error: float | None = None) -> None:
         """Restore from the log or the checkpoint how far apart the weights were before the exchange of `step`.
 
         This distance cannot be recomputed on resume, because checkpoints hold the weights after averaging.
         """
-        if self._exchange.collective and not self._exchange.options.averages_gradients:
+        if self._exchange.traits.collective and not self._exchange.options.averages_gradients:
             records = read_lines(self._directory.metrics)
             logged_errors = (line.get("consensus_error") for line in reversed(records) if line["step"] == step)
             error = next(logged_errors, saved_error)
@@ -268,7 +272,7 @@ class ConsensusEvaluation:
         self._evaluator.step = step
         exchange, start_time = self._exchange, time.monotonic()
         # Synchronous workers are already in that context, because those that only wait must enter it too.
-        evaluating = contextlib.nullcontext() if exchange.collective else exchange.traits.evaluating()
+        evaluating = contextlib.nullcontext() if exchange.traits.collective else exchange.traits.evaluating()
         with evaluating, exchange.flat.replaced(consensus.vector):
             test_metrics = self.measurement.metrics(self._batches_during_training(consensus.vector))
             if step and self._may_advise_sharding:
@@ -306,7 +310,7 @@ class ConsensusEvaluation:
             if sums is not None and consensus is not None:
                 self._record_evaluation(step, self._evaluator.metrics(sums), consensus)
         # Synchronous training yields no `sums` only when shutting down. Return True then, so that no worker retries.
-        return sums is not None or self._exchange.collective
+        return sums is not None or self._exchange.traits.collective
 
     def _record_evaluation(self, step: int, test_metrics: dict[str, float], consensus: Consensus) -> None:
         """Log the metrics, save the model if it is the best so far, and check for early stopping.

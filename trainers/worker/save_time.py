@@ -29,7 +29,7 @@ def predict_save_s(exchange: Exchange, trainer: TrainingState, folder: Path, lim
     if weight_bytes < limit_s * _SLOWEST_WEIGHT_BYTES_PER_S:
         return 0.0
     nbytes = weight_bytes + _tensor_bytes(trainer.state_dict())
-    if exchange.collective:  # an asynchronous method would take the call for a checkpoint
+    if exchange.traits.collective:  # an asynchronous method would take the call for a checkpoint
         nbytes += _tensor_bytes(exchange.state_dict()) * shards
     if shard is not None and shard.index:
         return 0.0

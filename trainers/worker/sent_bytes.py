@@ -45,7 +45,7 @@ class SentBytesCounter:
 
     def share(self) -> None:
         """Make the count visible to the evaluating worker and to a successor. Call this after every step."""
-        if not self._exchange.collective:
+        if not self._exchange.traits.collective:
             self._exchange.status.set_sent_bytes(self._shard_total())
 
     def gather(self, all_workers: bool = True) -> None:

@@ -88,10 +88,10 @@ class Shutdown:
             exchange.abandon()
             return
         # A torchrun whose workers have ended waits only five minutes for the other nodes, and may host their store.
-        waits_for_results = exchange.collective and exchange.job.hosts is not None
+        waits_for_results = exchange.traits.collective and exchange.job.hosts is not None
         with exchange.traits.evaluating() if waits_for_results else contextlib.nullcontext():
             if not is_last_worker:
-                if self._deadline.has_passed and not (exchange.collective or exchange.status.has_handed_over):
+                if self._deadline.has_passed and not (exchange.traits.collective or exchange.status.has_handed_over):
                     self._report_cancellation()
                 self._results.serve_final_snapshot()
             elif exchange.missing_workers and self._shard.any(self._stop.interrupted):
@@ -109,7 +109,7 @@ class Shutdown:
         self._sent_bytes.share()
         self._time_log.publish()
         results.publish_last_weights()
-        self._sent_bytes.gather(all_workers=reason.is_joint or exchange.collective)
+        self._sent_bytes.gather(all_workers=reason.is_joint or exchange.traits.collective)
         if not interrupted:
             results.request_final_snapshots(lambda: self._stop.interrupted)
         timeout_s = self._stop.grace_s if interrupted else _TIMEOUT_S

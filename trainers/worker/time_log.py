@@ -85,7 +85,7 @@ class TimeLog:
         waits = self._recorder.recent_waits if exchange.traits.steps_together else ()
         text = json.dumps(totals | {"recent_waits": list(waits), "host": socket.gethostname()})
         exchange.transport.post_totals(text)
-        if exchange.collective and exchange.job.hosts is not None:
+        if exchange.traits.collective and exchange.job.hosts is not None:
             for rank, peer_text in enumerate(exchange.gather_at_step(text) or ()):
                 write_shm_text(exchange.job.directory.totals_file(rank), peer_text)
 
@@ -99,7 +99,7 @@ class TimeLog:
             content["clock_offsets"] = {"unix": time.time() - time.monotonic()}
         if exchange.job.hosts is not None:
             content["host"] = socket.gethostname()
-            offset_s = -self._start_time if exchange.collective else exchange.transport.clock_offset()
+            offset_s = -self._start_time if exchange.traits.collective else exchange.transport.clock_offset()
             if offset_s is not None:
                 content["clock_offsets"][f"job-{self._directory.job_number()}"] = offset_s
         try:

@@ -90,7 +90,6 @@ class TrainingLog:
             metrics["new_sent_bytes"] = sent_bytes - self._last_logged_sent_bytes
             self._last_logged_sent_bytes = sent_bytes
             metrics["total_sent_bytes"] = self._sent_bytes.worker_total()
-        stats.pop("consensus_estimate", None)  # this estimate of the workers' weight spread can be 1000x too high
         if "message_distance" in stats:  # squared distance between received and own weights; sum over FSDP2 shards
             distance = stats["message_distance"]
             num_missing, total_distance = self._shard.sum(distance is None, distance or 0.0)

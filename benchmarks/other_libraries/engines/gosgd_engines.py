@@ -24,4 +24,4 @@ def build(model: nn.Module, context: Context) -> Engine:
         stats = exchange.stats()
         return int(stats.get("received") or stats.get("synchronisations") or 0)
 
-    return Engine(module, optimizer, exchange.step, met, exchange.collective)
+    return Engine(module, optimizer, exchange.step, met, exchange.traits.collective)

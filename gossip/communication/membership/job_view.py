@@ -112,11 +112,6 @@ class JobView:
         """Return whether any worker has finished all its steps, in which case a restarted worker may find no peer."""
         return any(status.finish == StopReason.ALL_STEPS_DONE for status in self._table.all_statuses())
 
-    def all_founders_completed(self) -> bool:
-        """Return whether only the initial workers have joined, and all of them have finished their steps."""
-        stop_reasons = [status.finish for status in self._table.all_statuses()]
-        return stop_reasons == [StopReason.ALL_STEPS_DONE] * self._directory.founders
-
     # ---- evaluation
 
     def _evaluated_workers(self) -> list[WorkerId]:

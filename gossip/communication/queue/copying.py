@@ -148,15 +148,10 @@ class WeightCopier:
             lerp_or_copy(weights, message[: len(weights)], weight)
         return self.backend.record()
 
-    def consensus_error(self, workers: int) -> float | None:
-        """Estimate the summed squared distance of the workers from their mean; None until all blocks are sampled."""
-        errors = [estimate.error(workers) for estimate in self._error_estimates]
-        return None if None in errors else sum(error for error in errors if error is not None)
-
     def message_distance(self) -> float | None:
         """Moving average of the squared distance between a message and the weights that it was merged into."""
-        pairwise_error = self.consensus_error(2)
-        return None if pairwise_error is None else 2 * pairwise_error
+        errors = [estimate.error(2) for estimate in self._error_estimates]
+        return None if None in errors else 2 * sum(error for error in errors if error is not None)
 
     def record_staleness(self, steps: int) -> None:
         """Record that a message was merged `steps` after it was sent."""

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.utils.deprecation import warn_deprecated
 
 
 class JoinPolicy:
@@ -48,7 +47,3 @@ class JoinPolicy:
             place: allocates a new destination tensor.
         """
         return False
-
-    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
-        """Start downloading the initial weights into `place()`, even if this host has them. A no-op on one host."""
-        warn_deprecated("JoinPolicy.fetch_initial_weights", "obtain_initial_weights")

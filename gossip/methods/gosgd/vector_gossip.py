@@ -344,8 +344,6 @@ class VectorGossip(PeerExchange):
             "staleness_mean": mean_staleness,
             "staleness_max": max_staleness,
             "message_distance": self._copier.message_distance(),
-            # The workers' squared distance from their mean: a lagging, biased estimate kept for backward compatibility.
-            "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL_MASS,
             **self._rate_stats(),
             **self._compression_monitor.stats(),

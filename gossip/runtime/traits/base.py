@@ -121,6 +121,8 @@ class MethodTraits:
 
     steps_together: ClassVar[bool] = False
     """Whether all workers take every step synchronously."""
+    collective: ClassVar[bool] = False
+    """Whether all workers are in one fixed process group, whose collectives they must call together."""
     divides_batches: ClassVar[bool] = False
     """Whether the exchange decides how each global batch is split among the workers."""
     pushes: ClassVar[bool] = False

@@ -38,6 +38,7 @@ class LockstepTraits(MethodTraits):
     """
 
     steps_together = True
+    collective = True
     rendezvous = "c10d"
     network = "process group"
     own_checkpoints_only = False

@@ -22,7 +22,7 @@ from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.matrix.exchange import MatrixConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
-from gosgd.launch.consensus.cases import PairwiseConfig
+from gosgd.launch.experiments.consensus.cases import PairwiseConfig
 
 CONFIGS = [
     NoneConfig(),

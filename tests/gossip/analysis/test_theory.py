@@ -15,7 +15,7 @@ from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
-from gosgd.launch.consensus.cases import PairwiseConfig
+from gosgd.launch.experiments.consensus.cases import PairwiseConfig
 
 M, D = 5, 24
 EXACT = [

@@ -39,4 +39,4 @@ def test_message_write_and_merge_need_no_host_device_sync():
         messages.merge(slot, 0.5, step)
         messages.record_staleness(1)
     with pytest.raises((RuntimeError, NotImplementedError)):
-        messages.consensus_error(2)
+        messages.message_distance()

@@ -143,7 +143,7 @@ def test_nixl_import_failure_suggests_matching_cuda_build(monkeypatch):
 
 def test_codec_round_trips_addresses_and_state_updates():
     codec = Codec(KEY)
-    address = WorkerAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
+    address = WorkerAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 3, 4)
     update = StateUpdate(WorkerId(2, 1), 1 << 63, 5, True, False, {0: 1, 7: (1 << 64) - 1})
     assert codec.decode(codec.encode_address(address)) == address
     assert codec.decode(codec.encode_update(update)) == update

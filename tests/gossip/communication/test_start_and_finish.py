@@ -4,7 +4,6 @@ import contextlib
 import io
 import re
 import socket
-import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -30,7 +29,6 @@ from gosgd.gossip.communication.transports.remote.nixl import Agent
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout
 from gosgd.gossip.methods.p2p import leaving as p2p_leaving
 from gosgd.gossip.runtime.job import Job
-from gosgd.utils.deprecation import GosgdDeprecationWarning
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())]
 THREE_HOSTS = (0,), (1,), (2,)
@@ -357,27 +355,3 @@ def test_snapshots_are_downloaded_only_for_evaluations_that_fit_the_link(build, 
     assert here.publishing.lacks_workers()
     assert evaluate(30, bytes_per_s=1e9) == [30, 30]
     assert downloads(workers) == pytest.approx([2, 0], abs=0.05)
-
-
-def test_the_released_calls_still_transfer_initial_and_final_weights(build):
-    sender, receiver = workers = build(((0,), (1,)))
-    for worker in workers:
-        worker.transport.appear()
-    initial, final = torch.randn(5000), torch.randn(5000)
-
-    def download(fetch, **options):
-        weights, has_arrived = torch.zeros(5000), threading.Event()
-        with pytest.warns(GosgdDeprecationWarning):
-            fetch(weights, has_arrived.set, **options)
-        until(has_arrived.is_set)
-        return weights
-
-    for weights in (initial, final):
-        with pytest.warns(GosgdDeprecationWarning):
-            sender.transport.offer_vector(weights, final=weights is final)
-    assert download(receiver.transport.fetch_vector).equal(initial)
-    assert download(receiver.transport.fetch_vector, final=True).equal(final)
-    joining = receiver.queue.joining
-    assert download(lambda weights, done: joining.fetch_initial_weights(lambda: weights, done)).equal(initial)
-    (peer,) = receiver.transport.remotes()
-    assert (peer.address.initial, peer.address.final) == (initial.data_ptr(), final.data_ptr())

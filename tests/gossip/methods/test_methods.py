@@ -314,7 +314,6 @@ def test_gosgd_stats_report_traffic_push_sum_mass_and_staleness(team):
         assert stats["merged_bytes"] == stats["received"] * job.workers[0].ask("vector").size * 4
         assert 0 < stats["mass"] < 1
         assert stats["peers"] == 1
-        assert stats["consensus_estimate"] >= 0
         assert stats["staleness_max"] >= stats["staleness_mean"] >= 0
     job.last(job.ask("close"))
 

@@ -12,7 +12,7 @@ from support.workers import make_model
 
 import gosgd
 from gosgd.launch.cli.parser import parser
-from gosgd.launch.consensus.cases import build_cases
+from gosgd.launch.experiments.consensus.cases import build_cases
 
 RECORDING = "exchange.rule=support.merge_rules:Recording"
 

@@ -10,7 +10,7 @@ from gosgd.launch.cli.main import main
 CODE = """
 import gosgd
 from gosgd.gossip.methods.matrix.options import MatrixConfig
-from gosgd.launch.consensus.cases import PairwiseConfig
+from gosgd.launch.experiments.consensus.cases import PairwiseConfig
 
 class Pairs(gosgd.MatrixExchange):
     Options = PairwiseConfig

@@ -16,10 +16,10 @@ from support.launching import environment, in_step, job_directories, processes, 
 from support.run_files import lines
 
 from gosgd import configs
+from gosgd.launch.experiments.report.page import render_html
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.launch.jobs.load_config import read_run_config, resolve_run_dir
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.report.page import render_html
-from gosgd.launch.report.run_reader import read_all
 from gosgd.launch.supervisor.progress import format_evaluation, format_summary
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory

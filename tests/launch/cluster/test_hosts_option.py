@@ -121,7 +121,7 @@ def test_host_list_is_parsed_with_and_without_port():
         (["--hosts", "a,b", "--workers", "0"], "got 0 workers on a node, expected 1 or more"),
         (["--hosts", "a,b", "--workers", "600"], "got 1200 workers, expected 1 to 1024"),
         (["--hosts", "a,b", "exchange.roh=1"], r"exchange\.roh: got an unknown key"),
-        (["--hosts", "a,b", "--dry-run"], "--hosts cannot be combined with --join, --detach, --dry-run"),
+        (["--hosts", "a,b", "--dry-run"], "--hosts cannot be combined with --join, --dry-run"),
         (["--hosts", "198.51.100.1,198.51.100.2", "--run"], "matches none of --hosts"),
         (["--run"], "got --run without --hosts"),
     ],

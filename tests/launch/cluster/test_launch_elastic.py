@@ -20,7 +20,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.cli.parser import parse
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.tcp_store import serve
-from gosgd.launch.tools.status.job_status import JobStatus
+from gosgd.launch.status.job_status import JobStatus
 
 DEPLOYMENT = {name: STATEFUL_SET[name] for name in ("replicas", "selector", "template")} | {"strategy": {"type": str}}
 NODES = ["--nodes", "1", "--workers-per-node", "1", "--elastic"]

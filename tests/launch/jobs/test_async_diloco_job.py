@@ -8,8 +8,8 @@ import pytest
 from support.launching import job_directories, pid_of, started, steps_made, until
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.report.charts import render_charts
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.experiments.report.charts import render_charts
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.trainers.run_files.run_directory import read_lines
 
 JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "run.log_every=2")

@@ -8,8 +8,8 @@ import pytest
 from support.commands import main
 from support.run_files import lines
 
-from gosgd.launch.report.charts import render_charts
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.experiments.report.charts import render_charts
+from gosgd.launch.experiments.report.run_reader import read_all
 
 LINE = r"rho auto: \S+ messages per step, limited by [^;]+; a step takes \S+ m?s"
 

@@ -7,8 +7,8 @@ import yaml
 from support.commands import main
 
 from gosgd.configs import ConfigError, dump, load
+from gosgd.launch.experiments.sweep.combinations import combinations
 from gosgd.launch.jobs.load_config import read_run_config
-from gosgd.launch.sweep.combinations import combinations
 from gosgd.trainers.config import RunConfig
 
 pytestmark = pytest.mark.usefixtures("job")

@@ -11,8 +11,8 @@ from support.simulated_jobs import IRREGULAR, command, outcome, train
 from gosgd.configs import load
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.cli.main import main
+from gosgd.launch.experiments.explain import cluster_view
 from gosgd.launch.jobs.cluster_prediction import predict
-from gosgd.launch.tools import cluster_view
 from gosgd.trainers.config import RunConfig
 
 NODES = ["run.workers=4", "simulate.workers_per_node=2"]

@@ -16,10 +16,10 @@ from support.stored_runs import STORED
 import gosgd
 from gosgd.configs import import_object, load, stored_objects
 from gosgd.launch.cli.main import main
+from gosgd.launch.experiments.report.page import render_html
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.launch.python_api.object_store import ObjectStore, digest
 from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_value
-from gosgd.launch.report.page import render_html
-from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 

@@ -18,9 +18,9 @@ from torch.distributed import TCPStore
 
 from benchmarks.common.network_namespaces import network
 from gosgd.launch.cli.main import main as in_this_process
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.launch.jobs import join_handshake
 from gosgd.launch.rendezvous import relay
-from gosgd.launch.report.run_reader import read_all
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 

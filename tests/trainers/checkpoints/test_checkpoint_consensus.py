@@ -16,8 +16,8 @@ from support.tiny_pretrained import TEXTS, make_model
 from torch import nn
 
 import gosgd
-from gosgd.launch.report.page import render_html
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.experiments.report.page import render_html
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.trainers.checkpoints.file_format import to_tensor_file
 from gosgd.trainers.checkpoints.selection import load_for_consensus
 from gosgd.utils.errors import UserError

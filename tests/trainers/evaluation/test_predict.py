@@ -14,10 +14,10 @@ from sklearn.metrics import confusion_matrix, log_loss
 from support.single_worker import train
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.report import charts, page
-from gosgd.launch.report.class_tables import class_table
-from gosgd.launch.report.groups import group_runs
-from gosgd.launch.report.run_reader import read_all
+from gosgd.launch.experiments.report import charts, page
+from gosgd.launch.experiments.report.class_tables import class_table
+from gosgd.launch.experiments.report.groups import group_runs
+from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix
 
 LINEAR = "model={name: mlp, hidden: []}"

@@ -12,10 +12,10 @@ from support.remote_objects import until
 from support.run_files import lines
 from support.simulated_jobs import IRREGULAR, JOB, DisturbedSGD, outcome, train
 
-from gosgd.launch.report.curves import evaluation_curve, worker_curve
-from gosgd.launch.report.groups import group_runs
-from gosgd.launch.report.notes import notes
-from gosgd.launch.sweep.comparison import read_runs
+from gosgd.launch.experiments.report.curves import evaluation_curve, worker_curve
+from gosgd.launch.experiments.report.groups import group_runs
+from gosgd.launch.experiments.report.notes import notes
+from gosgd.launch.experiments.sweep.comparison import read_runs
 
 pytestmark = pytest.mark.slow
 MODEL_BYTES = 1024
@@ -169,7 +169,7 @@ def test_the_final_table_names_a_disturbed_trial(monkeypatch):
 
 def test_the_plots_of_mass_and_staleness_follow_from_the_messages():
     pytest.importorskip("matplotlib")
-    from gosgd.launch.report.charts import draw_chart
+    from gosgd.launch.experiments.report.charts import draw_chart
 
     steps = 8
     exchange = "exchange={method: gosgd, rho: 1, peers: uniform, compensate: false, trace: events}"

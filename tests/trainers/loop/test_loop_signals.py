@@ -19,7 +19,7 @@ from support.commands import main
 from support.launching import processes, start_torchrun, until
 from support.loop_jobs import train
 
-from gosgd.launch.tools.status.of_directory import status_of_directory
+from gosgd.launch.status.of_directory import status_of_directory
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 pytestmark = pytest.mark.slow

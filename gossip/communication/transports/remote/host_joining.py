@@ -39,7 +39,6 @@ class MultiHostJoinPolicy(JoinPolicy):
         self._transport = transport
         self._status = transport.status
         self._peer_responded = False
-        self._download_started = False
         self._requested_digest: int | None = None
         self._has_arrived = threading.Event()
         self._last_step_and_time = 0, 0.0
@@ -111,12 +110,6 @@ class MultiHostJoinPolicy(JoinPolicy):
                 return True
             self._has_arrived = self._transport.fetch(f"{_OFFER_PREFIX}{weights_digest}", place())
         return self._has_arrived.is_set()
-
-    def fetch_initial_weights(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
-        super().fetch_initial_weights(place, on_complete)
-        if not self._download_started and self._downloads_for_host():
-            self._download_started = True
-            self._transport.fetch(INITIAL_WEIGHTS, place(), on_complete=on_complete)
 
     def _downloads_for_host(self) -> bool:
         transport, me = self._transport, self._transport.me

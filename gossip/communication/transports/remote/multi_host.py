@@ -36,19 +36,14 @@ from gosgd.gossip.communication.transports.remote.nixl import (
 from gosgd.gossip.communication.transports.remote.registrar import PeerDiscoveryThread
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import (
-    FINAL_MODEL,
-    INITIAL_WEIGHTS,
     Codec,
     NoteUpdate,
     WorkerAddress,
-    find_offer,
 )
 from gosgd.gossip.communication.transports.remote.weight_fetcher import Download, WeightFetcher
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.slot_storage import SlotStorage
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.weights.tensor_pieces import digest
-from gosgd.utils.deprecation import warn_deprecated
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -223,10 +218,7 @@ class MultiHost(SharedMemory):
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._receive_buffers[0].get_device()
-        initial, final = find_offer(offers, INITIAL_WEIGHTS), find_offer(offers, FINAL_MODEL)
-        return WorkerAddress(
-            self.me, self._metadata, control_ptr, slots, published_ptr, initial, device, final=final, offers=offers
-        )
+        return WorkerAddress(self.me, self._metadata, control_ptr, slots, published_ptr, device, offers=offers)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
         """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
@@ -515,25 +507,15 @@ class MultiHost(SharedMemory):
         tensor: Tensor,
         source: WorkerId | None = None,
         span: slice = slice(0, None),
-        on_complete: Callable[[], None] | None = None,
     ) -> threading.Event:
         """Start downloading an offered tensor, in place of any earlier request. Return the event of its arrival.
 
         Args:
             source: the worker to read from; by default any that offers `name`.
             span: the elements to read.
-            on_complete: called by the network thread on arrival.
         """
-        download = self._fetcher.pending_request = Download(name, tensor, source, span, threading.Event(), on_complete)
+        download = self._fetcher.pending_request = Download(name, tensor, source, span, threading.Event())
         return download.has_arrived
-
-    def offer_vector(self, weights: Tensor, final: bool = False) -> None:
-        warn_deprecated("MultiHost.offer_vector", "offer")
-        self.offer(f"{FINAL_MODEL if final else INITIAL_WEIGHTS} {digest(weights)}", weights)
-
-    def fetch_vector(self, weights: Tensor, on_complete: Callable[[], None], final: bool = False) -> None:
-        warn_deprecated("MultiHost.fetch_vector", "fetch")
-        self.fetch(FINAL_MODEL if final else INITIAL_WEIGHTS, weights, on_complete=on_complete)
 
     def cancel_fetch(self) -> None:
         self._fetcher.pending_request = None

@@ -37,10 +37,8 @@ class WorkerAddress:
     words: int  # pointer to the worker's status array
     slots: Mapping[int, int] = field(default_factory=dict)  # buffer index (with `ON_GPU` flag) -> pointer
     published: int = 0  # pointer to the weight snapshot for evaluation, or 0 if there is none
-    initial: int = 0  # for backward compatibility, the pointer in `offers` to the initial weights
     device: int = HOST_DEVICE_INDEX  # index of the GPU that holds the message buffers, if any
     edition: int = 0  # version number, incremented whenever a field changes
-    final: int = 0  # likewise for the final model
     offers: Mapping[str, int] = field(default_factory=dict)  # name -> pointer; see `MultiHost.offer`
 
     def to_record(self) -> dict[str, Any]:

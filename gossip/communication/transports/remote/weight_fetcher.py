@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from statistics import median
 from typing import NamedTuple
@@ -37,7 +37,6 @@ class Download(NamedTuple):
     source: WorkerId | None
     span: slice
     has_arrived: threading.Event
-    on_complete: Callable[[], None] | None = None
 
     def pointer_at(self, remote: RemotePeer) -> int:
         """Return the tensor's address in a peer's memory, or 0 if there is nothing to read from that peer."""
@@ -47,8 +46,6 @@ class Download(NamedTuple):
 
     def complete(self) -> None:
         self.has_arrived.set()
-        if self.on_complete is not None:
-            self.on_complete()
 
 
 class WeightFetcher:

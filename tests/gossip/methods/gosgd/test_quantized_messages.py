@@ -96,7 +96,7 @@ def test_a_joining_worker_gets_exact_weights(workers, options):
         joining.abandon()
 
 
-def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
+def test_stats_report_bytes_and_message_distance_of_int8_message(workers):
     sender, receiver = workers(*[INT8 | {"blocks": 3}] * 2)
     flat = sender.flat
     distance = (flat.vector - receiver.flat.vector)[: flat.parameter_size].square().sum().item()
@@ -108,7 +108,6 @@ def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
     assert stats["merged_bytes"] == nbytes < 0.4 * flat.vector.nbytes
     assert sender.options.message_bytes(flat.dimension, torch.float32, flat.dimension - flat.parameter_size) == nbytes
     assert stats["message_distance"] == pytest.approx(distance, rel=0.15)
-    assert stats["consensus_estimate"] == pytest.approx(distance / 2, rel=0.15)
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())

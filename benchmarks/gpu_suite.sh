@@ -1,1 +1,0 @@
-gpu/suite.sh

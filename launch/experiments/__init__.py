@@ -1,0 +1,1 @@
+"""The commands that compare methods: `sweep`, `compare`, `consensus`, `explain` and `report`."""

@@ -1,0 +1,207 @@
+"""Writes the rows of a comparison as the variants of a sweep file, and trains them with that sweep."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gosgd.configs.loader import LoadedConfig, dump_settings, with_values
+from gosgd.configs.yaml_document import parse
+from gosgd.launch.errors import DONE, print_message
+from gosgd.launch.experiments.report.run_reader import RunData
+from gosgd.launch.experiments.sweep import command
+from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
+from gosgd.launch.experiments.sweep.combinations import Combination, Settings, check_tuning_of_loop, combinations
+from gosgd.launch.experiments.sweep.comparison import read_runs
+from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
+from gosgd.launch.experiments.sweep.runs import State, write_text
+from gosgd.launch.experiments.sweep.scheduler import Scheduler
+from gosgd.launch.experiments.sweep.values import parse_axis
+from gosgd.launch.jobs.yaml_plan import check_settings
+from gosgd.trainers.config import RunConfig
+from gosgd.utils.errors import UserError, one_line
+
+_HEADER = "# gosgd compare overwrites this file. To change the study, edit a copy and run it with gosgd sweep.\n"
+DIVERGED = "diverged"
+_TRIAL_SEED_OFFSET = 100  # beyond the seeds of the final runs
+_MAX_EXTENSIONS = 6
+_SET_BY_COMPARE = ("exchange", "simulate", "run", "train.steps", "train.epochs", "train.replicate")
+
+
+def check_own_files(path: Path) -> None:
+    """Raise `UserError` if a comparison would overwrite files that no comparison has written."""
+    study = path / "study.yaml"
+    if study.is_file() and study.read_bytes().startswith(_HEADER.encode()):
+        return
+    for name in ("study.yaml", "best.yaml", "verdict.json"):
+        if (path / name).exists():
+            raise UserError(f"--out: got {path}, which has its own {name}; expected a new directory")
+
+
+class Grid(NamedTuple):
+    """The values of `--tune`, and the keys whose lists end in `...`."""
+
+    values: dict[str, list[Any]]
+    open_keys: Sequence[str] = ()
+
+    @classmethod
+    def parse(cls, arguments: Sequence[str], job: LoadedConfig[RunConfig]) -> Grid:
+        values, open_keys = {}, []
+        for key, texts, *_ in map(parse_axis, arguments):
+            if f"{key}.".startswith(tuple(f"{prefix}." for prefix in _SET_BY_COMPARE)):
+                raise UserError(
+                    f"--tune: got {key}, expected a key that all rows share; tune it in a copy of study.yaml"
+                )
+            values[key] = [parse(text, str).data for text in texts if text != "..."]
+            for value in values[key]:
+                check_settings(with_values(job, {key: value}))
+            if "..." in texts:
+                open_keys.append(key)
+                if len(texts) < 3 or not all(type(value) in (int, float) and value > 0 for value in values[key]):
+                    raise UserError(
+                        f"--tune: got {key}={','.join(texts)}, expected several positive numbers before ..."
+                    )
+        if values and job.config.loop is not None:
+            check_tuning_of_loop(job.config.loop.path, job.config)
+        return cls(values, open_keys)
+
+
+class Outcome(NamedTuple):
+    """A variant's runs, one per seed. `problem` says why it has no result; a retry may help only if it `has_failed`."""
+
+    runs: Sequence[RunData] = ()
+    entries: Sequence[SweepEntry] = ()
+    problem: str = ""
+    has_failed: bool = False
+
+
+@dataclass
+class Study:
+    """A sweep whose variants are added one stage after another. The sweep reuses the runs that it already has.
+
+    Attributes:
+        later_work: the expected `work_of` the stages that follow, for the remaining time.
+        grids: the `tune` section of each variant that has its own.
+        has_trials: False if each variant takes the first point of its grid without a search.
+    """
+
+    job: LoadedConfig[RunConfig]
+    folder: SweepFolder
+    scheduler: Scheduler
+    gpus: int
+    seeds: int = 1
+    grid: Grid = field(default_factory=lambda: Grid({}))
+    later_work: float = 0
+    printed_lines: set[str] = field(default_factory=set)
+    variants: dict[str, Settings] = field(default_factory=dict)
+    grids: dict[str, dict[str, list[Any]]] = field(default_factory=dict)
+    has_trials: bool = True
+
+    def train(self, variants: dict[str, Settings]) -> dict[str, Outcome]:
+        """Add or replace variants, and tune and train them. Those that the sweep would reject are not added."""
+        rejected = {name: reason for name, one in variants.items() if (reason := self._why_not(name, one))}
+        names = [name for name in variants if name not in rejected]
+        entries = self.run(names) if names else []
+        runs = read_runs([self.folder.path]) if entries else []
+        outcomes = {name: Outcome(problem=f"cannot run: {reason}") for name, reason in rejected.items()}
+        for name in names:
+            own = [entry for entry in entries if entry.combination.variant == name]
+            failed = next((entry.run for entry in own if not entry.run.state().is_final), None)
+            if not own:
+                failure = f"has no tuned values: {'; '.join(self.folder.tuning_failures)}"
+                outcomes[name] = Outcome(problem=failure, has_failed=True)
+            elif failed:
+                outcomes[name] = Outcome(problem=f"failed: {one_line(failed.reason())}", has_failed=True)
+            elif any(entry.run.state() is State.DIVERGED for entry in own):
+                outcomes[name] = Outcome(problem=DIVERGED)
+            else:
+                outcomes[name] = Outcome([run for run in runs if run.variant == name], own)
+        return {name: outcomes[name] for name in variants}
+
+    def pilot(self, name: str, settings: Settings, tuned: Settings) -> Outcome:
+        """Train a variant's first seed with given values, without adding it. `train` reuses the run if they win."""
+        grids = {name: {key: [value] for key, value in tuned.items()}} if tuned else {}
+        return replace(self, seeds=1, variants={}, grids=grids, has_trials=False).train({name: settings})[name]
+
+    def run(self, names: Sequence[str]) -> Sequence[SweepEntry]:
+        """Tune and train some variants, which become the runs that the sweep's report shows."""
+        selected = self._tune(names) if self.has_trials else self._plan(names)
+        entries: list[SweepEntry] = []
+
+        def collect(_: SweepFolder, trained: Sequence[SweepEntry]) -> int:
+            entries.extend(trained)
+            return DONE
+
+        if exit_code := command.train_selected(self.folder, selected, self._check, self._train, False, collect):
+            print_message("run the same command again to continue the comparison")
+            raise SystemExit(exit_code)
+        return entries
+
+    def narrow_grid(self, name: str, earlier: Outcome) -> None:
+        """Let a variant start with the neighbours of an earlier one's best values, where the grid can grow again."""
+        for run in earlier.runs[:1]:
+            for key in self.grid.open_keys:
+                values = sorted(self._values(str(run.variant), key))
+                best = values.index(run.tuning.values[key])
+                self.grids.setdefault(name, {})[key] = values[max(0, best - 1) : best + 2]
+
+    def _tune(self, names: Sequence[str]) -> Sequence[Combination]:
+        selected: Sequence[Combination] = []
+        for extensions in range(_MAX_EXTENSIONS + 1):
+            self.folder.tuning_failures = []
+            tuned = command.tune(self.folder, self._plan(names), self._check, self._train, dry_run=False)
+            if isinstance(tuned, int):
+                raise SystemExit(tuned)
+            selected = tuned
+            if extensions == _MAX_EXTENSIONS or not self._extend_grids(selected):
+                break
+        return selected
+
+    def _values(self, name: str, key: str) -> list[Any]:
+        return self.grids.get(name, {}).get(key, self.grid.values[key])
+
+    def _extend_grids(self, selected: Sequence[Combination]) -> bool:
+        """Continue each open grid geometrically beyond a best value at its edge. Return whether any has grown."""
+        has_grown = False
+        for name, tuning in {str(combo.variant): combo.tuning for combo in selected}.items():
+            for key in set(tuning.edges) & set(self.grid.open_keys):
+                values, best = self._values(name, key), tuning.values[key]
+                neighbour = min((value for value in values if value != best), key=lambda value: abs(value - best))
+                beyond = best * best / neighbour
+                beyond = round(beyond) if all(type(value) is int for value in values) else float(f"{beyond:.6g}")
+                if beyond not in values:
+                    self.grids.setdefault(name, {})[key], has_grown = sorted([*values, beyond]), True
+        return has_grown
+
+    def _why_not(self, name: str, settings: Settings) -> str:
+        self.variants[name] = settings
+        try:
+            self._check(self.folder.assign([Combination(name, with_values(self.job, settings))], True))
+        except UserError as error:
+            del self.variants[name]
+            return one_line(str(error)).removeprefix(f"run {name}: ")
+        return ""
+
+    def _plan(self, names: Sequence[str]) -> list[Combination]:
+        study, seed = copy.deepcopy(self.job.document.data), self.job.config.seed
+        del study["exchange"]  # or a variant with the same method would inherit its options
+        study["run"].pop("dir", None)
+        if self.grid.values:
+            study["tune"] = {"seed": [(seed + _TRIAL_SEED_OFFSET) % 2**31], **self.grid.values}
+        study["sweep"] = {"seed": [seed + index for index in range(self.seeds)]}
+        study["variants"] = {
+            name: settings | ({"tune": self.grids[name]} if name in self.grids else {})
+            for name, settings in self.variants.items()
+        }
+        self.folder.create()
+        write_text(file := self.folder.path / "study.yaml", _HEADER + dump_settings(study, compact=True))
+        return [combo for combo in combinations(str(file), []) if combo.variant in names]
+
+    def _check(self, entries: Sequence[SweepEntry]) -> list[CheckedRun]:
+        return check_runs(entries, self.gpus, printed_lines=self.printed_lines)
+
+    def _train(self, _: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
+        return self.scheduler.train(runs, len(entries), self.later_work)

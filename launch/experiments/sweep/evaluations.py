@@ -1,0 +1,56 @@
+"""Extra evaluations in a sweep: periodic evaluation for learning curves, and testing of each run's best model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gosgd.configs.loader import LoadedConfig, with_values
+from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.launch.errors import print_message
+from gosgd.launch.experiments.sweep.combinations import Combination, prefix_errors_with_run
+from gosgd.launch.experiments.sweep.runs import State, SweepRun
+from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
+from gosgd.trainers.evaluation.trained_model import TrainedModel
+from gosgd.trainers.local_step.train_step import step_count, training_batches
+from gosgd.trainers.run_data import load_run_data
+
+_EVALUATIONS_PER_RUN = 20
+
+
+def with_default_eval_interval(combinations: Sequence[Combination]) -> list[Combination]:
+    """Set a default `run.eval_every` where it is unset, so that every run has a learning curve."""
+    step_counts: dict[str, int] = {}
+    results = []
+    for combo in combinations:
+        run = combo.loaded.config
+        if not combo.lacks_eval_every or (run.loop and not run.train.steps):  # only its workers know a loop's epoch
+            results.append(combo)
+            continue
+        cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
+        if cache_key not in step_counts:
+            with prefix_errors_with_run(combo.name):
+                step_counts[cache_key] = run.train.steps or steps_from_epochs(combo.loaded)
+        interval = max(1, step_counts[cache_key] // _EVALUATIONS_PER_RUN)
+        results.append(replace(combo, loaded=with_values(combo.loaded, {"run.eval_every": interval})))
+    return results
+
+
+def steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
+    run = loaded.config
+    import_custom_components(loaded)
+    with locate_errors(loaded, "data"):
+        return step_count(run, training_batches(run, load_run_data(run, None), WorkerId(0, 0), run.run.workers))
+
+
+def evaluate_best_on_test(run: SweepRun) -> None:
+    """Evaluate the run's best validation checkpoint on test data and save the metrics, unless they already exist."""
+    if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
+        return
+    with prefix_errors_with_run(run.name):
+        result = evaluate_final_model(TrainedModel(run.directory, best=True), ["data.held_out=test"])
+    for warning in result.warnings:
+        print_message(f"warning: {run.name}: {warning}")
+    run.record_best_on_test(result.metrics)

@@ -1,0 +1,1 @@
+"""Looks into a job's data (`gosgd preview`) and into a trained model's layers (`gosgd analyze`)."""

@@ -1,1 +1,0 @@
-"""Implementations of the diagnostic commands: analyze, chaos, doctor, explain, preview and status."""
