@@ -44,7 +44,7 @@ CHECKS = {
 
 REQUIRED = {
     "nested batches and states; torch has no public pytree module": """
-        torch.utils._pytree tree_all_only tree_any tree_flatten tree_leaves tree_map tree_map_only tree_unflatten""",
+        torch.utils._pytree tree_any tree_flatten tree_leaves tree_map tree_map_only tree_unflatten""",
     "one kernel for many tensors; torch 2.10 has no other names for these": """
         torch _foreach_add_ _foreach_copy_ _foreach_zero_""",
     "base classes, from which the layers of other libraries also derive": """

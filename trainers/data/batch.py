@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
+import inspect
 import multiprocessing
-from collections.abc import Callable
-from typing import Any
+from collections import UserDict
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from types import SimpleNamespace
+from typing import Any, cast
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map
 
 Batch = Any
 """Pair (inputs, targets), whose inputs are a tensor or a tuple of tensors; or a dictionary of tensors.
@@ -87,22 +94,72 @@ def loader_start_method(processes: int) -> str | None:
     return "fork" if processes and multiprocessing.get_start_method(allow_none=True) in default_methods else None
 
 
-def to_device(batch: Batch, device: torch.device) -> Batch:
+def to_device(batch: Any, device: torch.device) -> Any:
+    """Move a batch of any structure. A part with a method `to` moves itself, as it may keep some tensors on the CPU."""
     non_blocking = device.type != "cpu"  # a non-blocking GPU-to-CPU copy could be read before it has finished
-    return map_tensors(lambda tensor: tensor.to(device, non_blocking=non_blocking), batch)
-
-
-def is_on_cpu(batch: Batch) -> bool:
-    """Whether all tensors of a batch are in host memory, so that they can be pinned."""
     if isinstance(batch, Tensor):
-        return batch.is_cpu
-    return all(map(is_on_cpu, batch.values() if isinstance(batch, dict) else batch))
+        return batch.to(device, non_blocking=non_blocking)
+    if not callable(method := getattr(type(batch), "to", None)):
+        return _map_items(partial(to_device, device=device), batch)
+    moved = batch.to(device, non_blocking=non_blocking) if _takes_non_blocking(method) else batch.to(device)
+    return batch if moved is None else moved
+
+
+@cache
+def _takes_non_blocking(method: Callable[..., Any]) -> bool:
+    return inspect.isfunction(method) and "non_blocking" in inspect.signature(method).parameters
+
+
+def _map_items(function: Callable[[Any], Any], container: Any) -> Any:
+    """Return a copy of a container with `function` applied to its items or fields. Other values are unchanged."""
+    if isinstance(container, str | int | float):
+        return container
+    if type(container) is tuple:
+        return tuple(map(function, container))
+    if isinstance(container, Mapping):
+        items = {key: function(item) for key, item in container.items()}
+        if not isinstance(container, dict | UserDict):  # a shallow copy might share its storage with the original
+            return cast(Any, type(container))(items)
+        mapping = copy.copy(container)
+        for key, item in items.items():
+            mapping[key] = item
+        return mapping
+    if isinstance(container, list):
+        values = copy.copy(container)
+        values[:] = map(function, container)
+        return values
+    if isinstance(container, SimpleNamespace) or dataclasses.is_dataclass(type(container)):
+        record = copy.copy(container)
+        names = vars(record) if hasattr(record, "__dict__") else [field.name for field in dataclasses.fields(record)]
+        for name in list(names):
+            object.__setattr__(record, name, function(getattr(container, name)))  # the class may be frozen
+        return record
+    # Named tuples, deques and the classes that are registered with torch's pytree.
+    return tree_map(
+        lambda item: item if item is container else function(item),
+        container,
+        is_leaf=lambda item: item is not container,
+    )
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: map_tensors(function, item) for name, item in value.items()}
-    return tuple(map_tensors(function, item) for item in value) if isinstance(value, tuple) else function(value)
+    return function(value) if isinstance(value, Tensor) else _map_items(partial(map_tensors, function), value)
+
+
+def tensors_of(batch: Any) -> list[Tensor]:
+    tensors = []
+
+    def collect(tensor: Tensor) -> Tensor:
+        tensors.append(tensor)
+        return tensor
+
+    map_tensors(collect, batch)
+    return tensors
+
+
+def is_on_cpu(batch: Any) -> bool:
+    """Whether all tensors of a batch are in host memory, so that they can be pinned."""
+    return all(tensor.is_cpu for tensor in tensors_of(batch))
 
 
 def batch_chunk(batch: Batch, index: int, count: int) -> Batch:

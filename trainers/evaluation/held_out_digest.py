@@ -13,7 +13,7 @@ from gosgd.configs import Custom
 from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import Batch, map_tensors
+from gosgd.trainers.data.batch import tensors_of
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
 _MAX_HASHED_ELEMENTS = 2**26
@@ -33,20 +33,9 @@ def sample_checksums(data: Data, samples: int | None = None) -> dict[int, int]:
     checksums: dict[int, int] = {}
     with temporary_seed(0, data.device):
         for batch in data.test_batches(min(max_samples, samples or max_samples)):
-            for index, tensor in enumerate(batch_tensors(batch)):
+            for index, tensor in enumerate(tensors_of(batch)):
                 checksums[index] = tensor_crc32(tensor, checksums.get(index, 0))
     return checksums
-
-
-def batch_tensors(batch: Batch) -> list[Tensor]:
-    tensors = []
-
-    def collect_tensor(tensor: Tensor) -> Tensor:
-        tensors.append(tensor)
-        return tensor
-
-    map_tensors(collect_tensor, batch)
-    return tensors
 
 
 def tensor_crc32(tensor: Tensor, checksum: int = 0) -> int:

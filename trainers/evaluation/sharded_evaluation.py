@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard, local_part
 from gosgd.trainers.checkpoints.model_state import unexchanged_state
-from gosgd.trainers.data.batch import Batch
+from gosgd.trainers.data.batch import Batch, tensors_of
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
-from gosgd.trainers.evaluation.held_out_digest import batch_tensors, tensor_crc32
+from gosgd.trainers.evaluation.held_out_digest import tensor_crc32
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
@@ -98,7 +98,7 @@ class ShardedEvaluation:
         if size is None:
             return None
         with temporary_seed(0, self._data.device):
-            return [size, *map(tensor_crc32, batch_tensors(self._data.example()))]
+            return [size, *map(tensor_crc32, tensors_of(self._data.example()))]
 
     def _local_state_signature(self) -> list[int]:
         state = unexchanged_state(self._model, self._exchange.flat)

@@ -13,14 +13,14 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_all_only, tree_leaves, tree_map, tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from gosgd.configs.schema_base import Config, Field
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.data.augmentation import Augment, Crops
 from gosgd.trainers.data.base import Batches, BatchWithPosition, TrainSamples
-from gosgd.trainers.data.batch import supports_pinned_memory
+from gosgd.trainers.data.batch import is_on_cpu, supports_pinned_memory, to_device
 from gosgd.trainers.data.custom.custom_dataloader import has_standard_sampler, loader_batches, sequential_size
 from gosgd.trainers.data.custom.custom_dataset import dataset_labels
 from gosgd.trainers.data.custom.loader_position import LoaderPosition
@@ -54,14 +54,6 @@ class BatchOptions(Config):
 
 class _RawSource(DatasetSource):
     __getitem__ = DatasetSource.collated
-
-
-def to_device(batch: Any, device: torch.device) -> Any:
-    if device.type == "cpu":
-        return batch
-    if hasattr(batch, "to"):  # such as a `BatchEncoding` of transformers
-        return batch.to(device, non_blocking=True)
-    return tree_map_only(Tensor, lambda tensor: tensor.to(device, non_blocking=True), batch)
 
 
 class LoopBatches(Iterator[Any]):
@@ -242,7 +234,7 @@ class LoopBatches(Iterator[Any]):
         size = self.batch_size // self._shard.count
         part = None if self._is_distributed else range(self._shard.index * size, (self._shard.index + 1) * size)
         with preserve_rng_state():  # a random transform must not draw more often after a resume
-            pin_memory = supports_pinned_memory(self._device) and tree_all_only(Tensor, lambda x: x.is_cpu, source[:1])
+            pin_memory = supports_pinned_memory(self._device) and is_on_cpu(source[:1])
         batches = load_batches(
             TrainingBatches(source, Crops((), Augment()), order, part),
             order.positions(epoch, position),

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, SequentialSampler
 
-from gosgd.trainers.data.batch import supports_pinned_memory
+from gosgd.trainers.data.batch import supports_pinned_memory, tensors_of, to_device
 from gosgd.trainers.data.custom.custom_dataloader import (
     copy_loader,
     has_standard_sampler,
@@ -19,12 +18,8 @@ from gosgd.trainers.data.custom.custom_dataloader import (
     sequential_size,
 )
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.loop.batches import BatchOptions, as_loader, has_whole_sampler, sampler_of, to_device
+from gosgd.trainers.loop.batches import BatchOptions, as_loader, has_whole_sampler, sampler_of
 from gosgd.utils.errors import UserError
-
-
-def _tensors(batch: Any) -> list[Tensor]:
-    return [leaf for leaf in tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch) if torch.is_tensor(leaf)]
 
 
 def _collate_with_size(collate: Callable[[Any], Any], is_batched: bool, samples: Any) -> tuple[Any, int]:
@@ -32,7 +27,7 @@ def _collate_with_size(collate: Callable[[Any], Any], is_batched: bool, samples:
     batch = collate(samples)
     if is_batched:
         return batch, len(samples)
-    if not (sizes := [len(tensor) for tensor in _tensors(batch) if tensor.dim()]):
+    if not (sizes := [len(tensor) for tensor in tensors_of(batch) if tensor.dim()]):
         raise UserError("eval_data: got a batch without tensors, expected one whose size is known; set batch_size")
     return batch, sizes[0]
 
@@ -69,7 +64,7 @@ class EvalData:
     def example(self) -> tuple[tuple[Tensor, ...], Tensor]:
         """Return the tensors of the first batch, by which the workers compare their data."""
         batch, size = next(iter(self._loader(UNSHARDED)), ((), 0))
-        return tuple(tensor for tensor in _tensors(batch) if not tensor.is_sparse), torch.tensor([size], device="cpu")
+        return tuple(tensor for tensor in tensors_of(batch) if not tensor.is_sparse), torch.tensor([size], device="cpu")
 
     def test_batches(self, most: int | None = None, shard: EvaluationShard = UNSHARDED) -> Iterator[tuple[Any, int]]:
         if shard not in self._loaders:
