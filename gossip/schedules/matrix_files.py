@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import re
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError, describe
 
 MATRIX_SUFFIXES = (".npy", ".csv")
-_DELIMITERS = ";\t|, "
-"""Candidate delimiters in order of precedence. The comma comes late because it can also be a decimal separator."""
 _COMMENT_PATTERN = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
 """Matches `#` comments, but not spreadsheet error values such as #DIV/0!."""
 _NUMBER_PATTERN = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
@@ -47,11 +47,8 @@ def _read_npy(path: Path) -> NDArray[Any]:
 
 
 def _read_csv(path: Path) -> NDArray[np.float64]:
-    content = path.read_bytes()
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # bad bytes in labels are harmless
     try:
-        lines = _split_into_cells(text)
+        lines = _split_into_cells(_read_text(path))
     except csv.Error as error:
         raise UserError(
             f"{path}: cannot be read as CSV ({error}), expected one line for each row of the matrix"
@@ -81,26 +78,39 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
     return np.array(rows, np.float64).reshape(-1, size, size)
 
 
+def _read_text(path: Path) -> str:
+    try:
+        text = path.read_text("utf-8-sig")
+    except UnicodeDecodeError as error:
+        actual = f"the byte 0x{error.object[error.start]:02x}"
+    else:
+        if "\0" not in text.rstrip("\0"):
+            return text
+        actual = "zero bytes"
+    raise UserError(f"{path}: got {actual}, expected UTF-8 text; save the file as UTF-8")
+
+
 def _split_into_cells(text: str) -> list[_CsvLine]:
-    """Split the non-empty lines into cells, choosing the delimiter for which the most lines end in two numbers."""
+    """Split the non-empty lines into cells."""
     stripped_lines = [_COMMENT_PATTERN.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
-    def split_by_delimiter(delimiter: str) -> list[_CsvLine]:
-        lines = []
+    def split(delimiter: str) -> Iterator[_CsvLine]:
         reader = csv.reader(stripped_lines, delimiter=delimiter, skipinitialspace=True)
         for row in reader:
             cells = [cell.strip() for cell in row]
             while cells and not cells[-1]:
                 cells.pop()
             if cells:
-                lines.append(_CsvLine(reader.line_num, cells))
-        return lines
+                yield _CsvLine(reader.line_num, cells)
 
-    def count_numeric_lines(lines: list[_CsvLine]) -> int:
-        return sum(len(cells) > 1 and None not in map(_parse_number, cells[-2:]) for _, cells in lines)
+    def count_entries(cells: list[str]) -> int:
+        """A row of a matrix may begin with a label, but ends in numbers. `0,5 0,5` does not if split at commas."""
+        return 0 if None in map(_parse_number, cells[-2:]) else len(cells)
 
-    candidate_delimiters = [delimiter for delimiter in _DELIMITERS if delimiter in text]
-    return max(map(split_by_delimiter, candidate_delimiters or ","), key=count_numeric_lines)
+    delimiter = find_delimiter(
+        lambda candidate: (line.cells for line in islice(split(candidate), ROWS_FOR_DELIMITER)), count_entries
+    )
+    return list(split(delimiter))
 
 
 def _reject_edge_list(path: Path, lines: list[_CsvLine]) -> None:

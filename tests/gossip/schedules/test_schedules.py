@@ -172,11 +172,12 @@ def test_invalid_schedule_is_rejected(options, complaint):
     [
         b"0,1\n0.25,0.75",
         b"\xef\xbb\xbf0;1;\r\n0,25;0,75;\r\n;;\r\n",
-        "0\t1\n1/4\t75%\n".encode("utf-16"),
+        b"0\t1\n1/4\t75%\n",
+        b"0,0 1,0\n0,25 0,75\n",
         b"# from numpy\n0.0e+00  1.0e+00\n2.5e-01  7.5e-01\n",
         b",0,1\n0,0,1\n1,0.25,0.75\n",
         b"0,1\n0,1\n0.25,0.75\n",
-        b'Gr\xf6\xdfe\n\n"",a,b\na, 0, 1\nb,"0,25","0,75"\n',
+        b'Gr\xc3\xb6\xc3\x9fe\n\n"",a,b\na, 0, 1\nb,"0,25","0,75"\n',
     ],
 )
 def test_matrix_csv_accepts_common_format_variants(tmp_path, content):
@@ -194,12 +195,14 @@ def test_matrix_csv_accepts_common_format_variants(tmp_path, content):
         ("k.csv", "1,0\n0,1\n1,0", "got 3 rows of 2 entries"),
         ("k.csv", "1,0\n#DIV/0!,1", "k.csv:2: got '#DIV/0!' as entry 1"),
         ("k.csv", ",b,a\na,1,0\nb,0,1", "k.csv:1: got the columns b, a, expected the same order as the rows: a, b"),
+        ("k.csv", "Größe\n1,0\n0,1", "got the byte 0xf6, expected UTF-8 text; save the file as UTF-8"),
+        ("k.csv", "1,0\n0,1".encode("utf-16-le").decode(), "got zero bytes, expected UTF-8 text"),
         ("k.csv", "", "got no numbers"),
         ("k.npy", "1,0\n0,1", "expected a file from numpy.save"),
     ],
 )
 def test_invalid_matrix_file_is_rejected_with_line_number(tmp_path, name, content, complaint):
-    (tmp_path / name).write_text(content)
+    (tmp_path / name).write_text(content, "cp1252")
     with pytest.raises(UserError, match=complaint):
         read_matrices(tmp_path / name)
 

@@ -53,12 +53,26 @@ def test_text_column_is_read_from_every_file_format():
         assert f"{path}: 1 file, 40 documents, column " in data.summary
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-8-sig"])
-def test_encoded_text_decodes_to_original_from_single_file_and_from_folder(encoding):
-    Path("folder/a.txt").write_text("First\n")
-    Path("folder/b.txt").write_text(JOINED, encoding)
-    assert text_of(built("folder/b.txt")) == JOINED
-    assert text_of(built("folder")) == f"First\n{JOINED}"
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_plain_text_in_another_encoding_is_neither_garbled_nor_skipped(encoding):
+    text = "Größe und Spaß\r\n" * 50
+    Path("folder/a.txt").write_text("First\n", encoding)
+    Path("folder/b.txt").write_text(text, encoding)
+    Path("folder/c.png").write_bytes(b"\x89PNG" + bytes(12) + b"IHDR")
+    for path, expected in (("folder/b.txt", text), ("folder", f"First\n{text}")):
+        with pytest.raises(ValueError, match=r"\.txt.*set data\.encoding"):
+            built(path)
+        assert text_of(built(path, encoding=encoding)) == expected
+
+
+@pytest.mark.parametrize("name", ["bytes.txt", "bytes.bin", "bytes.txt.gz"])
+def test_arbitrary_bytes_are_tokens_only_on_request(name):
+    content = bytes(range(250, 0 if "txt" in name else -1, -1)) * 4
+    Path(name).write_bytes(gzip.compress(content) if name.endswith(".gz") else content)
+    with pytest.raises(ValueError, match="to train on its bytes as they are"):
+        built(name)
+    data = built(name, encoding="utf-8")
+    assert bytes(data._train) + bytes(data._test) == content
 
 
 def test_a_folder_of_parquet_files_is_read_without_its_readme_and_holds_out_its_test_split():

@@ -95,10 +95,10 @@ def test_compression_and_format_do_not_change_the_batches(read, name):
 @pytest.mark.parametrize(
     ("texts", "encoding", "given"),
     [
-        *((GERMAN, name, None) for name in ("utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")),
-        (GERMAN, "cp1252", "cp1252"),
-        (GERMAN, "utf-8", "cp1252"),
-        (GERMAN, "utf-16", "cp1252"),
+        (GERMAN, "utf-8-sig", None),
+        (GERMAN, "utf-8-sig", "utf-8"),
+        *((GERMAN, name, name) for name in ("cp1252", "utf-16", "utf-16-le", "utf-32")),
+        (GERMAN, "utf-16", "utf-16-le"),
         (GERMAN, "utf-32-be", "utf-32-be"),
         (RUSSIAN, "cp1251", "cp1251"),
         (JAPANESE, "shift_jis", "shift_jis"),
@@ -111,24 +111,21 @@ def test_file_encoding_does_not_change_batches(read, texts, encoding, given):
     assert not data.warnings
 
 
-def test_western_text_that_is_not_unicode_is_read_as_cp1252_with_a_warning(read):
-    data = read("t.csv", csv_of(GERMAN).encode("cp1252"))
-    assert has_batches_of_clean_file(data, read)
-    assert data.warnings == ["t.csv is not UTF-8 and was read as cp1252; set data.encoding if that is wrong"]
-
-
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "given", "says"),
     [
-        (csv_of(RUSSIAN).encode("cp1251"), "line 2: got the byte 0xf0"),
-        (CSV + b"1,\xe9\n", "line 42: got the byte 0xe9"),
+        (csv_of(GERMAN).encode("cp1252"), None, "line 2: got the byte 0xf6, which is not valid utf-8"),
+        (CSV + b"1,\xe9\n", None, "line 42: got the byte 0xe9, which is not valid utf-8"),
+        (csv_of(GERMAN).encode("utf-16"), None, "got zero bytes, expected utf-8 text"),
+        (csv_of("ab").encode("utf-16-be"), None, "got zero bytes, expected utf-8 text"),
+        (csv_of(GERMAN).encode("utf-16"), "cp1252", "got zero bytes, expected cp1252 text"),
+        (csv_of(GERMAN).encode("utf-8-sig"), "cp1252", "got the byte order mark of UTF-8, expected cp1252"),
     ],
-    ids=["another alphabet", "damaged UTF-8"],
+    ids=["cp1252", "damaged UTF-8", "UTF-16", "UTF-16 that is valid UTF-8", "UTF-16 as cp1252", "UTF-8 as cp1252"],
 )
-def test_a_corpus_is_not_read_as_cp1252_if_that_would_garble_it(content, says):
-    Path("t.csv").write_bytes(content)
-    with pytest.raises(UserError, match=f"{says}, which is not valid utf-8; set data.encoding"):
-        built(name="text", path="t.csv")
+def test_an_encoding_is_never_guessed(read, content, given, says):
+    with pytest.raises(UserError, match=f"{says}; set data.encoding"):
+        read("t.csv", content, encoding=given)
 
 
 @pytest.mark.parametrize("last", [12, 17], ids=["two rows", "seven rows"])

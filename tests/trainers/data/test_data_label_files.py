@@ -50,6 +50,14 @@ def test_image_labels_are_read_from_csv_rows(header, row):
     assert "labels from labels.csv" in data.summary and not data.warnings
 
 
+def test_a_label_file_that_is_not_utf8_needs_its_encoding():
+    labels = {image: f"größer {label}" for image, label in LABELS.items()}
+    Path("labels.csv").write_text("".join(f"{image}.png,{label}\n" for image, label in labels.items()), "cp1252")
+    with pytest.raises(ValueError, match=r"line 1: got the byte 0xf6, .* set data\.encoding"):
+        build(ImageFolderConfig(root="."))
+    assert labels_of(build(ImageFolderConfig(root=".", size=2, normalize=False, encoding="cp1252"))) == labels
+
+
 def test_unlabeled_test_images_may_share_file_names_with_training_images():
     Path("images").rename("train")
     write_images("test")

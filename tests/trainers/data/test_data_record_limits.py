@@ -26,7 +26,7 @@ def in_empty_folder(tmp_path, monkeypatch):
 
 def records_in(text):
     Path("a.json").write_text(text)
-    return json_records(TextFile(DataFile(Path("a.json")), None, guess="never"))
+    return json_records(TextFile(DataFile(Path("a.json")), None))
 
 
 def peak_of(function):

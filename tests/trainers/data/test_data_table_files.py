@@ -48,11 +48,11 @@ SAME = {
     "thousands": (GERMAN.replace(";10", ";1.0").replace(";11", ";1.1"), {}, "decimal comma"),
     "tab": (CLEAN.replace(",", "\t"), {}, r"separated by '\t'"),
     "space": (CLEAN.replace(",", " "), {}, "separated by ' '"),
+    "space below a title": ("Results, 2020\n" + CLEAN.replace(",", " "), {}, "separated by ' '"),
     "other delimiter": (CLEAN.replace(",", "§"), {"delimiter": "§"}, "30 rows"),
-    "cp1252": (("Größe" + CLEAN[1:]).encode("cp1252"), {}, "read as cp1252; set data.encoding"),
+    "cp1252": (("Größe" + CLEAN[1:]).encode("cp1252"), {"encoding": "cp1252"}, "30 rows"),
     "cp1251": (CLEAN.replace("label", "вид").encode("cp1251"), {"encoding": "cp1251", "target": "вид"}, "'вид'"),
-    "utf-16": (CLEAN.encode("utf-16"), {}, "utf-16"),
-    "utf-16 without mark": (CLEAN.encode("utf-16-le"), {}, "utf-16-le"),
+    "utf-16 without header": (BODY.encode("utf-16"), {"encoding": "utf-16-le"}, "no header"),
     "carriage returns": (CLEAN.replace("\n", "\r"), {}, "30 rows"),
     "title": ("Results, all\nRows,30\n\n" + CLEAN, {}, "skipped: 3 lines above the table"),
     "given title": ("1,2,3\n" + CLEAN, {"skip_rows": 1}, "1 line above the table"),
@@ -90,6 +90,16 @@ def test_exported_table_variants_yield_same_batches_as_clean_csv(kind, monkeypat
     data = read(content, **options)
     assert same(batches(data), expected)
     assert says in "\n".join([data.summary, *data.warnings])
+
+
+def test_byte_string_labels_of_an_npz_file_are_decoded_like_text():
+    labels = np.array(["Größe", "Spaß"] * 5)
+    for name, encoding in (("utf8.npz", "utf-8"), ("latin.npz", "latin-1")):
+        np.savez(name, x=np.eye(10), y=np.char.encode(labels, encoding))
+    assert built(name="table", path="utf8.npz").class_names == ["Größe", "Spaß"]
+    assert built(name="table", path="latin.npz", encoding="latin-1").class_names == ["Größe", "Spaß"]
+    with pytest.raises(UserError, match=r"not valid utf-8; set data\.encoding"):
+        built(name="table", path="latin.npz")
 
 
 def test_float_column_named_index_is_kept_as_feature():

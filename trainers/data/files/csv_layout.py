@@ -1,4 +1,4 @@
-"""Finds the delimiter, the header and the first row of data of a CSV file, for corpora and for tables.
+"""Finds the header and the first row of data of a CSV file, for corpora and for tables.
 
 For text corpora, the header is recognized by known column names. For tables, it is inferred from the cell contents.
 """
@@ -10,15 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice, pairwise
-from typing import NamedTuple
 
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.csv_rows import Cells, CsvRow
 from gosgd.trainers.data.files.numbers import is_integer_literal, is_missing, is_number
 from gosgd.trainers.data.files.text_file import TextFile
+from gosgd.utils.delimiters import find_delimiter
 
-# Candidate delimiters; the earliest wins a tie. The comma is last because it may be a decimal comma, as in `0,5;a`.
-_DELIMITERS = (";", "\t", "|", ",")
 # Minimum number of data rows to compare a numeric first row with, when guessing whether that row is a header.
 _MIN_ROWS_TO_COMPARE = 5
 _MAX_TITLE_ROWS = 20
@@ -35,36 +33,30 @@ class CsvLayout:
     is_ambiguous: bool = False  # whether the first row could be either a header or data
 
 
-class _DelimiterScore(NamedTuple):
-    """How well a delimiter splits a CSV file. Only rows with a number and the most common cell count are counted."""
-
-    rows: int  # number of such rows; the delimiter with the most wins
-    cells: int  # total cell count of the counted rows
-    numbers: int  # number of cells that parse as numbers, which breaks ties between delimiters
-
-
 def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLayout:
     """Find the header line and delimiter whose column names satisfy `is_header`, falling back to the first line."""
     lines = list(islice(file.lines(), _MAX_TITLE_ROWS))
     fallback_layout = CsvLayout(",", None, [])
     for line_number, line in enumerate(lines, start=1):
-        cells_by_delimiter = {delimiter: _split_line(line, delimiter) for delimiter in _DELIMITERS}
-        widest_first = sorted(
-            cells_by_delimiter, key=lambda delimiter: (-len(cells_by_delimiter[delimiter]), delimiter != ",")
-        )
-        for delimiter in widest_first:
-            names = cells_by_delimiter[delimiter]
-            if is_header(names):
-                has_tabs = len(names) == 1 and ".tsv" in file.path.suffixes
-                return CsvLayout("\t" if has_tabs else delimiter, CsvRow(line_number, names), [])
-        best_delimiter = widest_first[0]
-        if fallback_layout.header is None and cells_by_delimiter[best_delimiter]:
-            fallback_layout = CsvLayout(best_delimiter, CsvRow(line_number, cells_by_delimiter[best_delimiter]), [])
-        if line_number < len(lines) and _is_table_row(
-            cells_by_delimiter[best_delimiter], _split_line(lines[line_number], best_delimiter)
-        ):
+        delimiter = _find_header_delimiter(line, is_header)
+        cells = _split_line(line, delimiter)
+        if is_header(cells):
+            has_tabs = len(cells) == 1 and ".tsv" in file.path.suffixes
+            return CsvLayout("\t" if has_tabs else delimiter, CsvRow(line_number, cells), [])
+        if fallback_layout.header is None and cells:
+            fallback_layout = CsvLayout(delimiter, CsvRow(line_number, cells), [])
+        if line_number < len(lines) and _is_table_row(cells, _split_line(lines[line_number], delimiter)):
             break  # the data has begun, so a later cell such as `text` is a value, not a column name
     return fallback_layout
+
+
+def _find_header_delimiter(line: str, is_header: Callable[[Cells], bool]) -> str:
+    """Use only one line, because the texts below the header may contain any delimiter."""
+    return find_delimiter(
+        lambda delimiter: [_split_line(line, delimiter)],
+        lambda cells: len(cells) if is_header(cells) else 0,
+        may_be_space=False,
+    )
 
 
 def _split_line(line: str, delimiter: str) -> Cells:
@@ -75,37 +67,6 @@ def _is_table_row(cells: Cells, next_row: Cells) -> bool:
     """Return whether a line is a table row, not a title: it has several filled cells, and as many as the next line."""
     all_cells_filled = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
     return all_cells_filled and len(next_row) == len(cells) and bool("".join(next_row).strip())
-
-
-def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
-    """Guess the delimiter by trying `parse_rows(delimiter)` with each candidate and counting rows with numbers."""
-    scores = {delimiter: _score_delimiter(parse_rows(delimiter)) for delimiter in _DELIMITERS}
-    best_delimiter = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
-    if scores[best_delimiter].rows:
-        return best_delimiter
-    space_score = _score_delimiter(parse_rows(" "))
-    if space_score.rows and 2 * space_score.numbers >= space_score.cells:
-        return " "
-    # The table seems to hold only text, so pick the delimiter that gives the most rows the same number of cells.
-    best_delimiter = max(_DELIMITERS, key=lambda delimiter: _count_consistent_rows(parse_rows(delimiter)))
-    if 2 * _count_consistent_rows(parse_rows(best_delimiter)) > len(parse_rows(best_delimiter)):
-        return best_delimiter
-    return " " if space_score.rows else ","
-
-
-def _count_consistent_rows(records: Sequence[CsvRow]) -> int:
-    """Count the rows that have the most common number of cells, ignoring single-cell rows."""
-    return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
-
-
-def _score_delimiter(records: Sequence[CsvRow]) -> _DelimiterScore:
-    rows = [record.cells for record in records if len(record.cells) > 1 and _count_numeric_cells(record)]
-    if not rows:
-        return _DelimiterScore(0, 0, 0)
-    width, num_rows = Counter(map(len, rows)).most_common(1)[0]
-    return _DelimiterScore(
-        num_rows, num_rows * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row)
-    )
 
 
 def layout_by_cells(

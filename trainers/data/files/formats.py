@@ -12,6 +12,7 @@ PARQUET_DESCRIPTION = "a Parquet file"
 ARROW_DESCRIPTION = "an Arrow file"
 NPY_DESCRIPTION = "a .npy file"
 LFS_POINTER = "a pointer of Git LFS (run git lfs pull)"
+PROSE_SUFFIXES = {".txt", ".text", ".md"}
 
 # Match at least four magic bytes, because a binary file of token ids could match a shorter signature by chance.
 _COMPRESSION_SIGNATURES = {

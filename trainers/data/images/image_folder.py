@@ -14,6 +14,7 @@ from typing_extensions import Self
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, skipped_files
+from gosgd.trainers.data.files.text_file import Encoding
 from gosgd.trainers.data.images.image_dataset import PILLOW_NEEDED_BY, ImageFiles
 from gosgd.trainers.data.images.image_files import Background, infer_white_level, max_high_bit_depth_pixel
 from gosgd.trainers.data.images.image_listing import ImageSplit, list_by_folders
@@ -69,6 +70,9 @@ class ImageFolderConfig(ImageConfig):
         min_length=1,
         description="file in root with the name and the class of each image in test_root or val/, if these are not in"
         " folders of their classes",
+    )
+    encoding: Encoding | None = Field(
+        default=None, description="encoding of the label files, such as cp1252 or utf-16; null: UTF-8"
     )
     size: int = Field(
         default=32,
@@ -132,7 +136,8 @@ def _load_image_folder(config: ImageFolderConfig, classes: list[str] | None) -> 
     if config.labels is None:
         splits = [list_by_folders(train_folder, classes)]
     else:
-        splits = [list_by_labels(train_folder, root / Path(config.labels).expanduser(), classes, "data.labels")]
+        label_file = root / Path(config.labels).expanduser()
+        splits = [list_by_labels(train_folder, label_file, config.encoding, classes, "data.labels")]
     classes = splits[0].classes
     if len(classes) < 2:
         raise UserError(
@@ -282,7 +287,7 @@ def _list_test_images(folder: Path, config: ImageFolderConfig, classes: list[str
         return list_by_folders(folder, classes)
     root = Path(config.root).expanduser()
     label_file = root / Path(config.test_labels).expanduser()
-    split = list_by_labels(folder, label_file, classes, "data.test_labels")
+    split = list_by_labels(folder, label_file, config.encoding, classes, "data.test_labels")
     if (missing := split.unlabelled) and folder != root:
         raise UserError(
             f"{label_file}: has no class for {len(missing):,} of the images, such as {missing[0]}; add a line for each"

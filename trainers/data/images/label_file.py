@@ -20,10 +20,9 @@ from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES
 from gosgd.trainers.data.images.image_listing import ImageSplit, PackedPaths
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.data.tables.classes import assign_class_indices, class_label_warnings
+from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError, clip, suggestion
 
-_DELIMITERS = "\t,;| "
-_NUM_ROWS_TO_SNIFF = 50
 _BOUNDING_BOX_PATTERN = re.compile(r"(\s+\d+){4}.*")
 """Matches box coordinates that follow the class name, as in ImageNet's LOC_val_solution.csv, to strip them."""
 
@@ -50,7 +49,7 @@ class _ImageLookup:
         ]
 
 
-def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str) -> ImageSplit:
+def list_by_labels(folder: Path, file: Path, encoding: str | None, classes: list[str] | None, key: str) -> ImageSplit:
     """List the images in `folder` that appear in the label file, with their labels.
 
     Args:
@@ -64,8 +63,7 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
         raise UserError(f"{key}: found no file {file}; relative paths are resolved against data.root")
     listing = list_folder(folder, IMAGE_SUFFIXES)
     images = _ImageLookup(listing.files)
-    text = TextFile(DataFile(file), None, guess="always")
-    header, rows, image_column = _parse_label_file(text, images, folder)
+    header, rows, image_column = _parse_label_file(TextFile(DataFile(file), encoding), images, folder)
     class_column = _class_column(file, header, rows, image_column, classes_known=classes is not None)
     class_to_idx = {_normalize_nfc(name): label for label, name in enumerate(classes or [])}
     class_by_path: dict[Path, str] = {}
@@ -101,10 +99,6 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     if classes is None:
         class_counts = np.bincount(split.labels)
         split.warnings = class_label_warnings(split.classes, class_counts, class_counts)
-    if text.warning is not None:
-        split.warnings.append(
-            f"{file} is not Unicode and was read as {text.encoding}; if that is wrong, save it as UTF-8"
-        )
     return split
 
 
@@ -134,32 +128,35 @@ def _read_rows(text_file: TextFile, delimiter: str, max_rows: int | None = None)
 
 def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tuple[Cells, list[CsvRow], int]:
     """Parse a label file into (header or empty list, data rows, index of the image column)."""
+
+    def count_images(cells: Cells) -> int:
+        return sum(_has_image_suffix(cell) + bool(images.find_matches(cell)) for cell in cells)
+
+    delimiter = find_delimiter(
+        lambda candidate: (row.cells for row in _read_rows(text, candidate, ROWS_FOR_DELIMITER)), count_images
+    )
+    rows = _read_rows(text, delimiter)
+    first_rows = [cells for _, cells in rows[:ROWS_FOR_DELIMITER] if len(cells) > 1]
     image_cells = defaultdict(set)
-    for delimiter in _DELIMITERS:
-        rows = [row for row in _read_rows(text, delimiter, _NUM_ROWS_TO_SNIFF) if len(row.cells) > 1]
-        for _, cells in rows:
-            for column, cell in enumerate(cells):
-                if _has_image_suffix(cell) or images.find_matches(cell):
-                    image_cells[delimiter, column].add(cell)
-        if rows and not rows[0].cells[0]:  # an unnamed first column is a pandas index: 0 does not mean 0.png
-            candidate_keys = [key for key in image_cells if key[0] == delimiter]
-            if len(rows[0].cells) > 2 and len(candidate_keys) > 1:
-                image_cells.pop((delimiter, 0), None)
+    for cells in first_rows:
+        for column, cell in enumerate(cells):
+            if count_images([cell]):
+                image_cells[column].add(cell)
+    # An unnamed first column is a pandas index: 0 does not mean 0.png.
+    if len(image_cells) > 1 and len(first_rows[0]) > 2 and not first_rows[0][0]:
+        image_cells.pop(0, None)
     if not image_cells:
         raise UserError(
             f"{text.path}: no row names both an image in {folder} and its class; expected rows such as filename,label"
         )
 
-    def match_score(key: tuple[str, int]) -> tuple[int, int]:
-        matched_names = [cell for cell in image_cells[key] if images.find_matches(cell)]
+    def match_score(column: int) -> tuple[int, int]:
+        matched_names = [cell for cell in image_cells[column] if images.find_matches(cell)]
         return sum(map(_has_image_suffix, matched_names)), len(matched_names)
 
-    delimiter, column = max(image_cells, key=match_score)
-    rows = _read_rows(text, delimiter)
+    column = max(image_cells, key=match_score)
     first_data_row = next(
-        index
-        for index, (_, cells) in enumerate(rows)
-        if image_cells[delimiter, column] & set(cells[column : column + 1])
+        index for index, (_, cells) in enumerate(rows) if image_cells[column] & set(cells[column : column + 1])
     )
     header = next((cells for _, cells in rows[:first_data_row] if sum(map(bool, cells)) > 1), [])
     return header, rows[first_data_row:], column

@@ -94,9 +94,9 @@ class NpzTable(TableFile):
     format = "npz"
     names = None
 
-    def __init__(self, path: Path, needs_target: bool = True) -> None:
+    def __init__(self, path: Path, encoding: str | None, needs_target: bool = True) -> None:
         super().__init__(path)
-        self._x, self._y = _read_arrays(path, needs_target)
+        self._x, self._y = _read_arrays(path, encoding or "utf-8", needs_target)
         self.max_rows = len(self._y)
         width = self._x.shape[1] + needs_target
         self.preview = _as_text([column[: preview_rows(width)] for column in next(self.blocks(range(width)))])
@@ -114,7 +114,7 @@ class NpzTable(TableFile):
             yield [arrays[column] for column in columns]
 
 
-def _read_arrays(path: Path, needs_target: bool) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+def _read_arrays(path: Path, encoding: str, needs_target: bool) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
     try:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
             arrays = {name: archive[name] for name in ("x", "y") if name in archive}
@@ -135,5 +135,11 @@ def _read_arrays(path: Path, needs_target: bool) -> tuple[npt.NDArray[Any], npt.
         row, feature = infinite_indices[0]
         raise UserError(f"{path}: x[{row}, {feature}] is {x[row, feature]}, expected a finite number")
     if y.dtype.kind == "S":
-        return x, np.char.decode(y, "latin-1")
+        try:
+            return x, np.char.decode(y, encoding)
+        except UnicodeDecodeError as error:
+            raise UserError(
+                f"{path}: got {bytes(error.object)!r} in y, which is not valid {encoding}; set data.encoding to the"
+                " encoding of the labels, such as latin-1"
+            ) from None
     return x, y.astype(np.int8) if y.dtype.kind == "b" else y

@@ -9,7 +9,7 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 
-from gosgd.trainers.data.files.csv_layout import CsvLayout, find_delimiter, layout_by_cells
+from gosgd.trainers.data.files.csv_layout import CsvLayout, layout_by_cells
 from gosgd.trainers.data.files.csv_rows import CsvRow, StrayQuoteDetector, csv_rows, row_width_error
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.numbers import is_number, is_row_counter
@@ -18,12 +18,12 @@ from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.data.tables.base import TableFile, preview_rows
 from gosgd.trainers.data.tables.options import TableConfig
+from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError
 
 # Disable pyarrow's Ctrl-C handler: after a fork, it closes a pipe descriptor that may now belong to another file.
 pa.enable_signal_handlers(False)
 
-_ROWS_FOR_DELIMITER = 50
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
 # Lines with only these characters and delimiters are skipped, such as a pasted ``` or the DOS end-of-file byte.
@@ -31,25 +31,27 @@ _BLANK_CHARACTERS = ' \t\n\xa0"`\x1a\0'
 
 
 class CsvTable(TableFile):
-    """A CSV table with auto-detected encoding, delimiter and header. `expected` holds the likely header names."""
+    """A CSV table with auto-detected delimiter and header. `expected` holds the likely header names."""
 
     format = "csv"
 
     def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
         super().__init__(file.path)
-        # Guessing the encoding is safe here, because a wrong guess garbles only column and class names.
-        self._text_file = TextFile(file, config.encoding, guess="always")
+        self._text_file = TextFile(file, config.encoding)
         self.max_rows = 1 + sum(1 for _ in self._text_file.lines())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
         skip = config.skip_rows or 0
         if self.delimiter == ",":
-            self.delimiter = find_delimiter(lambda candidate: self._first_records(candidate, skip, _ROWS_FOR_DELIMITER))
-        records = self._first_records(self.delimiter, skip, _ROWS_FOR_DELIMITER)
+            self.delimiter = find_delimiter(
+                lambda candidate: (row.cells for row in self._first_records(candidate, skip, ROWS_FOR_DELIMITER)),
+                lambda cells: sum(map(is_number, cells)),
+            )
+        records = self._first_records(self.delimiter, skip, ROWS_FOR_DELIMITER)
         if not records:
             raise UserError(f"{self.path}: has no rows of data")
-        num_preview_rows = max(preview_rows(len(records[-1].cells)), _ROWS_FOR_DELIMITER)
+        num_preview_rows = max(preview_rows(len(records[-1].cells)), ROWS_FOR_DELIMITER)
         records = self._first_records(self.delimiter, skip, num_preview_rows)
         layout = layout_by_cells(
             records, self.delimiter, config.header, config.skip_rows is None, config.target, expected
@@ -167,13 +169,9 @@ class CsvTable(TableFile):
         raise row_width_error(self.path, record, width, self.delimiter, hint)
 
     def _report_layout(self, config: TableConfig, records: list[CsvRow], layout: CsvLayout) -> None:
-        """Record the detected delimiter, encoding and header in the file's notes and warnings."""
+        """Record the detected delimiter and header in the file's notes and warnings."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
-        if self._text_file.encoding != "utf-8":
-            self.notes.append(self._text_file.encoding)
-        if self._text_file.warning is not None:
-            self.warnings.append(self._text_file.warning)
         first = layout.header or layout.body[0]
         if layout.header is None:
             self.notes.append("no header")

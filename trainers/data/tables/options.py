@@ -53,7 +53,7 @@ class TableConfig(DataConfig):
         default=None, description="decimal separator; null: determined from the first rows"
     )
     encoding: Encoding | None = Field(
-        default=None, description="text encoding of non-Unicode files, such as cp1251; null: cp1252 with a warning"
+        default=None, description="encoding of the text files, such as cp1252 or utf-16; null: UTF-8"
     )
     test_fraction: float = Field(default=0.2, gt=0, lt=1, description="fraction of the rows of each class for testing")
     split_seed: int = Field(default=0, ge=0, lt=2**32, description="seed of the train/test split")

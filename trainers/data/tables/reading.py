@@ -166,7 +166,7 @@ def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_sam
     if not isinstance(rows, str | os.PathLike):
         file = MemoryTable(rows)
     elif Path(rows).suffix.lower() == ".npz":
-        file = NpzTable(Path(rows).expanduser(), needs_target=False)
+        file = NpzTable(Path(rows).expanduser(), config.encoding, needs_target=False)
     else:
         # The header row is recognized by the column name in `target`. Unlabelled files lack it, so pass a feature name.
         name = layout.names[layout.features[0]] if layout.names else None
@@ -216,7 +216,7 @@ def _open_table(config: TableConfig, key: str, file_name: str, expected_names: l
     if not path.is_file():
         raise UserError(f"table: found no file {path} (in {Path.cwd()}); set {key} to a CSV, Parquet or .npz file")
     if path.suffix.lower() == ".npz":
-        return NpzTable(path)
+        return NpzTable(path, config.encoding)
     file = DataFile(path)
     file_format = describe_format(path, file.head) or _FORMAT_DESCRIPTIONS.get(format_by_name(path))
     if file_format is None:

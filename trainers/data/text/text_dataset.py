@@ -83,7 +83,7 @@ class TextConfig(NextTokenConfig):
         default=None, description="file format; null: detected from each file's content and name"
     )
     encoding: Encoding | None = Field(
-        default=None, description="text encoding of non-Unicode files, such as cp1251; null: cp1252 with a warning"
+        default=None, description="encoding of the text files, such as cp1252 or utf-16; null: UTF-8"
     )
     subset: str | None = Field(default=None, description="configuration of a data set on the Hub; null: its default")
     split: str = Field(default="train", min_length=1, description="training split of a data set on the Hub")
@@ -235,11 +235,10 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
 
 def _load_corpus(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
     if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
-        stats = ReadStats(files=1, documents=1)
-        file = CorpusFile(source.paths[0], options, stats)
+        file = CorpusFile(source.paths[0], options)
         if file.is_plain and file.head:  # the file's bytes are the tokens, so map it directly without caching
-            file.check_document()
-            return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, stats)
+            file.check_start()
+            return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, ReadStats(files=1, documents=1))
     has_template = config.chat_template is not None
 
     def tokenize(stats: ReadStats) -> Iterator[cache.Arrays]:

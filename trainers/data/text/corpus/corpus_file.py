@@ -5,41 +5,41 @@ from __future__ import annotations
 import codecs
 import json
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
 from gosgd.trainers.data.files.data_file import DataFile
-from gosgd.trainers.data.files.formats import Format, detect_format
-from gosgd.trainers.data.files.text_file import TextFile, detect_utf16_or_utf32
+from gosgd.trainers.data.files.formats import PROSE_SUFFIXES, Format, data_suffix, detect_format, format_by_name
+from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.text.corpus.columns import matching_columns
-from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions
 from gosgd.utils.errors import UserError
 
-_BINARY_SNIFF_BYTES = 8000
-"""As in git, a file counts as binary if it has a zero byte within this many leading bytes."""
+_BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+_BLOCKS_TO_CHECK = 1024
+"""A memory-mapped file is checked only this far, because every worker maps it and it may be very large."""
 
 
 class CorpusFile(DataFile):
-    """One possibly compressed file of a text dataset. Warnings about its content or encoding are added to `stats`."""
+    """One possibly compressed file of a text dataset."""
 
-    def __init__(self, path: Path, options: ReadOptions, stats: ReadStats) -> None:
+    def __init__(self, path: Path, options: ReadOptions) -> None:
         super().__init__(path)
         self._options = options
-        self._stats = stats
-        self._unicode_encoding = (
-            "utf-8-sig" if self.head.startswith(codecs.BOM_UTF8) else detect_utf16_or_utf32(self.head)
-        )
-        self._needs_decoding = self._unicode_encoding is not None or options.encoding is not None
+        self.text = TextFile(self, options.encoding)
 
     @property
     def is_binary(self) -> bool:
-        if self._unicode_encoding is not None or (self._options.encoding or "").startswith(("utf-16", "utf-32")):
-            return False
-        return b"\0" in self.head[:_BINARY_SNIFF_BYTES] or self.head.startswith(b"%PDF-")
+        """Whether the file is no text in any encoding. Text in the wrong one must be reported, and not be skipped."""
+        has_text_name = data_suffix(self.path) in PROSE_SUFFIXES or format_by_name(self.path) != "text"
+        is_text = has_text_name or self.head.startswith(_BYTE_ORDER_MARKS)
+        return (self.text.is_binary and not is_text) or self.head.startswith(b"%PDF-")
 
     @property
     def is_plain(self) -> bool:
         """Whether the file is uncompressed plain text whose bytes can be used without decoding."""
-        return self.compression is None and not self._needs_decoding and self.format() == "text"
+        needs_decoding = self.text.encoding != "utf-8" or self.head.startswith(codecs.BOM_UTF8)
+        return self.compression is None and not needs_decoding and self.format() == "text"
 
     def format(self) -> Format:
         """Return the configured format, or else detect it from the content and the file name."""
@@ -48,45 +48,27 @@ class CorpusFile(DataFile):
         detected_format = detect_format(self.path, self.head)
         return "json" if detected_format == "text" and self._begins_with_record() else detected_format
 
-    def text(self) -> TextFile:
-        """Open the file as text. Non-UTF-8 files are read as cp1252 only if they look like Western European text."""
-        text_file = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
-        if text_file.warning is not None:
-            self._stats.warn("guessed encoding", text_file.warning)
-        return text_file
-
     def blocks(self) -> Iterator[str]:
         """Read the whole file as a single document, in blocks of text."""
-        if self._options.as_bytes:
-            text_file = TextFile(self, self._options.encoding, guess="never", is_partial=self._options.is_partial)
-            return text_file.verbatim_blocks()
-        return self.text().blocks()
-
-    def check_document(self) -> None:
-        """Check that the file is usable as a plain-text document, and warn about binary or non-UTF-8 content."""
-        if self.is_binary:
-            problem = f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
-            if not self._options.as_bytes:
-                raise UserError(f"{problem}; for token ids use data.name=tokens")
-            self._stats.warn(
-                "binary", f"{problem}; each byte is read as a token; if the file holds token ids, use data.name=tokens"
+        as_bytes = self._options.as_bytes
+        if self.is_binary and not (as_bytes and self._options.encoding == "utf-8"):
+            alternative = ", and to train on its bytes as they are, set data.encoding=utf-8" if as_bytes else ""
+            raise UserError(
+                f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet; for UTF-16 set"
+                f" data.encoding, for token ids use data.name=tokens{alternative}"
             )
-        elif self._options.as_bytes and not self._needs_decoding and not self._begins_as_utf8():
-            warning = f"{self.path} is not UTF-8, and its bytes are used as they are; set data.encoding"
-            self._stats.warn("encoding", warning)
+        return self.text.blocks(as_bytes=as_bytes)
+
+    def check_start(self) -> None:
+        """Raise a `UserError` unless the file begins with valid text."""
+        for _ in islice(self.blocks(), _BLOCKS_TO_CHECK):
+            pass
 
     def _begins_with_record(self) -> bool:
         """Return whether the first line is a JSON object with a text or conversation column."""
-        line = self.head.decode(self._unicode_encoding or "utf-8", errors="replace").lstrip().partition("\n")[0]
+        line = self.text.head.removeprefix("\ufeff").lstrip().partition("\n")[0]
         try:
             record = json.loads(line) if line.startswith("{") else {}
         except (ValueError, RecursionError):
             return False
         return bool(matching_columns(record, self._options)) or "text" in record or "messages" in record
-
-    def _begins_as_utf8(self) -> bool:
-        try:
-            codecs.getincrementaldecoder("utf-8")().decode(self.head)
-        except UnicodeDecodeError:
-            return False
-        return True

@@ -64,7 +64,7 @@ class ReadOptions:
     column: str | None
     encoding: str | None
     format: Format | None
-    as_bytes: bool  # whether each byte is a token; files then keep their line endings and need not be UTF-8
+    as_bytes: bool  # whether each byte is a token; files then keep their line endings
     prompt_column: str | None = None
     is_data_set: bool = True  # whether to detect prompt/answer columns; False for folders of mostly plain text
     is_partial: bool = False  # whether only the start of the corpus is read
@@ -106,7 +106,7 @@ class ReadStats:
         self.skipped[reason] = (count + 1, first_location)
 
     def warn(self, kind: str, warning: str) -> None:
-        """Record `warning`, unless a warning of the same `kind`, such as "encoding", is already recorded."""
+        """Record `warning`, unless a warning of the same `kind`, such as "cache", is already recorded."""
         self.warnings.setdefault(kind, warning)
 
     def add_chat_warning(self, warning: str, place: str) -> None:

@@ -13,7 +13,7 @@ from tqdm import tqdm
 
 from gosgd.trainers.data.files.data_file import ArchiveError
 from gosgd.trainers.data.files.folder_listing import expand_glob, is_hidden, walk
-from gosgd.trainers.data.files.formats import data_suffix, format_by_name
+from gosgd.trainers.data.files.formats import PROSE_SUFFIXES, data_suffix, format_by_name
 from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, split_into_words
 from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError
@@ -33,7 +33,6 @@ _METADATA_FILE_PATTERN = re.compile(
     re.IGNORECASE,
 )
 """Matches dataset metadata files, including the files written by the `datasets` library."""
-_PROSE_SUFFIXES = {".txt", ".text", ".md"}
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ class LocalFiles:
             bytes_done = 0
             for path, size in zip(self.paths, file_sizes, strict=True):
                 try:
-                    file = CorpusFile(path, options, stats)
+                    file = CorpusFile(path, options)
                 except ArchiveError:
                     if self.kind == "file":
                         raise
@@ -103,7 +102,6 @@ class LocalFiles:
         if file.is_binary and self.kind != "file":
             stats.skip("file of binary data", str(file.path))
             return
-        file.check_document()
         stats.files += 1
         yield Text(file.blocks())
 
@@ -159,7 +157,7 @@ def _classify_files(name: str, paths: list[Path], options: ReadOptions) -> Local
     for path in paths:
         if _METADATA_FILE_PATTERN.fullmatch(path.name):
             skip_reasons[path] = "metadata file"
-        elif path in record_files or data_suffix(path) in _PROSE_SUFFIXES:
+        elif path in record_files or data_suffix(path) in PROSE_SUFFIXES:
             kept_paths.append(path)
         else:
             skip_reasons[path] = "file of another format"

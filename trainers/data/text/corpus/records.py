@@ -38,7 +38,7 @@ def read_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
 
 
 def _json_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
-    records = json_records(file.text())
+    records = json_records(file.text)
     first_records = list(islice(records, 1))
     if first_records and options.is_data_set and _row_list_keys(first_records[0][1], options):
         first_records += islice(records, 1)
@@ -87,7 +87,7 @@ def _flatten_json_rows(value: Any, location: str, options: ReadOptions) -> Itera
 
 
 def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
-    text = file.text()
+    text = file.text
     layout = layout_by_names(text, lambda names: bool(matching_columns(names, options)))
     header = [] if layout.header is None else layout.header.cells
     candidates = matching_columns(header, options)
