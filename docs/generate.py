@@ -38,6 +38,7 @@ from gosgd.trainers.models import MODELS
 from gosgd.trainers.optim.learning_rate_schedule import SCHEDULES
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
 from gosgd.trainers.tasks import TASKS
+from gosgd.utils.checks import CHECKS
 
 HERE = Path(__file__).parent
 REGISTRIES: dict[str, Registry[Any]] = {
@@ -64,7 +65,7 @@ gosgd handles these keys itself, and passes all others to the constructor of a
 """Introductions to the keys that the trainer reads in the section of a user-defined component."""
 _SMALLEST_TABLE = 3
 """Components with fewer keys of their own share a table."""
-_BLOCK = re.compile(r"(<!-- (options|advice|methods|summary): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
+_BLOCK = re.compile(r"(<!-- (options|advice|checks|methods|summary): ([^\n]*?) -->\n).*?(<!-- end -->)", re.DOTALL)
 _INTRODUCTION = """\
 # YAML configuration reference
 
@@ -113,6 +114,9 @@ def _generated(block: re.Match[str]) -> str:
         return f"\n{textwrap.fill(', '.join(map(_source_link, listed_names(block[0]))), 160)}\n\n"
     if kind == "methods":
         return f"\n{option_table()}\n\n"
+    if kind == "checks":
+        rows = "".join(f"| `{name}` | {situation} |\n" for name, situation in sorted(CHECKS.items()))
+        return f"\n| Name | When it stops the job |\n| --- | --- |\n{rows}\n"
     if kind == "advice":
         rows = "".join(f"| {rule.situation} | {rule.choice}{rule.n_formula} | {rule.evidence} |\n" for rule in RULES)
         return f"\n| Your cluster | Start with | Evidence |\n| --- | --- | --- |\n{rows}\n"

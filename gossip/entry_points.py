@@ -92,6 +92,7 @@ def attach(
     job: Job | None = ...,
     seed: int = ...,
     process_group: None = ...,
+    allow: Sequence[str] = ...,
     **options: Any,
 ) -> Exchange: ...
 
@@ -105,6 +106,7 @@ def attach(
     job: Job | None = ...,
     seed: int = ...,
     process_group: ProcessGroup,
+    allow: Sequence[str] = ...,
     **options: Any,
 ) -> ReplicatedExchange: ...
 
@@ -117,6 +119,7 @@ def attach(
     job: Job | None = None,
     seed: int = 0,
     process_group: ProcessGroup | None = None,
+    allow: Sequence[str] = (),
     **options: Any,
 ) -> Exchange | ReplicatedExchange:
     """Exchange weights with the other workers after every `optimizer.step()`, until the `with` block ends.
@@ -137,6 +140,7 @@ def attach(
         seed: seed of the method's random choices.
         process_group: a DDP process group whose ranks act as one worker. The ranks must be consecutive and must all
             make this call, which then returns a `ReplicatedExchange`.
+        allow: the names of checks that should not stop this job, as in `run.allow`.
         options: method-specific options, such as GoSGD's exchange rate `rho`.
 
     Raises:
@@ -162,7 +166,7 @@ def attach(
             "the optimizer does not update this model's parameters; build it from model.parameters() after fully_shard"
             " and other calls that replace parameters"
         )
-    exchange = build(method, model, job=job, seed=seed, process_group=process_group, **options)
+    exchange = build(method, model, job=job, seed=seed, process_group=process_group, allow=allow, **options)
     try:
         for optim in optimizers:
             exchange.overlap(optim)
@@ -202,6 +206,7 @@ def build(
     job: Job | None = ...,
     seed: int = ...,
     process_group: None = ...,
+    allow: Sequence[str] = ...,
     **options: Any,
 ) -> Exchange: ...
 
@@ -214,6 +219,7 @@ def build(
     job: Job | None = ...,
     seed: int = ...,
     process_group: ProcessGroup,
+    allow: Sequence[str] = ...,
     **options: Any,
 ) -> ReplicatedExchange: ...
 
@@ -225,6 +231,7 @@ def build(
     job: Job | None = None,
     seed: int = 0,
     process_group: ProcessGroup | None = None,
+    allow: Sequence[str] = (),
     **options: Any,
 ) -> Exchange | ReplicatedExchange:
     """Set up weight exchange for a model. Call its `step()` after each `optimizer.step()`, and `close()` at the end.
@@ -238,11 +245,12 @@ def build(
         seed: seed of the method's random choices.
         process_group: a DDP process group whose ranks act as one worker. The ranks must be consecutive and must all
             make this call, which then returns a `ReplicatedExchange`.
+        allow: the names of checks that should not stop this job, as in `run.allow`.
         options: method-specific options, such as GoSGD's exchange rate `rho`.
 
     Raises:
         UserError: the method or an option is unknown or out of range.
     """
     if process_group is not None:
-        return ReplicatedExchange(METHODS.get(method), model, process_group, job=job, seed=seed, **options)
-    return METHODS.get(method)(model, job=job, seed=seed, **options)
+        return ReplicatedExchange(METHODS.get(method), model, process_group, job=job, seed=seed, allow=allow, **options)
+    return METHODS.get(method)(model, job=job, seed=seed, allow=allow, **options)

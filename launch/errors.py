@@ -17,6 +17,8 @@ CHECKPOINT_FAILED = 74
 """Exit code with which a worker tells its launcher that it stopped cleanly but could not write its last checkpoint."""
 FAILED_AFTER_TRAINING = 76
 """Exit code of a worker whose `loop` function has raised an error after the last step."""
+FAILED_CHECK = 77
+"""Exit code with which a worker tells its launcher that a named check has stopped it, so that no restart can help."""
 _MAX_DETAIL_LENGTH = 1000
 _UNUSABLE_PATH_ERRNOS = (
     errno.ENAMETOOLONG,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from gosgd.configs.schema_base import Config
+from gosgd.utils.checks import check_names
 from gosgd.utils.errors import UserError
 
 _DEFAULT_MAX_WORKERS, MAX_WORKERS = 64, 1024
@@ -36,6 +37,7 @@ class RunOptions(Config):
             null: all. The final model is evaluated on all.
         tensorboard: also write the metrics for TensorBoard.
         loggers: additional metric loggers: `wandb`, `mlflow`, or a function `package.module:name`.
+        allow: names of the checks that should not stop this job, such as `public_address`.
     """
 
     dir: str | None = None
@@ -53,6 +55,7 @@ class RunOptions(Config):
     eval_samples: int | None = Field(default=None, ge=1)
     tensorboard: bool = True
     loggers: list[str] = Field(default_factory=list)
+    allow: Annotated[list[str], BeforeValidator(check_names)] = Field(default_factory=list)
 
     @property
     def capacity(self) -> int:

@@ -89,6 +89,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             modules, which are exchanged together, the first is the model.
         job: the job and this worker's rank. By default they come from the environment of torchrun or `gosgd train`.
         seed: the seed of the method's random choices.
+        allow: the names of checks that do not stop this job.
         options: options of the method; see its `Options`.
 
     Attributes:
@@ -291,7 +292,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     # ---- Construction
 
     def __init__(
-        self, model: nn.Module | Sequence[nn.Module], *, job: Job | None = None, seed: int = 0, **options: Any
+        self,
+        model: nn.Module | Sequence[nn.Module],
+        *,
+        job: Job | None = None,
+        seed: int = 0,
+        allow: Sequence[str] = (),
+        **options: Any,
     ) -> None:
         self.options = self.Options.of(**options)
         self.seed = seed
@@ -299,6 +306,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.job = self._find_job(job, find_shard(models))
         self.listener = Exchange.make_listener(self, models[0])
         try:
+            self.job.checks.allow(allow)
             self.check_method_options(self.options, self.job.workers)
             self.flat = FlatParameters(model, self.options.local_patterns())
             self.options = self.options.for_model(self.flat.vector, self.job.clock.model_bytes, self.job.spans_hosts)

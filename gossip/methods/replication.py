@@ -56,6 +56,7 @@ class Replication:
         group: the worker's DDP process group. With a synchronous method, the default group must span the whole job.
         job: the job that the first process joins; by default it is read from the environment.
         seed: the seed of the exchange method's random choices.
+        allow: the names of checks that do not stop this job.
         options: keyword arguments for `method.Options`.
 
     Attributes:
@@ -75,6 +76,7 @@ class Replication:
         *,
         job: Job | None = None,
         seed: int = 0,
+        allow: Sequence[str] = (),
         **options: Any,
     ) -> None:
         self.options = method.Options.of(**options)
@@ -107,7 +109,7 @@ class Replication:
         self._optimizers: list[Optimizer] = []
         self.exchange: Exchange | None = None
         self.rank, self.workers, fingerprint = self._run_on_first_process(
-            lambda: self._build_exchange(method, job, seed, options), self._broadcast
+            lambda: self._build_exchange(method, job, seed, {"allow": allow, **options}), self._broadcast
         )
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
         self.compression = self.exchange.compression if isinstance(self.exchange, FullySync) else None

@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ from gosgd.gossip.communication.store.signed_records import SECRET_ENV, job_key
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.gossip.runtime.devices.device_assignment import assign_device, find_accelerators
 from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import warn_if_torch_is_untested
 
@@ -79,6 +80,7 @@ class Job:
         server: Python command-line arguments that start the parameter server in jobs without a launcher.
         clock: the wall clock, or this worker's simulated clock.
         collective_timeout: the timeout of a process group of all workers, or None for the default.
+        checks: stops the job if a named check fails.
     """
 
     rank: int
@@ -91,6 +93,7 @@ class Job:
     server: tuple[str, ...] = ("-m", "gosgd.gossip.communication.parameter_server.server_process")
     clock: Clock = WALL_CLOCK
     collective_timeout: timedelta | None = None
+    checks: Checks = field(default_factory=Checks, compare=False)
 
     @classmethod
     def from_environment(cls, shard: Shard | None = None) -> Job:

@@ -33,6 +33,7 @@ from gosgd.launch.errors import (
     DONE,
     FAILED,
     FAILED_AFTER_TRAINING,
+    FAILED_CHECK,
     INVALID_INPUT,
     RunDivergedError,
     RunFailedError,
@@ -354,9 +355,12 @@ class Supervisor:
                 self._restart(failure)
 
     def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
-        """Raise a `UserError` if a process that was never restarted exited because of a bad config or argument."""
+        """Raise a `UserError` if a process exited because of a failed check, or a bad config or argument."""
         for process, code in failures:
-            if code == INVALID_INPUT and process.attempt == 0:  # after a restart, the input is known to be valid
+            if code == FAILED_CHECK:
+                self._stop_processes(self.plan.limits.grace_s)  # the other workers save a checkpoint, too
+            # After a restart, the input is known to be valid.
+            if code == FAILED_CHECK or (code == INVALID_INPUT and process.attempt == 0):
                 reason = last_logged_message("\n".join(process.output()))
                 # If no step was taken, discard the run directory so that the corrected command can reuse its path.
                 self._discard_run_dir = bool(reason) and not self._progress.step()

@@ -22,6 +22,7 @@ from gosgd.launch.errors import (
     DONE,
     FAILED,
     FAILED_AFTER_TRAINING,
+    FAILED_CHECK,
     INVALID_INPUT,
     convert_path_errors,
     print_message,
@@ -35,6 +36,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.loop.worker import AfterTrainingError, LoopRunner
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import BuiltinRunner
+from gosgd.utils.checks import FailedCheckError
 from gosgd.utils.errors import ConfigError, UserError
 from gosgd.utils.kill_timeouts import describe_early_kills
 from gosgd.utils.loader_signals import protect_loader_workers
@@ -107,6 +109,7 @@ def create_worker(run: RunConfig, directory: RunDirectory, job: Job, resume: boo
         _reject(job, str(error))
         os._exit(INVALID_INPUT)  # the main thread is blocked in a collective
 
+    job.checks.allow(run.run.allow)
     arguments = run, directory, job, resume
     _workers.append(BuiltinRunner(*arguments) if run.loop is None else LoopRunner(*arguments, abort))
     return _workers[-1]
@@ -139,6 +142,11 @@ def _train(
             reporter = start_reporter(job)
             worker = create_worker(run, directory, job, resume)
             completed = worker.work()
+        job.checks.raise_deferred()
+    except FailedCheckError as error:
+        _record_error(directory, job, error)
+        _reject(job, str(error))
+        return FAILED_CHECK if job.supervised else INVALID_INPUT, False
     except JobOverError as error:
         logging.getLogger("gosgd").info("%s", error)
     except DivergedError as error:

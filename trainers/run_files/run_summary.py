@@ -60,6 +60,7 @@ class RunSummary(TypedDict):
     deviations: NotRequired[list[Deviation]]
     missing_workers: NotRequired[list[int]]  # ranks whose last weights the final model lacks
     repaired_workers: NotRequired[list[int]]  # ranks whose last weights it has from their checkpoints
+    allowed: NotRequired[list[str]]  # the checks that the user has turned off
     best: NotRequired[dict[str, Any] | None]
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]
@@ -92,6 +93,8 @@ def build_run_summary(
     summary["seconds"] = (end_time or time.time()) - start_time
     summary["steps"] = exchange.job_step
     summary["steps_total"] = exchange.total_steps(earlier=True)
+    if exchange.job.checks.allowed:
+        summary["allowed"] = sorted(exchange.job.checks.allowed)
     if samples_per_step:
         summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
     return summary

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import signal
 import time
 from collections.abc import Generator, Iterator
 from types import FrameType
@@ -148,6 +149,7 @@ class WorkerServices:
         self._start()
         self._job_start_time = self.job.started_at()  # unaffected by worker restarts
         self._is_training = True
+        self.job.checks.request_stop = lambda: self._stop.interrupt(signal.SIGTERM, None)
         self._unsaved.first_step = self._first_step
         while (reason := self._reason_to_end()) is None:
             self._begin_step()

@@ -31,6 +31,9 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
                 "these runs were evaluated only at the end; set run.eval_every to measure their time to the target:"
                 f" {name_list(final_eval_only)}"
             )
+    for check in sorted({check for run in runs for check in run.summary.get("allowed", ())}):
+        names = [run.name for run in runs if check in run.summary.get("allowed", ())]
+        yield f"warning: run.allow turned off the check {check}: {name_list(names)}"
     if estimated_runs := [run.name for run in runs if run.has_estimated_bytes]:
         yield f"bytes are estimated from the log lines of a script or an earlier release: {name_list(estimated_runs)}"
     if any(run.config.get("simulate.model_size") for run in runs):

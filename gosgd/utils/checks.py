@@ -1,0 +1,74 @@
+"""Named checks, which stop a job whose result would be wrong or unsafe, unless the user lists them in `run.allow`.
+
+Add a check only where gosgd cannot do the right thing itself, and only on proof, never on a guess about intent. Give it
+a row in `CHECKS`, from which `python -m docs.generate` writes the table of the manual. Then report the problem:
+
+    job.checks.fail("name", "got ..., expected ...; do this")            # in a worker, at any time
+    Checks(run.run.allow).fail("name", "got ..., expected ...; do this")  # in a launcher
+
+While the built-in trainer or a loop trains, `fail` returns, and the job stops after this step and a checkpoint.
+Otherwise it raises `FailedCheckError`. It also returns if the check is allowed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+
+from gosgd.utils.errors import UserError, describe, suggestion
+
+_log = logging.getLogger("gosgd")
+
+CHECKS = {
+    "public_address": "Weights would travel unencrypted to or from a public IP address.",
+}
+"""The name of each check, and the situation in which it stops a job."""
+
+
+class FailedCheckError(UserError):
+    """A named check has stopped the job."""
+
+
+def check_names(names: str | Iterable[str]) -> list[str]:
+    """Return one or several names as a list, or raise `UserError` if one is not in `CHECKS`."""
+    listed = list(names) if isinstance(names, (list, tuple, set, frozenset)) else [names]
+    for name in listed:
+        if not isinstance(name, str) or name not in CHECKS:
+            hint = suggestion(str(name), CHECKS)
+            raise UserError(f"got {describe(name)}, expected the name of a check: {', '.join(sorted(CHECKS))}{hint}")
+    return [str(name) for name in listed]
+
+
+class Checks:
+    """Decides what a failed check does to one job.
+
+    Attributes:
+        allowed: the names of the checks that do not stop the job.
+        request_stop: if set, a failed check calls it instead of raising, so that the job can save a checkpoint first.
+    """
+
+    def __init__(self, allowed: Iterable[str] = ()) -> None:
+        self.allowed = set(check_names(allowed))
+        self.request_stop: Callable[[], None] | None = None
+        self._failure: FailedCheckError | None = None
+
+    def allow(self, names: Iterable[str]) -> None:
+        self.allowed.update(check_names(names))
+
+    def fail(self, name: str, problem: str) -> None:
+        """Stop the job unless `name` is allowed. `problem` gives the cause and the fix."""
+        assert name in CHECKS, name
+        if name in self.allowed:
+            _log.info("allowed by the user (%s): %s", name, problem)
+            return
+        error = FailedCheckError(f"{problem}\nIf you mean it, add {name} to run.allow, or to allow= of gosgd.attach.")
+        if self.request_stop is None:
+            raise error
+        if self._failure is None:
+            self._failure = error
+            self.request_stop()
+
+    def raise_deferred(self) -> None:
+        """Raise the error of the first check that has requested a stop, if there is one."""
+        if self._failure is not None:
+            raise self._failure
