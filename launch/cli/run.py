@@ -34,6 +34,7 @@ from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_opti
 from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.errors import UserError
+from gosgd.utils.srun import check_single_task
 
 if TYPE_CHECKING:
     from gosgd.extras.run.launcher.script_program import ScriptProgram
@@ -106,6 +107,8 @@ def run(args: Namespace) -> int:
         target = LaunchTarget(torchrun=True)
     elif torchrun_options.need_torchrun:
         return torchrun_options.start_torchrun(args.workers, args.grace, _command_under_torchrun(args))
+    elif target == LaunchTarget():
+        check_single_task("`gosgd run`", "use --ntasks=1, or `gosgd launch slurm` for several nodes")
     return launch(lambda: _job_definition(args, _rendezvous_env(target) | torchrun_options.script_env()), target)
 
 

@@ -9,6 +9,7 @@ examples:
   gosgd train --join 10.0.0.1:29400 --workers 2 data.batch_size=8
   gosgd train job.yaml --hosts node1,node2:29500 --workers 8
   torchrun --nproc-per-node=4 -m gosgd train job.yaml
+  srun --nodes=2 --ntasks-per-node=4 gosgd train job.yaml
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_fr
 from gosgd.launch.process_setup import is_worker
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.errors import UserError
+from gosgd.utils.srun import adopt_srun_task
 
 if TYPE_CHECKING:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
@@ -70,11 +72,12 @@ def run(args: Namespace) -> int:
         return host_list.run(args.hosts, args.config, args.overrides, args.workers, args.resume, args.run)
     if args.print_config or args.dry_run:
         return _print_config_or_plan(args, target)
+    adopt_srun_task()
     if is_worker():
         if args.join is not None or str(args.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
             raise UserError(
-                f"--join and --workers cannot be used under torchrun, which started {os.environ['WORLD_SIZE']} workers"
-                " already; pass only CONFIG, key=value and --resume"
+                f"--join and --workers cannot be used under torchrun or srun, which started {os.environ['WORLD_SIZE']}"
+                " workers already; pass only CONFIG, key=value and --resume"
             )
         args.workers = int(os.environ["WORLD_SIZE"])
         target = LaunchTarget(torchrun=True)

@@ -23,6 +23,7 @@ from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_va
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.trainers.evaluation.stored_run import Run, open_run
 from gosgd.utils.errors import UserError
+from gosgd.utils.srun import check_single_task
 
 _CONFIG_FILE = "config.yaml"
 
@@ -90,6 +91,7 @@ def _check_caller() -> None:
             "gosgd.train() was called in a worker of torchrun or gosgd, but starts its own workers; run the script with"
             " python, or use gosgd.attach()"
         )
+    check_single_task("gosgd.train()", "use --ntasks=1, or `srun gosgd train`")
 
 
 def _config_source(config: Any, folder: Path, store: ObjectStore) -> str:

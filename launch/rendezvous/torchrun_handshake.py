@@ -1,4 +1,4 @@
-"""The startup handshake that runs in every process launched by torchrun.
+"""The startup handshake that runs in every process launched by torchrun or srun.
 
 Rank 0 validates the job and publishes its config in the store. The lowest rank on each other host compares that config
 with its own and accepts or rejects the job, then passes the result to its local ranks through a file. Finally, either
@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import hashlib
 import os
+import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -30,6 +32,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
+from gosgd.utils.srun import SEPARATE_JOBS_HINT, srun_tasks
 
 _JOB_INFO_KEY = "proposal"  # store key for rank 0's job config, or for its error message if validation failed
 _REJECTION_KEY = "objection"  # store key for the first error from any host; holds "" if all hosts accept the job
@@ -100,6 +103,7 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
         The launch plan (None except on rank 0) and the outcome (None if this host's lowest rank crashed).
     """
     result_path = job.directory.path / _RESULT_FILE
+    has_one_command = _local_tasks_have_one_command(job)
     if job.rank != min(job.local_ranks):
         while not result_path.exists():
             if not job.directory.path.exists():
@@ -108,6 +112,11 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
         return None, _HandshakeResult.model_validate_json(result_path.read_text())
     plan = None
     try:
+        if not has_one_command:
+            raise UserError(
+                "got different arguments in the tasks of srun, expected the same ones, because the tasks form one job;"
+                f" {SEPARATE_JOBS_HINT}"
+            )
         with heartbeat(job.hosts, job.rank):
             if job.hosts is not None and job.rank != 0:
                 directory, resume = _accept_or_reject_job(definition, job.hosts, job.rank)
@@ -120,6 +129,15 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
         print_message(handshake.refusal)  # print first: torchrun kills this process once another rank exits
     write_atomically(result_path, lambda temp_path: temp_path.write_text(handshake.model_dump_json()))
     return plan, handshake
+
+
+def _local_tasks_have_one_command(job: Job) -> bool:
+    """Under srun, compare this host's command lines. Only the first task's is read, so `seed=$SLURM_PROCID` is lost."""
+    if srun_tasks() == 1:
+        return True
+    store = job.store("commands")
+    store.set(str(job.rank), hashlib.sha256(ascii(sys.argv[1:]).encode()).hexdigest())
+    return job.rank != min(job.local_ranks) or len({store.get(str(rank)) for rank in job.local_ranks}) == 1
 
 
 def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:

@@ -103,7 +103,7 @@ def test_launcher_options_are_rejected_under_torchrun(job, capsys, monkeypatch):
         monkeypatch.setenv(name, value)
     assert main(["train", "small.yaml", "--workers", "4"]) == 2
     assert (
-        "--join and --workers cannot be used under torchrun, which started 2 workers already; pass"
+        "--join and --workers cannot be used under torchrun or srun, which started 2 workers already; pass"
         in capsys.readouterr().err
     )
 
