@@ -34,7 +34,8 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
         action="append",
         default=[],
         metavar="OPTION",
-        help="additional sbatch option without the leading dashes, such as qos=high; can be given several times",
+        help="sbatch option without the leading dashes, such as qos=high or gres=gpu:a100:4, which replaces gosgd's"
+        " request for the same resource; can be given several times",
     )
     parser.add_argument("--submit", action="store_true", help="submit the script with sbatch")
 

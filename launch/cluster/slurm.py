@@ -25,6 +25,7 @@ from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
 from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
+from gosgd.launch.cluster.sbatch_options import check_sbatch_options, resource_template_values
 from gosgd.launch.errors import DONE, RunFailedError, print_message
 from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.output import fill_template
@@ -37,7 +38,6 @@ _DEFAULT_SIGNAL_BEFORE_S = 120
 _TIME_LIMIT_PATTERN = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
 _SAFE_VALUE_PATTERN = re.compile(r"[\w.,:+@=/*-]+")
 _UNQUOTED_OPTIONS = ("time", "partition", "account", "mem")
-_RESERVED_SBATCH_OPTIONS = ("nodes", "ntasks", "ntasks-per-node", "cpus-per-task", "array", "signal")
 
 
 def run(given: argparse.Namespace) -> int:
@@ -58,13 +58,12 @@ def run(given: argparse.Namespace) -> int:
             f" started; use another directory for this job, or remove {CONFIG_FILE} if the other job will not run"
         )
     elastic = ElasticCommands(job, str(config_path), str(run_dir)) if getattr(given, "elastic", False) else None
+    gpus = job.processes_per_node if job.gpus else 0
     template_values = dict(
         allocation_template_values(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
-        cpus=job.cpus,
-        memory=given.mem or format_slurm_memory(job.memory("--mem")),
-        gpus=job.processes_per_node if job.gpus else 0,
+        **resource_template_values(given, job.cpus, gpus, lambda: format_slurm_memory(job.memory("--mem"))),
         run=str(run_dir),
         command=shlex.join(job.command(str(config_path), str(run_dir))),
     )
@@ -96,29 +95,15 @@ def _with_longer_grace_period(job: NodeJob, signal_before_s: int) -> NodeJob:
 
 
 def allocation_template_values(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
-    """Return the variables for the template slurm_allocation.sh. The caller adds the CPU, GPU and memory requests."""
+    """Return the variables for the template slurm_allocation.sh. The caller adds `resource_template_values`."""
     return {
         "given": given,
         "job_name": re.sub(r"[^\w.-]", "_", name),
         "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # escape %, which sbatch would expand
-        "site_options": [_sbatch_directive(option) for option in getattr(given, "sbatch", [])],
         "folder": str(Path.cwd()),
         "files": {line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
         "interpreter": "python" if given.setup else shlex.quote(sys.executable),
     }
-
-
-def _sbatch_directive(option: str) -> str:
-    """Convert an `--sbatch` value such as `qos=high` to a long option, rejecting options that gosgd sets itself."""
-    reject_control_characters("--sbatch", option)
-    name, separator, value = option.removeprefix("--").partition("=")
-    if not re.fullmatch(r"[a-z][a-z-]+", name):
-        raise UserError(f"--sbatch: got {option!r}, expected a long option of sbatch, such as qos=high or exclusive")
-    if name in _RESERVED_SBATCH_OPTIONS:
-        raise UserError(
-            f"--sbatch: got {name}, which gosgd sets itself; remove it, and see --help for gosgd's own options"
-        )
-    return f"--{name}={shlex.quote(value)}" if separator else f"--{name}"
 
 
 def format_slurm_memory(size: int) -> str:
@@ -180,8 +165,7 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
             raise UserError(f"--time: got {given.time!r}, expected minutes, hours:minutes:seconds or days-hours")
         if limit_s <= given.signal_before:
             raise UserError(f"--time: got {given.time}, expected more than --signal-before ({given.signal_before} s)")
-    for option in getattr(given, "sbatch", []):
-        _sbatch_directive(option)
+    check_sbatch_options(given)
     for setup in given.setup:
         reject_control_characters("--setup", setup)
         if "/" in setup and not re.search(r"\s", setup) and not Path(setup).exists():

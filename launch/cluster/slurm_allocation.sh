@@ -1,11 +1,9 @@
 {# The options of sbatch and the set-up, which all scripts share. #}
 #SBATCH --job-name={{ job_name }}
 #SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task={{ cpus }}
-#SBATCH --mem={{ memory }}
-{% if gpus %}
-#SBATCH --gpus-per-node={{ gpus }}
-{% endif %}
+{% for option, value in [("cpus-per-task", cpus), ("mem", memory), ("gpus-per-node", gpus_per_node)] if value %}
+#SBATCH --{{ option }}={{ value }}
+{% endfor %}
 {% for option in ("time", "partition", "account") if given[option] is not none %}
 #SBATCH --{{ option }}={{ given[option] }}
 {% endfor %}

@@ -7,6 +7,7 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from gosgd.launch.cluster.sbatch_options import resource_template_values
 from gosgd.launch.cluster.slurm import SBATCH_SCRIPT_FILE, allocation_template_values, format_slurm_memory
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import Resources
@@ -25,13 +26,13 @@ def write_job_array_script(
     """
     script_path = folder / SBATCH_SCRIPT_FILE
     cpus = given.cpus_per_task or max(resources.cpus for resources in runs.values())
-    memory = given.mem or format_slurm_memory(max(resources.memory for resources in runs.values()))
+    memory = format_slurm_memory(max(resources.memory for resources in runs.values()))
     gpus = max(resources.gpus for resources in runs.values())
+    requests = resource_template_values(given, cpus, gpus, lambda: memory)
     script_text = fill_template(
         Path(__file__).with_name("slurm_array.sh"),
         **allocation_template_values(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
-        cpus=cpus,
-        memory=memory,
+        **requests,
         gpus=gpus,
         names=list(runs),
         logs=str(logs.absolute()),
@@ -41,6 +42,7 @@ def write_job_array_script(
     write_atomically(script_path, lambda temp_path: temp_path.write_text(script_text))
     script_path.chmod(0o700)
     print_message(
-        f"tasks: {len(runs)}; CPUs per task: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}"
+        f"tasks: {len(runs)}; CPUs per task: {requests['cpus'] or 'as in --sbatch'};"
+        f" memory: {requests['memory'] or 'as in --sbatch'}; GPUs: {gpus or 'none (see --gpus-per-run)'}"
     )
     return script_path

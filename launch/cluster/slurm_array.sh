@@ -27,7 +27,7 @@ echo "task $task: see $log"
 {{ interpreter }} -m gosgd.launch.cluster.gpu_check >> "$log" 2>&1 || exit
 {% endif %}
 # At the start of a preemption's GraceTime, SLURM signals job steps but not the batch script.
-srun --export=ALL --cpus-per-task={{ cpus }} {{ interpreter }} {{ command }} "$run" >> "$log" 2>&1 &
+srun --export=ALL{{ " --cpus-per-task=" ~ cpus if cpus }} {{ interpreter }} {{ command }} "$run" >> "$log" 2>&1 &
 step=$!
 time_is_up=no
 trap 'time_is_up=yes; kill -USR2 "$step"' USR2

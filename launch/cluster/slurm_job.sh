@@ -9,7 +9,7 @@ run={{ run | quote }}
 port={{ given.port or "$((20000 + SLURM_JOB_ID % 10000))" }}
 export OMP_NUM_THREADS={{ job.limits.threads }}
 {% set lone = " --kill-on-bad-exit=0 --no-kill" if job.survives_node_loss else " --kill-on-bad-exit=1" %}
-step_options=(--export=ALL --cpus-per-task={{ cpus }}{{ lone if job.nodes > 1 }})
+step_options=(--export=ALL{{ " --cpus-per-task=" ~ cpus if cpus }}{{ lone if job.nodes > 1 }})
 {% if elastic %}
 # shellcheck disable=SC2329  # called by the shells that srun starts
 begin_or_join() {

@@ -5,7 +5,7 @@
 {% include "slurm_options.sh" %}
 run={{ run | quote }}
 export OMP_NUM_THREADS={{ job.limits.threads }}
-step_options=(--export=ALL --cpus-per-task={{ cpus }} --kill-on-bad-exit=0 --no-kill)
+step_options=(--export=ALL{{ " --cpus-per-task=" ~ cpus if cpus }} --kill-on-bad-exit=0 --no-kill)
 
 {% include "slurm_functions.sh" %}
 

@@ -424,3 +424,28 @@ def test_sbatch_options_become_script_directives(slurm, capsys):
     assert not (slurm / "runs").exists()
     assert main([*launch, "--sbatch", "constraint=a100|h100", "--sbatch=--exclusive", "--setup", "true"]) == 0
     assert directives(slurm / "runs/small/slurm.sh")[-2:] == ["--constraint='a100|h100'", "--exclusive"]
+
+
+@pytest.mark.parametrize(
+    ("option", "replaced"),
+    [
+        *((option, "mem") for option in ("mem-per-cpu=2G", "mem-per-gpu=8G")),
+        *((option, "cpus-per-task") for option in ("cpus-per-gpu=4", "tres-per-task=cpu=8")),
+        *((option, "gpus-per-node") for option in ("gpus-per-task=2", "gpus=a100:2", "gres=tmp:1G,gpu:a100:2")),
+        *((option, None) for option in ("gres=gpu_mem:16G", "gpu-bind=none", "mem-bind=local")),
+    ],
+)
+def test_sbatch_option_replaces_our_request_for_the_same_resource(slurm, option, replaced):
+    assert main(["launch", "slurm", "own.yaml", "--nodes", "1", "--gpus-per-node", "2", "--sbatch", option]) == 0
+    script = (slurm / "runs/own/slurm.sh").read_text()
+    assert f"#SBATCH --{option}\n" in script
+    for ours in ("mem", "cpus-per-task", "gpus-per-node"):
+        assert (f"--{ours}=" in script) == (ours != replaced)
+
+
+def test_contradictory_requests_are_reported(slurm, capsys):
+    launch = ["launch", "slurm", "own.yaml", "--nodes", "1", "--gpus-per-node", "2"]
+    assert main([*launch, "--mem", "8G", "--sbatch", "mem-per-cpu=2G"]) == 2
+    assert "got mem-per-cpu=2G together with --mem 8G, expected only one" in capsys.readouterr().err
+    assert main([*launch, "--sbatch", "gpus-per-task=1"]) == 0
+    assert "set up for 2 GPUs per node, but --sbatch gpus-per-task=1 requests 1" in capsys.readouterr().err
