@@ -16,21 +16,27 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
-from torch.distributed import FileStore, PrefixStore, Store
-from torch.distributed.rendezvous import rendezvous
+from torch.distributed import FileStore, PrefixStore, Store, TCPStore
 
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.network import (
+    LOOPBACK,
+    address_towards,
+    bind_collectives,
+    host_address,
+    resolve,
+    serve_store,
+)
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.communication.store.rendezvous import (
     RENDEZVOUS_TIMEOUT_S,
     Hosts,
     group_by_host,
-    interface_for_address,
 )
 from gosgd.gossip.communication.store.signed_records import SECRET_ENV, job_key
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
@@ -50,6 +56,8 @@ REPLICA_DIR_ENV = "GOSGD_REPLICA"
 
 _log = logging.getLogger("gosgd")
 _SLOW_RENDEZVOUS_S = 10.0
+_NAME_TIMEOUT_S = 30.0
+"""How long to wait for MASTER_ADDR to resolve. Kubernetes publishes the name of a pod only after it has started."""
 _LARGE_SIMULATION_WORKERS = 16
 COLLECTIVE_TIMEOUT_S = 300.0
 
@@ -119,6 +127,8 @@ class Job:
             launcher_hosts = supervised_hosts(directory, rank // num_shards, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.shard_directory(shard.index)
+            if launcher_hosts is not None:
+                bind_collectives(launcher_hosts.address)
             return cls(
                 rank // num_shards, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
             )
@@ -135,6 +145,7 @@ class Job:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
             return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _rendezvous(rank, workers, shard)
+        bind_collectives(hosts.address)
         is_multi_host = len(hosts.ranks) > 1
         return cls(rank // num_shards, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
 
@@ -142,6 +153,11 @@ class Job:
     def local_ranks(self) -> Sequence[int]:
         """Ranks of the workers that started on this host."""
         return range(self.workers) if self.hosts is None else self.hosts.local_ranks
+
+    @property
+    def address(self) -> str:
+        """The IP address at which this worker listens."""
+        return LOOPBACK if self.hosts is None else self.hosts.address
 
     @property
     def spans_hosts(self) -> bool:
@@ -199,12 +215,7 @@ class Job:
         rank, world_size = self.rank * shard.count + shard.index, self.workers * shard.count
         if own_replica:
             rank, world_size = shard.index, shard.count
-        if self.supervised or own_replica:
-            for library in ("GLOO", "NCCL"):  # loopback is private and works even if the hostname does not resolve
-                os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
-        elif self.hosts is not None and (interface_name := interface_for_address(os.environ["MASTER_ADDR"])):
-            # By default gloo binds to the hostname's address, which is often loopback and unreachable for other hosts.
-            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_name)
+        bind_collectives(self.address)
         if self.is_large_simulation:  # connect two workers only when they first communicate
             os.environ.setdefault("TORCH_GLOO_LAZY_INIT", "1")
         store = self.store(f"replica-{shard.start}" if own_replica else "group", own_replica)
@@ -266,24 +277,53 @@ def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirect
             f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"
             " sets; start the program with torchrun --nproc-per-node=N"
         )
+    if _env_int("LOCAL_WORLD_SIZE", 0) == workers and not _torchrun_hosts_store():
+        os.environ["MASTER_ADDR"] = LOOPBACK  # all workers are here; a later `init_process_group` shares our store
     signing_key = job_key()
     # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
     timeout_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
     with _warn_if_rendezvous_slow(rank, workers):
         try:
-            store, _, _ = _call_store(rank, timeout_s, lambda: next(iter(rendezvous("env://", rank, workers))))
-        except dist.DistError as error:
+            store = _call_store(rank, timeout_s, partial(_open_store, rank, workers))
+        except TimeoutError:
+            raise
+        except (dist.DistError, OSError) as error:
             reason = str(error).partition("\n")[0]
             raise UserError(
                 f"the rendezvous at {_master_address()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
             ) from None
         _stores.append(store)
         num_shards = shard.count if shard else 1
+        address = host_address(os.environ["MASTER_ADDR"])
         discover_hosts = partial(
-            group_by_host, store, signing_key, _key_prefix(shard), rank // num_shards, workers // num_shards
+            group_by_host, store, signing_key, _key_prefix(shard), rank // num_shards, workers // num_shards, address
         )
         # Use a longer timeout than `group_by_host`, so that its error, which lists the missing workers, comes first.
         return _call_store(rank, 3 * RENDEZVOUS_TIMEOUT_S, discover_hosts)
+
+
+def _open_store(rank: int, workers: int) -> Store:
+    """Connect to the store at MASTER_ADDR. Without torchrun, rank 0 serves it, at that address only."""
+    host, port = os.environ["MASTER_ADDR"], _env_int("MASTER_PORT", 0)
+    if not 0 < port < 1 << 16:
+        raise UserError(f"got MASTER_PORT={port} in the environment, expected a port from 1 to 65535")
+    options: dict[str, Any] = {"world_size": workers, "timeout": dist.constants.default_pg_timeout}
+    if _torchrun_hosts_store():
+        return TCPStore(host, port, **options)
+    deadline = time.monotonic() + _NAME_TIMEOUT_S
+    while not _resolves(host) and time.monotonic() < deadline:
+        time.sleep(1.0)
+    if rank == 0:
+        return serve_store(address_towards(host), port, multi_tenant=True, **options)
+    return TCPStore(resolve(host) if _resolves(host) else host, port, **options)  # torch waits longer for the name
+
+
+def _resolves(host: str) -> bool:
+    try:
+        resolve(host)
+    except UserError:
+        return False
+    return True
 
 
 def _call_store(rank: int, seconds: float, operation: Callable[[], Result]) -> Result:

@@ -24,7 +24,6 @@ import torch
 
 from gosgd.configs.user_code_location import CodeOrigin, code_origin
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
-from gosgd.gossip.communication.store.rendezvous import listening_address
 from gosgd.gossip.communication.transports.transfer_progress import TrafficMeter
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
@@ -238,4 +237,4 @@ def _is_in_exchange(stack: Stack) -> bool:
 
 def _describe_host(job: Job) -> str:
     hosts = supervised_hosts(job.directory.top_level_directory(), job.rank, 0)
-    return "" if hosts is None else f"{socket.gethostname()} ({listening_address(hosts)})"
+    return "" if hosts is None else f"{socket.gethostname()} ({hosts.address})"

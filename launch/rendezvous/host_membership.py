@@ -30,11 +30,11 @@ class HostMembership(JobMembership):
     def is_whole_job(self) -> bool:
         return self._relay is None
 
-    def _connect(self, shm_dir: ShmDirectory, auth_key: bytes, elastic: bool, interface: str | None) -> None:
+    def _connect(self, shm_dir: ShmDirectory, auth_key: bytes, elastic: bool, address: str) -> None:
         """Save the ranks and auth key for local workers, and start syncing with the store. `self.ranks` must be set."""
         assert self._relay is not None
         generations = [self._relay.host_table.ranks[rank].generations for rank in self.ranks]
-        HostFile(auth_key.hex(), list(self.ranks), generations, elastic, interface).write(shm_dir)
+        HostFile(auth_key.hex(), list(self.ranks), generations, elastic, address).write(shm_dir)
         self._relay.start(shm_dir, self._plan.liveness_reports(shm_dir))
 
     def pending_notices(self) -> list[str]:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.store.rendezvous import interface_for_address
+from gosgd.gossip.communication.network import host_address
 from gosgd.gossip.communication.store.signed_records import SECRET_ENV, secret_file
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
@@ -158,7 +158,7 @@ class ElasticMembership(HostMembership):
         """
         plan, job_info, relay = self._plan, self._job_description, self._host_relay
         address = self._rendezvous.client.address
-        interface_name = _find_network_interface(address)
+        own_address = host_address(address.host)
         earlier_host = previous_membership(plan.directory).get("host")
         plan.prepare_directory()  # takes a lock, so an earlier launcher in this directory cannot still be running
         try:
@@ -178,9 +178,7 @@ class ElasticMembership(HostMembership):
             relay.pending_notices.append(
                 f"other hosts need {secret_hint}, and join with: gosgd {job_info.command} --join {address}"
             )
-        self._connect(
-            self._shm_dir, derive_key(f"workers of job {job_info.id}"), elastic=True, interface=interface_name
-        )
+        self._connect(self._shm_dir, derive_key(f"workers of job {job_info.id}"), elastic=True, address=own_address)
         return self._shm_dir
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
@@ -205,14 +203,3 @@ class ElasticMembership(HostMembership):
     def placement(self, rank: int) -> Placement:
         """Return the LOCAL_RANK and LOCAL_WORLD_SIZE environment variables for the worker with this global rank."""
         return Placement({"LOCAL_RANK": str(self.ranks.index(rank)), "LOCAL_WORLD_SIZE": str(len(self.ranks))})
-
-
-def _find_network_interface(address: Address) -> str | None:
-    """Return the network interface that routes to the rendezvous address. Weights are sent only over this interface."""
-    interface_name = interface_for_address(address.host)
-    if interface_name is None and "UCX_NET_DEVICES" not in os.environ:
-        raise UserError(
-            f"cannot find the network interface that leads to {address}; set the environment variable UCX_NET_DEVICES"
-            " to its name, as in UCX_NET_DEVICES=eth0"
-        )
-    return interface_name

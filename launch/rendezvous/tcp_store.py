@@ -16,6 +16,7 @@ from typing import TypeVar
 import torch
 from torch.distributed import Store, TCPStore
 
+from gosgd.gossip.communication.network import serve_store
 from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.launch.rendezvous.address import Address
 from gosgd.utils.errors import UserError
@@ -48,8 +49,13 @@ def serve(address: Address) -> Iterator[None]:
     """
     _silence_c10d()
     try:
-        family, *_, sockaddr = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
-        listener = socket.create_server(sockaddr, family=family)
+        bound_ip = str(socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0][4][0])
+        if ipaddress.ip_address(bound_ip).is_loopback and address.host not in (bound_ip, "localhost"):
+            raise UserError(
+                f"got {address}, whose name resolves to {bound_ip} on this host; expected an address that other hosts"
+                " can reach (ip -brief address lists them)"
+            )
+        store = serve_store(bound_ip, address.port)
     except (OSError, UnicodeError) as error:
         error_code = getattr(error, "errno", None)
         if error_code == errno.EADDRINUSE:
@@ -59,15 +65,6 @@ def serve(address: Address) -> Iterator[None]:
                 f"got {address}, expected an address of this host (`ip -brief address` lists them)"
             ) from None
         raise UserError(f"got {address}, at which this host cannot listen ({_describe_socket_error(error)})") from None
-    bound_ip = str(sockaddr[0])
-    if ipaddress.ip_address(bound_ip).is_loopback and address.host not in (bound_ip, "localhost"):
-        listener.close()
-        raise UserError(
-            f"got {address}, whose name resolves to {bound_ip} on this host; expected an address that other hosts can"
-            " reach (ip -brief address lists them)"
-        )
-    # Pass an already bound socket, because TCPStore would otherwise listen on all interfaces.
-    store = TCPStore(bound_ip, address.port, is_master=True, master_listen_fd=listener.detach())
     try:
         yield
     finally:

@@ -97,7 +97,7 @@ class TorchrunMembership(HostMembership):
                     f"the connection to torchrun's store was lost before the workers started ({error})"
                 ) from None
             job.hosts.mark_running()
-            self._connect(job.directory, job.hosts.key, elastic=False, interface=None)
+            self._connect(job.directory, job.hosts.key, elastic=False, address=job.hosts.address)
         return job.directory
 
     def _wait_for_placement(self, rank: int) -> Placement:

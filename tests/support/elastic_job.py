@@ -54,7 +54,7 @@ class ElasticJob:
         if host not in self.directories:
             self.directories[host] = _LaunchersDirectory.create(self._capacity, self._founders)
             self._stack.callback(self.directories[host].remove)
-        hosts = Hosts(self.store, KEY, "job", (), (rank,), elastic=True, interface="lo")
+        hosts = Hosts(self.store, KEY, "job", (), (rank,), elastic=True)
         job = Job(rank, self._founders, 0, self.directories[host], supervised=True, hosts=hosts)
         worker = gosgd.build(self._method, nn.Linear(15, 4), job=job, **self._options)
         self._clean_ups[worker] = self._stack.enter_context(contextlib.ExitStack())

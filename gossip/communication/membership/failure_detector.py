@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Generic, Protocol, TypeVar
 
+from gosgd.gossip.communication.network import listen
+
 Process = TypeVar("Process", bound=Hashable, contravariant=True)
 Address = tuple[str, int]
 
@@ -103,8 +105,7 @@ class FailureDetector(Generic[Process]):
     def start_heartbeat(self, interval_s: float, host: str | None = None) -> None:
         """Start sending a heartbeat every `interval_s` seconds. If `host` is given, also listen for probes there."""
         if host is not None:
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+            self._listener = listen(host)
             self._listener.settimeout(interval_s)
             _listeners.add(self._listener)
             self.address = host, self._listener.getsockname()[1]

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from gosgd.gossip.communication import network
 from gosgd.gossip.communication.membership.liveness_locks import is_held, try_lock
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
@@ -73,23 +74,9 @@ def serve(
 
 
 def listen(hosts: Hosts) -> socket.socket:
-    """Open a listening socket for remote workers, and publish its address in the store.
-
-    The socket binds to the interface of MASTER_ADDR, or to all interfaces if that cannot be determined.
-    """
-    master_addr = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    try:
-        family, _, _, _, sockaddr = socket.getaddrinfo(master_addr, 0, type=socket.SOCK_STREAM)[0]
-        ip = str(sockaddr[0])
-        # A host name often resolves to a loopback address, which other hosts cannot reach.
-        if (ip == "::1" or ip.startswith("127.")) and ip != master_addr:
-            raise OSError
-        listener = socket.create_server((ip, 0), family=family, backlog=128)
-    except OSError:
-        dual_stack = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if dual_stack else socket.AF_INET
-        listener = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=dual_stack)
-    hosts.put(protocol.ADDRESS_KEY, [master_addr, listener.getsockname()[1]])
+    """Open a listening socket for remote workers, and publish its address in the store."""
+    listener = network.listen(hosts.address)
+    hosts.put(protocol.ADDRESS_KEY, [hosts.address, listener.getsockname()[1]])
     return listener
 
 

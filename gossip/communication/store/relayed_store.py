@@ -111,7 +111,7 @@ class HostFile:
     ranks: Sequence[int]  # ranks of the workers on this host
     generations: Sequence[int]  # initial restart count of each of these ranks
     elastic: bool  # whether hosts may join and leave during training
-    interface: str | None  # network interface for weight transfers
+    address: str  # the IP address at which the workers listen
 
     def write(self, directory: ShmDirectory) -> None:
         """Write the settings file. Call this before starting the workers."""
@@ -137,7 +137,7 @@ def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | 
         [host_file.ranks],
         host_file.ranks,
         host_file.elastic,
-        host_file.interface,
+        host_file.address,
     )
     hosts.skip_generations(rank, host_file.generations[host_file.ranks.index(rank)])
     return hosts

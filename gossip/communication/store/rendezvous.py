@@ -6,29 +6,19 @@ workers that see the same directory under that name are on the same host.
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import ipaddress
-import os
 import secrets
-import socket
-import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from torch.distributed import Store
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
+from gosgd.gossip.communication.network import LOOPBACK, public_addresses
 from gosgd.gossip.communication.store.signed_records import Records
-from gosgd.utils.errors import UserError
 
 _RUNNING_JOB_KEY = "gosgd/open"
 """Store key under which restarted workers find the running job's key prefix. Each `Exchange` object has a subkey."""
-_SIOCGIFADDR = 0x8915  # ioctl request that returns an interface's IPv4 address
-_ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Unassigned addresses (reserved for documentation) that are used to look up the default route."""
 RENDEZVOUS_TIMEOUT_S = 300.0
 """Timeout for all workers to arrive at the start-up rendezvous."""
 
@@ -44,7 +34,8 @@ class Hosts:
         local_ranks: initial ranks on this host.
         elastic: whether hosts may join and leave during training. If so, each host has its own run directory, runs its
             own evaluations, and has one worker that receives the final consensus model.
-        interface: network interface for weight transfers. If None, UCX uses all interfaces.
+        address: the IP address at which this host listens.
+        public_addresses: the public addresses over which the initial hosts would send weights.
     """
 
     store: Store
@@ -53,7 +44,8 @@ class Hosts:
     ranks: Sequence[Sequence[int]]
     local_ranks: Sequence[int]
     elastic: bool = False
-    interface: str | None = None
+    address: str = LOOPBACK
+    public_addresses: Sequence[str] = ()
 
     def put(self, name: str, value: Any) -> None:
         """Write a value for the other hosts."""
@@ -89,11 +81,14 @@ class Hosts:
         return bool(self.store.check([f"{self.prefix}/{name}"]))
 
 
-def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: int) -> tuple[ShmDirectory, Hosts]:
+def group_by_host(
+    store: Store, key: bytes, attempt: str, rank: int, workers: int, address: str = LOOPBACK
+) -> tuple[ShmDirectory, Hosts]:
     """Wait for all workers and group them by host.
 
     Args:
         attempt: store key prefix for this launch attempt. It ends in `/N` for the program's Nth `Exchange` object.
+        address: this host's address. The job uses loopback instead if all workers turn out to be there.
 
     Raises:
         TimeoutError: a worker is missing or uses a different secret.
@@ -111,6 +106,8 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
         store.set(host_key, "")  # the empty value tells the other workers that this worker has timed out
         raise
     directory = ShmDirectory.find_or_create(token, workers, workers)
+    own_addresses = {"listening": address, "public": public_addresses(address)}
+    records.put(f"{prefix}/addresses/{rank}", own_addresses)
     records.put(host_key, directory.host())
     try:
         host_ids = [records.get(f"{prefix}/host/{other}", RENDEZVOUS_TIMEOUT_S) for other in range(workers)]
@@ -119,65 +116,14 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
         raise
     rank_groups = [[other for other in range(workers) if host_ids[other] == host] for host in dict.fromkeys(host_ids)]
     local_ranks = next(group for group in rank_groups if rank in group)
-    return directory, Hosts(store, key, prefix, rank_groups, local_ranks)
+    # Another version of gosgd may not write this record, and must still get as far as the comparison of versions.
+    addresses = [records.read(f"{prefix}/addresses/{other}") or own_addresses for other in range(workers)]
+    # Containers can share memory without sharing a loopback interface, so the addresses must be equal too.
+    if len(rank_groups) == 1 and all(entry == own_addresses for entry in addresses):
+        address = LOOPBACK
+    public = list(dict.fromkeys(found for entry in addresses for found in entry["public"]))
+    return directory, Hosts(store, key, prefix, rank_groups, local_ranks, address=address, public_addresses=public)
 
 
 def _running_job_key(prefix: str) -> str:
     return f"{_RUNNING_JOB_KEY}/{prefix.rpartition('/')[2]}"
-
-
-def interface_for_address(address: str) -> str | None:
-    """Return the network interface that routes to an address, or None if it is unknown."""
-    return _interfaces_by_ip().get(_local_address_for(address) or "")
-
-
-def listening_address(hosts: Hosts) -> str:
-    """Return this host's IP address on the job's interface, or else on the route to MASTER_ADDR.
-
-    Raises:
-        UserError: MASTER_ADDR cannot be resolved or has no route.
-    """
-    for address, name in _interfaces_by_ip().items():
-        if name == hosts.interface and not address.startswith("fe80:"):  # link-local IPv6 needs a scope id
-            return address
-    master_addr = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    local_ip = _local_address_for(master_addr)
-    if local_ip is None:
-        raise UserError(
-            f"got MASTER_ADDR={master_addr}, which this host cannot resolve or has no route to; set it to an IP"
-            " address of the first host that all hosts can reach"
-        )
-    return local_ip
-
-
-def _local_address_for(address: str) -> str | None:
-    for family, probe_address in _ROUTE_PROBE_ADDRESSES.items():
-        with contextlib.suppress(OSError):
-            local_ip = _source_address(family, address)
-            if ipaddress.ip_address(local_ip).is_loopback and not address.startswith(("127.", "::1")):
-                # This host's own name resolved to loopback, so use the address of the default route instead.
-                local_ip = _source_address(family, probe_address)
-            return local_ip
-    return None
-
-
-def _source_address(family: int, address: str) -> str:
-    """Return the local IP address that the kernel would use to reach `address`."""
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((address, 9))  # connecting a datagram socket sends nothing
-        return str(probe.getsockname()[0])
-
-
-def _interfaces_by_ip() -> dict[str, str]:
-    """Map this host's IP addresses to interface names. Only each interface's primary IPv4 address is included."""
-    interface_by_ip = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
-            with contextlib.suppress(OSError):
-                response = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
-                interface_by_ip[socket.inet_ntoa(response[20:24])] = name
-    with contextlib.suppress(OSError):  # no IPv6
-        for line in Path("/proc/net/if_inet6").read_text().splitlines():
-            address, *_, name = line.split()
-            interface_by_ip[str(ipaddress.ip_address(bytes.fromhex(address)))] = name
-    return interface_by_ip

@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from multiprocessing.connection import wait
 from typing import Any
 
+from gosgd.gossip.communication.network import listen
+
 _CONNECT_TIMEOUT_S = 1.0
 _HANDSHAKE_BYTES = 20
 
@@ -32,8 +34,7 @@ class DirectLinks:
         self._rank = rank
         self._check_liveness = check_liveness
         self._check_interval_s = check_interval_s
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+        self._listener = listen(host)
         self._token = secrets.token_hex(8)
         self._links: dict[int, socket.socket] = {}
         self.endpoint = host, self._listener.getsockname()[1], self._token

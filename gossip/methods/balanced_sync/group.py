@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import HashStore, PrefixStore
 
+from gosgd.gossip.communication.network import bind_collectives
 from gosgd.gossip.methods.balanced_sync.communicator import Communicator, launch_failures_as_dist_errors
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
@@ -120,13 +121,13 @@ class QuorumGroup:
         if self.size == 1:
             return
         self._host = host
+        bind_collectives(host)
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         options._timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)
         options._threads = 2
         existing_listeners = _listening_addresses()
-        interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
-        options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(hostname=host)]
+        options._devices = [gloo.create_device(hostname=host)]
         self._listeners = sorted(_listening_addresses() - existing_listeners)
         self._store.set(f"listeners/{self.rank}", json.dumps(self._listeners))
         self.gloo = self._run_rendezvous(lambda: gloo(self._store, self.rank, self.size, options))
@@ -243,8 +244,7 @@ class QuorumGroup:
         if not self._failure_reason:
             try:
                 if self._links is None:
-                    host = self._listeners[0][0] if self._listeners else self._host  # use the same interface as gloo
-                    self._links = links = DirectLinks(self.rank, host, self._check_liveness, _LIVENESS_CHECK_S)
+                    self._links = links = DirectLinks(self.rank, self._host, self._check_liveness, _LIVENESS_CHECK_S)
                     links.connect(self.gather(links.endpoint))
                 return self._links.gather(own)
             except OSError as error:

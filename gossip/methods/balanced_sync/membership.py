@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import base64
 import logging
-import os
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -26,7 +25,7 @@ from gosgd.gossip.communication.membership.failure_detector import FailureDetect
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
 from gosgd.gossip.communication.queue.first_weights import JobOverError
-from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, listening_address
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
@@ -125,17 +124,14 @@ class Membership:
         self._view = JobView(transport, job.directory)
         self._device = device
         self._timeout_s = timeout_s
-        host = None if job.hosts is None else listening_address(job.hosts)
-        self._host = host or "127.0.0.1"
-        if interface := "lo" if job.hosts is None else job.hosts.interface:
-            os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
+        self._host = job.address
         self.joining = (
             MultiHostJoinPolicy(transport, select_bootstrap_peer=False)
             if isinstance(transport, MultiHost)
             else JoinPolicy()
         )
         self._detector = FailureDetector(_TransportHeartbeats(transport), silence_s, _MAX_CHECK_GAP_S)
-        self._detector.start_heartbeat(_HEARTBEAT_INTERVAL_S, host)
+        self._detector.start_heartbeat(_HEARTBEAT_INTERVAL_S, None if job.hosts is None else job.address)
         self._peers = _TransportQuorumPeers(transport, self._detector)
         self._waiting_since: float | None = None
         self._failed_connections: Counter[tuple[WorkerId, ...]] = Counter()

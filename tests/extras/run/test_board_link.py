@@ -348,7 +348,7 @@ def test_one_address_in_a_relayed_store_connects_both_directions(job):
         job.stack.callback(directory.remove)
     stores = [RelayedStore(directory) for directory in directories]
     for rank, board in enumerate((job.a, job.b)):
-        hosts = Hosts(stores[rank], KEY, "job", (), (rank,), elastic=True, interface="lo")
+        hosts = Hosts(stores[rank], KEY, "job", (), (rank,), elastic=True)
         job.stack.callback(BoardLink(board, hosts, rank, 2, board.folder.name).close, 0)
         board.put(f"from-{rank}")
     stores[0].deliver(stores[1].local_records())

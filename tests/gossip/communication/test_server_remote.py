@@ -135,11 +135,11 @@ def test_update_is_not_reapplied_if_server_dies_before_replying(cluster, move, c
     assert "request had been carried out" in caplog.text
 
 
-def test_server_binds_all_interfaces_if_hostname_resolves_to_loopback(monkeypatch):
-    """The address 0::1 simulates a hostname that /etc/hosts maps to ::1."""
-    monkeypatch.setenv("MASTER_ADDR", "0::1")
-    with listen(Hosts(HashStore(), KEY, "remote", [[0], [1]], [0])) as listener:
-        assert listener.getsockname()[0] in ("::", "0.0.0.0")
+def test_server_listens_only_at_the_address_of_its_host():
+    hosts = Hosts(HashStore(), KEY, "remote", [[0], [1]], [0], address="127.0.0.2")
+    with listen(hosts) as listener:
+        assert listener.getsockname()[0] == "127.0.0.2"
+        assert RemoteAddress(hosts)._look_up_address() == listener.getsockname()
 
 
 def test_worker_with_wrong_secret_is_rejected(cluster, caplog):

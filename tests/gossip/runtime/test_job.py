@@ -1,7 +1,6 @@
 """How a process finds its rank and job from the environment set by torchrun, gosgd or the user, or without any."""
 
 import contextlib
-import ipaddress
 import logging
 import socket
 import time
@@ -16,7 +15,7 @@ from support.workers import Worker
 from torch.distributed import TCPStore
 
 from gosgd.gossip.communication.membership.shm_directory import DIRECTORY_PREFIX, ShmDirectory, root
-from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host, interface_for_address
+from gosgd.gossip.communication.store.rendezvous import Hosts, group_by_host
 from gosgd.gossip.runtime import job
 from gosgd.gossip.runtime.job import SHM_DIR_ENV, Job
 
@@ -95,21 +94,6 @@ def test_restarted_worker_finds_its_original_shm_directory_when_job_has_several(
     assert again.path == first.path != second.path
     for directory in (first, second):
         directory.remove()
-
-
-def test_hostname_resolving_to_loopback_selects_external_interface():
-    """Debian maps the name of a host to 127.0.1.1 in /etc/hosts; gloo would listen there."""
-    routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
-    outwards = [name for name, target, *_ in routes if target == "00000000"]
-    if not outwards:
-        pytest.skip("no network")
-    assert interface_for_address("localhost") in outwards
-    assert interface_for_address("127.0.0.1") == "lo"
-    of_version_6 = Path("/proc/net/if_inet6")
-    for line in of_version_6.read_text().splitlines() if of_version_6.exists() else []:
-        address, _, _, scope, _, name = line.split()
-        if scope == "00":  # global scope, so reachable from other hosts
-            assert interface_for_address(str(ipaddress.ip_address(bytes.fromhex(address)))) == name
 
 
 @contextlib.contextmanager

@@ -16,6 +16,7 @@ from torch.distributed import PrefixStore, TCPStore
 
 from gosgd.extras.run.collectives.call import CPU
 from gosgd.extras.run.ranks.ranks import Ranks
+from gosgd.gossip.communication.network import bind_collectives, serve_store
 from gosgd.gossip.methods.balanced_sync.communicator import create_nccl_backend
 
 
@@ -39,7 +40,7 @@ def plain_group(
     """
     rank, size, timeout = members.index(ranks.rank), len(members), timedelta(seconds=timeout_s)
     if rank == 0:
-        store = TCPStore(ranks.address, 0, is_master=True, timeout=timeout, wait_for_workers=False)
+        store = serve_store(ranks.address, timeout=timeout, wait_for_workers=False)
         ranks.board.put(name, pickle.dumps((ranks.address, store.port)))
     else:
         ranks.wait(lambda: ranks.board.has(name))
@@ -54,6 +55,7 @@ def plain_group(
     group._set_default_backend(kinds.GLOO)
     group._register_backend(CPU, kinds.GLOO, backend)
     if uses_gpus and can_use_nccl():
+        bind_collectives(ranks.address)
         nccl: Any = dist.ProcessGroupNCCL
         nccl_options = options if isinstance(options, nccl.Options) else nccl.Options()
         nccl_options._timeout = timeout

@@ -29,7 +29,8 @@ from gosgd.extras.run.ranks.board import Board, RecordChange, is_for
 from gosgd.extras.run.ranks.journal_names import is_journal_data, is_versioned, journal_prefix
 from gosgd.extras.run.ranks.record_writer import TICK_S, RecordWriter
 from gosgd.extras.run.ranks.signed_channel import SILENCE_S, SignedChannel
-from gosgd.gossip.communication.store.rendezvous import Hosts, listening_address
+from gosgd.gossip.communication.network import listen
+from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.store.signed_records import sign
 from gosgd.gossip.communication.transports.remote.registrar import clone_store
 from gosgd.utils.errors import UserError
@@ -83,10 +84,8 @@ class BoardLink:
         self._handshakes = threading.BoundedSemaphore(_MAX_HANDSHAKES)
         self._closing, self._closed = threading.Event(), threading.Event()
 
-        ip = listening_address(hosts)
-        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-        self._listener = socket.create_server((ip, 0), family=family, backlog=128)
-        self._worker_id = _Address(rank, host, ip, self._listener.getsockname()[1])
+        self._listener = listen(hosts.address)
+        self._worker_id = _Address(rank, host, hosts.address, self._listener.getsockname()[1])
         hosts.put(f"board/{rank}", self._worker_id)
         board.on_change, board.fetch = self._queue_change, self._fetch
         self._start(self._accept)

@@ -21,7 +21,6 @@ from gosgd.extras.run.ranks.status import START, Position, Status
 from gosgd.extras.run.ranks.worker_group import WorkerGroup
 from gosgd.gossip.communication.membership.failure_detector import Address, FailureDetector, Liveness
 from gosgd.gossip.communication.membership.liveness_locks import try_lock, unlock
-from gosgd.gossip.communication.store.rendezvous import listening_address
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.waits import Wait, WaitTracker
 
@@ -80,7 +79,7 @@ class Ranks:
         self.workers = job.workers
         self.visible_rank = min(rank, size - group.size + group.index)
         self.is_extra_worker = rank >= size
-        self.address = "127.0.0.1" if hosts is None else listening_address(hosts)
+        self.address = job.address
         self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
         self.board = Board(directory.path / BOARD_FOLDER, spill)

@@ -31,7 +31,6 @@ from gosgd.gossip.communication.transports.remote.nixl import (
     LinkError,
     check_installed,
     page_aligned_tensor,
-    restrict_to_interface,
 )
 from gosgd.gossip.communication.transports.remote.registrar import PeerDiscoveryThread
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
@@ -83,8 +82,6 @@ class MultiHost(SharedMemory):
         local_gpu_slots: int = 0,
     ) -> None:
         check_installed()
-        if hosts.interface is not None:
-            restrict_to_interface(hosts.interface)
         self._local_gpu_slots = local_gpu_slots
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
@@ -108,7 +105,8 @@ class MultiHost(SharedMemory):
             self._local_host = LocalHost(directory, self.me, spec.blocks)
             self._history = self._local_host.history
             device = ipc.device if ipc and self._network_gpu else None
-            self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", device)
+            agent_name = f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}"
+            self._agent = Agent(agent_name, device, hosts.address, use_rdma=not hosts.elastic)
             self._receive_buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._receive_buffers)

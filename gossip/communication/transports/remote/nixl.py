@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gosgd.gossip.communication.network import LOOPBACK, interface_of
 from gosgd.gossip.communication.transports.cuda_driver import Driver
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
@@ -29,6 +30,8 @@ _ENV_DEFAULTS = {
     "UCX_TCP_KEEPCNT": "3",
     "UCX_TCP_RX_SEG_SIZE": "256k",  # larger segments cut the CPU cost of a transfer by a sixth
     "UCX_TCP_SENDV_THRESH": "2k",
+    "UCX_TCP_BRIDGE_ENABLE": "y",  # otherwise UCX rejects the job's interface if it is a bridge
+    "UCX_TLS": "^sm",  # UCX would pick shared memory even between containers that share none
     "UCX_PROTO_EMULATION_ENABLE": "y",  # one-sided reads over TCP need emulation, which newer NIXL versions disable
     "UCX_LOG_LEVEL": "fatal",  # UCX would report every attempt to connect to a host that is down
     "NIXL_LOG_LEVEL": "FATAL",
@@ -43,12 +46,18 @@ class LinkError(Exception):
     """The other agent cannot be reached, or a request to it failed."""
 
 
+def rdma_ports(devices: Path = _RDMA_DEVICES_DIR) -> list[str]:
+    """Return this host's active RDMA ports under the names that UCX gives them, such as mlx5_0:1."""
+    try:
+        ports = [state.parent for state in sorted(devices.glob("*/ports/*/state")) if "ACTIVE" in state.read_text()]
+    except OSError:
+        return []
+    return [f"{port.parents[1].name}:{port.name}" for port in ports]
+
+
 def has_rdma(devices: Path = _RDMA_DEVICES_DIR) -> bool:
     """Return whether this host has an active RDMA device, which is needed to read GPU memory without the CPU."""
-    try:
-        return any("ACTIVE" in state.read_text() for state in devices.glob("*/ports/*/state"))
-    except OSError:
-        return False
+    return bool(rdma_ports(devices))
 
 
 def check_installed() -> None:
@@ -73,12 +82,12 @@ def _import_nixl_api() -> Any:
     return nixl._api
 
 
-def restrict_to_interface(interface: str) -> None:
-    """Restrict UCX to one network interface, unless the user has set UCX_NET_DEVICES."""
-    os.environ.setdefault("UCX_NET_DEVICES", interface)
-    os.environ.setdefault("UCX_TCP_BRIDGE_ENABLE", "y")  # UCX rejects bridge interfaces by default
-    # Disable UCX's shared-memory transport, which it would pick even between containers that share no memory.
-    os.environ.setdefault("UCX_TLS", "^sm")
+def _select_devices(address: str, use_rdma: bool) -> None:
+    """Restrict UCX to the interface of `address` and perhaps the RDMA ports, unless the user has listed devices."""
+    # With its default, "all", UCX would also listen on every other IP interface.
+    if (selected := os.environ.get("UCX_NET_DEVICES")) in (None, "all"):
+        ports = rdma_ports() if use_rdma or selected else []
+        os.environ["UCX_NET_DEVICES"] = ",".join([interface_of(address), *ports])
 
 
 def page_aligned_tensor(*shape: int, dtype: torch.dtype) -> Tensor:
@@ -95,10 +104,15 @@ class Agent:
     Args:
         name: agent name, which must be unique within the job.
         device: the GPU whose memory is registered, if any.
+        address: the IP address on whose interface the agent listens.
+        use_rdma: whether to use this host's RDMA ports too, which requires all hosts to be on one fabric.
     """
 
-    def __init__(self, name: str, device: torch.device | None = None) -> None:
+    def __init__(
+        self, name: str, device: torch.device | None = None, address: str = LOOPBACK, use_rdma: bool = True
+    ) -> None:
         self._device = device
+        _select_devices(address, use_rdma)
         for env_name, value in _ENV_DEFAULTS.items():
             os.environ.setdefault(env_name, value)
         api = _import_nixl_api()

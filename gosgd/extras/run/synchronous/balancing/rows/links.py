@@ -24,6 +24,7 @@ from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.signed_channel import SILENCE_S, SignedChannel
 from gosgd.extras.run.ranks.tensor_records import decode, encode
 from gosgd.extras.run.trees import Parcel
+from gosgd.gossip.communication.network import listen
 from gosgd.gossip.communication.store.signed_records import sign
 from gosgd.utils.errors import UserError
 
@@ -152,8 +153,7 @@ class Links:
         if self._listener is not None:
             return
         ranks, nonce = self._ranks, secrets.token_hex(16)
-        family = socket.AF_INET6 if ":" in ranks.address else socket.AF_INET
-        self._listener = listener = socket.create_server((ranks.address, 0), family=family)
+        self._listener = listener = listen(ranks.address)
         threading.Thread(target=self._accept_all, args=(listener, nonce), name="gosgd-owners", daemon=True).start()
         endpoint = ranks.address, listener.getsockname()[1], nonce
         ranks.board.put(_address_record(ranks.rank, ranks.own.generation), pickle.dumps(endpoint))
