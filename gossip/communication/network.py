@@ -10,11 +10,13 @@ import errno
 import ipaddress
 import os
 import socket
+from collections.abc import Sequence
 from typing import Any
 
 import psutil
 from torch.distributed import TCPStore
 
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 LOOPBACK = "127.0.0.1"
@@ -73,6 +75,8 @@ def resolve(host: str) -> str:
         return LOOPBACK
     if address.is_loopback and not _means_loopback(host):
         # Debian maps a host's own name to 127.0.1.1, where no other host would reach it.
+        if selected := _selected_interfaces():
+            return _interfaces()[selected[0]][0]
         for outside in _BEYOND_DEFAULT_ROUTE:
             with contextlib.suppress(OSError):
                 return _source_address(outside)
@@ -144,6 +148,17 @@ def _means_loopback(host: str) -> bool:
 
 
 # ---- public addresses
+
+
+def check_private(public: Sequence[str], checks: Checks) -> None:
+    """Fail the check `public_address` if a job would use any `public` addresses."""
+    if public:
+        checks.fail(
+            "public_address",
+            f"got the public address {', '.join(public)}, expected private ones, because weights travel unencrypted;"
+            " start the job at an address in a private network or a VPN, or name such an interface in"
+            " GLOO_SOCKET_IFNAME",
+        )
 
 
 def public_addresses(address: str) -> list[str]:

@@ -28,6 +28,7 @@ from gosgd.gossip.communication.network import (
     LOOPBACK,
     address_towards,
     bind_collectives,
+    check_private,
     host_address,
     resolve,
     serve_store,
@@ -45,6 +46,7 @@ from gosgd.gossip.weights.sharded_replicas import INTRA_WORKER_TIMEOUT, Shard
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import warn_if_torch_is_untested
+from gosgd.utils.srun import adopt_srun_task, srun_tasks
 
 Result = TypeVar("Result")
 
@@ -105,7 +107,7 @@ class Job:
 
     @classmethod
     def from_environment(cls, shard: Shard | None = None) -> Job:
-        """Create the job from the environment variables of gosgd or torchrun. Without them, the job has one worker.
+        """Create the job from the environment variables of gosgd, torchrun or srun. Without them, it has one worker.
 
         Args:
             shard: this process's position in a sharded model. It then exchanges with the same shard of other replicas.
@@ -116,6 +118,8 @@ class Job:
         """
         if _job_factories and shard is None:
             return _job_factories[-1]()
+        if not dist.is_initialized() or dist.get_world_size() == srun_tasks():  # a task may spawn its own processes
+            adopt_srun_task()
         rank, workers = _env_int("RANK", 0), _env_int("WORLD_SIZE", 1)
         joined_later = SHM_DIR_ENV in os.environ and rank >= workers > 0  # this worker was added to a running job
         if not (joined_later or 0 <= rank < workers):
@@ -173,6 +177,11 @@ class Job:
     def is_large_simulation(self) -> bool:
         """Whether this is a simulation with so many workers that all-to-all communication would dominate CPU time."""
         return self.clock.simulated and self.workers > _LARGE_SIMULATION_WORKERS
+
+    def check_addresses(self) -> None:
+        """Stop a job whose hosts would send weights over a public address, unless the user allows it."""
+        if self.hosts is not None:
+            check_private(self.hosts.public_addresses, self.checks)
 
     def started_at(self) -> float:
         """Return the Unix time at which training started. The first worker to call this records the current time."""

@@ -48,7 +48,8 @@ def data():
 import sys, time, torch, gosgd
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-with gosgd.attach(model, optimizer, method=sys.argv[1]):
+with gosgd.attach(model, optimizer, method=sys.argv[1]) as exchange:
+    model = exchange.wrap(model)
     for _ in range(40):
         model(torch.ones(1)).backward()
         optimizer.step()
@@ -80,7 +81,7 @@ torch.distributed.destroy_process_group()
     "from_python.py": """\
 import gosgd
 if __name__ == "__main__":
-    gosgd.train("job.yaml", workers=2, exchange={"method": "fully_sync"})
+    gosgd.train("job.yaml", ["exchange.method=fully_sync"], workers=2)
 """,
 }
 
@@ -168,7 +169,7 @@ ON_ONE_MACHINE = {
     "run-ddp": (gosgd, "run --workers 2 ddp.py", {LOOPBACK}),
     "run-no_ddp": (gosgd, "run --workers 2 no_ddp.py", {LOOPBACK}),
     "run-local_steps": (gosgd, "run --workers 2 --group-size 2 --exchange method=gosgd ddp.py", {LOOPBACK}),
-    "run-attach": (gosgd, "run --workers 2 attached.py balanced_sync", {LOOPBACK}),
+    "run-attach": (gosgd, "run --workers 2 attached.py gosgd", set()),
     "doctor": (gosgd, "doctor", {LOOPBACK}),
 }
 
