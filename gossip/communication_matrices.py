@@ -145,14 +145,15 @@ class Elastic(MixingOp):
 
 @dataclass(frozen=True)
 class PushAccumulator(MixingOp):
-    """A Downpour push: adds the update accumulator to the central weights, then zeroes it (Dean et al. 2012)."""
+    """A Downpour push: adds `server_lr` times the accumulator to the central weights, and zeroes the accumulator."""
 
     center: Row
     accumulator: Row
+    server_lr: float = 1.0
 
     def apply(self, state: StackedState) -> None:
         center, accumulator = state[self.center], state[self.accumulator]
-        center += accumulator
+        center += self.server_lr * accumulator
         accumulator[...] = 0
 
 

@@ -139,7 +139,7 @@ def equal_messages() -> list[tuple[str, MethodConfig]]:
         ("easgd, sync", EASGDConfig(tau=round(meeting / MESSAGES))),
         ("easgd, sync, before_gradient", EASGDConfig(tau=round(meeting / MESSAGES), order="before_gradient")),
         ("easgd, async", EASGDConfig(tau=round(2 / MESSAGES), mode="async")),
-        ("downpour", DownpourConfig(n_fetch=round(2 / MESSAGES), n_push=round(2 / MESSAGES))),
+        ("downpour", DownpourConfig(n_fetch=round(2 / MESSAGES), n_push=round(2 / MESSAGES), server_lr=1)),
         ("none", NoneConfig()),
         ("fully_sync", FullySyncConfig()),
     ]

@@ -38,7 +38,7 @@ METHODS: dict[str, Settings] = {
     "powersgd": {"method": "fully_sync", "compress": "powersgd"},
     "easgd": {"method": "easgd", "tau": 4},
     "easgd_async": {"method": "easgd", "mode": "async", "tau": 8},
-    "downpour": {"method": "downpour", "n_push": 8, "n_fetch": 8},
+    "downpour": {"method": "downpour", "n_push": 8, "n_fetch": 8, "server_lr": 1},
     "ring": {"method": "matrix", "schedule": "ring", "tau": 4},
     "persyn_overlap": {"method": "persyn", "tau": 2, "overlap_steps": 1},
     "one_peer_overlap": {"method": "matrix", "schedule": "one_peer_exponential", "overlap_steps": 1},

@@ -33,7 +33,7 @@ variants:
   one slow worker, async EASGD: {simulate: *slow_worker, exchange: {method: easgd, mode: async, tau: 1}}
   one slow worker, Downpour:
     simulate: *slow_worker
-    exchange: {method: downpour, n_push: 1, n_fetch: 1}
+    exchange: {method: downpour, n_push: 1, n_fetch: 1, server_lr: 1}
     optimizer: {momentum: 0}  # stale updates already overshoot
   one slow worker, balanced_sync: {simulate: *slow_worker, exchange: {method: balanced_sync}, tune: *wide}
 

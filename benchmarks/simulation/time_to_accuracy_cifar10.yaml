@@ -32,7 +32,7 @@ variants:
     exchange: &ad_psgd {method: p2p}
     tune: *high
   equal workers, Downpour:
-    exchange: &downpour {method: downpour, n_push: 1, n_fetch: 1}
+    exchange: &downpour {method: downpour, n_push: 1, n_fetch: 1, server_lr: 1}
     tune: &low {optimizer.lr: [0.00625, 0.0125, 0.025]}  # the server sums the updates of eight workers
   equal workers, EASGD:
     exchange: &easgd {method: easgd, mode: async, tau: 1}

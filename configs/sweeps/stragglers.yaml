@@ -14,7 +14,7 @@ variants:
   PerSyn: {exchange: {method: persyn, tau: 15}}
   fully synchronous: {exchange: {method: fully_sync}, optimizer.lr: 0.6}
   EASGD: {exchange: {method: easgd, tau: 15}}  # synchronous
-  Downpour: {exchange: {method: downpour, n_push: 6, n_fetch: 6}, optimizer.lr: 0.04}
+  Downpour: {exchange: {method: downpour, n_push: 6, n_fetch: 6, server_lr: 1}, optimizer.lr: 0.04}
   one worker: {exchange: {method: none}, optimizer.lr: 0.2, run.workers: 1, train.steps: 400}
   no communication: {exchange: {method: none}, optimizer.lr: 0.2}
 sweep:

@@ -65,8 +65,8 @@ class Format:
 
 CHECKPOINT = Format("checkpoint", 2)
 SNAPSHOT = Format("central variable", 2)
-TRACE = Format("trace", 3)
+TRACE = Format("trace", 4)
 JOURNAL = Format("journal", 2)
 SUMMARY = Format("summary", 2)
-RUN_DIRECTORY = Format("run directory", 12)
+RUN_DIRECTORY = Format("run directory", 13)
 SWEEP = Format("sweep", 3)

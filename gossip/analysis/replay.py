@@ -329,8 +329,9 @@ def _server_ops(row: str, event: TraceEvent, weight_slice: slice) -> list[tuple[
         slice(weight_slice.start, first_buffer_index),
         slice(first_buffer_index, weight_slice.stop),
     )
+    server_lr = event.get("server_lr", 1.0)  # before format version 4, the server summed the updates
     return [
-        (param_slice, PushAccumulator(CENTER, _accumulator_key(row))),
+        (param_slice, PushAccumulator(CENTER, _accumulator_key(row), server_lr)),
         (buffer_slice, Merge(CENTER, row, event["share"])),
     ]
 

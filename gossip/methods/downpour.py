@@ -1,16 +1,17 @@
 """Downpour: workers fetch a central variable w~ and push the sum of their updates (Dean et al. 2012).
 
-Before every n_fetch-th local step w_m <- w~. After every n_push-th w~ <- w~ + a_m and a_m <- 0, where a_m is the sum of
-the updates of worker m since its last push. w~ adds up the updates of all M workers: with the learning rate of a single
-worker, w~ moves M times as far.
+Before every n_fetch-th local step w_m <- w~. After every n_push-th w~ <- w~ + server_lr a_m and a_m <- 0, where a_m is
+the sum of the updates of worker m since its last push. With the default server_lr = 1 / M, w~ moves by the mean of the
+M workers' updates. The thesis adds them up, which moves w~ M times as far as one worker.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -25,15 +26,32 @@ class DownpourConfig(ServerBasedConfig):
     Attributes:
         n_fetch: a worker copies the central weights before every n_fetch-th step, beginning with the first.
         n_push: a worker adds its accumulated updates to the central weights after every n_push-th step.
+        server_lr: the factor on each pushed update. `auto` is 1 / workers, which averages the workers' updates. 1 sums
+            them, as in the thesis, and needs a lower learning rate.
     """
 
     method: Literal["downpour"] = "downpour"
     n_fetch: int = Field(default=10, ge=1)
     n_push: int = Field(default=10, ge=1)
+    server_lr: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
+    earlier_values: ClassVar[dict[str, Any]] = {"server_lr": 1.0}
     live_difference: ClassVar[str] = (
         "a live worker fetches at the end of a step, after its own push; a simulated one at the start of the next step,"
         " after all pushes"
     )
+
+    def update_factor(self, workers: int) -> float:
+        """Return `server_lr` with `auto` resolved."""
+        return 1 / workers if self.server_lr == "auto" else self.server_lr
+
+    def buffer_share(self, workers: int) -> float:
+        """Return the weight of a pushed buffer, such as a BatchNorm statistic, in the server's moving average.
+
+        A pushed statistic still contains much of the fetched one, so with the weight 1 / M the average lags several
+        rounds behind the parameters. With the weight 1, it would describe the data of a single worker. 1 / sqrt(M)
+        balances lag and noise. The sum of the thesis keeps the plain mean, so that its results can be reproduced.
+        """
+        return 1 / workers if self.server_lr == 1 else 1 / math.sqrt(workers)
 
     def exchanges(self, workers: int) -> Schedule:
         """Return the fetch and push schedule. The first fetch precedes the first step."""
@@ -46,7 +64,9 @@ class DownpourConfig(ServerBasedConfig):
                 offset=self.n_fetch - 1,
             ),
             ServerMixing(
-                "a push of worker 1", lambda worker: PushAccumulator(CENTER, workers + worker), Fraction(1, self.n_push)
+                "a push of worker 1",
+                lambda worker: PushAccumulator(CENTER, workers + worker, self.update_factor(workers)),
+                Fraction(1, self.n_push),
             ),
         ]
 
@@ -64,7 +84,7 @@ class Downpour(ServerBased):
     """Downpour SGD: workers push accumulated updates to a parameter server and fetch its weights.
 
     Only parameters are accumulated. Floating-point buffers (batch-norm statistics) are not sums of updates: a fetch
-    copies the central ones, and a push merges the worker's into them with weight 1/M.
+    copies the central ones, and a push merges the worker's into them; see `DownpourConfig.buffer_share`.
     """
 
     Options = DownpourConfig
@@ -122,22 +142,23 @@ class Downpour(ServerBased):
         return adopted
 
     def _push(self) -> None:
-        weights, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
+        weights, parameter_numel, workers = self.flat.vector, self.flat.parameter_size, self.job.workers
+        server_lr, buffer_share = self.options.update_factor(workers), self.options.buffer_share(workers)
         update = self._update_baseline.neg_().add_(weights)
         update[parameter_numel:].copy_(weights[parameter_numel:])
-        for span in self.flat.untrained.values():  # the server sums the updates, but these are to be averaged
-            update[span].div_(self.job.workers)
-        version = self.client.flush(update, buffer_weight)
+        for span in self.flat.untrained.values():  # these are averaged, whatever the server's learning rate
+            update[span].div_(workers * server_lr)
+        version = self.client.flush(update, buffer_share, server_lr)
         if version is None:  # cancelled by a stop signal: the updates are kept
             for span in self.flat.untrained.values():
-                update[span].mul_(self.job.workers)
+                update[span].mul_(workers * server_lr)
             self._update_baseline.neg_().add_(weights)
             return
         self._update_baseline.copy_(weights)
         self._has_unpushed_updates = False
         self._remove_marker()
         self._push_count += 1
-        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_weight)
+        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_share, server_lr=server_lr)
 
     def _fetch(self) -> None:
         version = self.client.fetch()
@@ -160,7 +181,7 @@ class Downpour(ServerBased):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the central weights and the updates that this worker has not pushed yet."""
-        state = super().state_dict()
+        state = super().state_dict() | {"server_lr": self.options.server_lr}
         if not (self._joined and self._has_unpushed_updates):
             return state
         if self._marker is not None:
@@ -169,3 +190,11 @@ class Downpour(ServerBased):
                 self._marker.parent.mkdir(parents=True, exist_ok=True)
                 self._marker.write_text(str(self.steps))
         return state | {"updates": self.flat.vector - self._update_baseline, "updates_version": self.client.version}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the result of `state_dict`, including its `server_lr` unless this exchange was given one."""
+        state = dict(state)
+        server_lr = state.pop("server_lr", self.options.earlier_values["server_lr"])
+        super().load_state_dict(state)
+        if "server_lr" not in self.options.model_fields_set:
+            self.options = self.options.model_copy(update={"server_lr": server_lr})

@@ -229,13 +229,14 @@ def test_symmetrized_matrix_is_mean_over_all_worker_pairs(workers, weight):
         np.testing.assert_allclose(average_over_permutations(matrix([move(1, 2)], workers)), mean, atol=1e-12)
 
 
-def test_downpour_push_adds_accumulated_updates_to_central_weights_and_resets_them():
-    fetch, push = DownpourConfig().exchanges(2)
+@pytest.mark.parametrize(("server_lr", "center"), [("auto", 10.125), (1, 10.25)])
+def test_downpour_push_adds_accumulated_updates_to_central_weights_and_resets_them(server_lr, center):
+    fetch, push = DownpourConfig(server_lr=server_lr).exchanges(2)
     state = np.array([10.0, 1.0, 2.0, 0.5, 0.25])
     push.move(2).apply(state[:, None])
-    np.testing.assert_allclose(state, [10.25, 1.0, 2.0, 0.5, 0.0])
+    np.testing.assert_allclose(state, [center, 1.0, 2.0, 0.5, 0.0])
     fetch.move(1).apply(state[:, None])
-    np.testing.assert_allclose(state, [10.25, 10.25, 2.0, 0.5, 0.0])
+    np.testing.assert_allclose(state, [center, center, 2.0, 0.5, 0.0])
 
 
 def test_message_count_excludes_transfers_between_central_weights_and_worker_hosting_them():

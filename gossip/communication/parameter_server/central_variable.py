@@ -129,14 +129,16 @@ class CentralVariable:
         torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next_vector)
         return self._commit(rank, request, changed=True)
 
-    def flush(self, buffer: Tensor, share: float, rank: int, request: int) -> int:
+    def flush(self, buffer: Tensor, share: float, rank: int, request: int, server_lr: float = 1.0) -> int:
         """Apply a worker's Downpour update, and return the count of updates and fetches so far.
 
-        The parameter part of `buffer` is added to the server's parameters. The rest (BatchNorm statistics, for example)
-        is blended in with the interpolation weight `share`.
+        The parameter part of `buffer`, times `server_lr`, is added to the server's parameters. The rest (BatchNorm
+        statistics, for example) is blended in with the interpolation weight `share`.
         """
         num_parameters, old_weights, new_weights = self.parameters, self.vector, self._next_vector
-        torch.add(old_weights[:num_parameters], buffer[:num_parameters], out=new_weights[:num_parameters])
+        torch.add(
+            old_weights[:num_parameters], buffer[:num_parameters], alpha=server_lr, out=new_weights[:num_parameters]
+        )
         torch.lerp(old_weights[num_parameters:], buffer[num_parameters:], share, out=new_weights[num_parameters:])
         return self._commit(rank, request, changed=True)
 

@@ -221,9 +221,9 @@ class CentralClient:
         """
         return self._move("elastic", vector, alpha=alpha)
 
-    def flush(self, vector: Tensor, share: float) -> int | None:
+    def flush(self, vector: Tensor, share: float, server_lr: float = 1.0) -> int | None:
         """Push a Downpour update. Returns the server's count of updates and fetches, or None if interrupted."""
-        return self._move("flush", vector, share=share)
+        return self._move("flush", vector, share=share, server_lr=server_lr)
 
     def fetch(self) -> int | None:
         """Pull the server's weights into `buffer`. Returns its count of updates and fetches, or None if interrupted."""

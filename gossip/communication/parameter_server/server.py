@@ -371,7 +371,7 @@ class Server:
             case "elastic":
                 op_number = variable.elastic(buffer, message["alpha"], rank, message["request"])
             case "flush":
-                op_number = variable.flush(buffer, message["share"], rank, message["request"])
+                op_number = variable.flush(buffer, message["share"], rank, message["request"], message["server_lr"])
             case "fetch":
                 op_number = variable.fetch(buffer, rank, message["request"])
             case "peek":

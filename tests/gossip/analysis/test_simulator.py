@@ -192,8 +192,7 @@ def test_peer_ranks_behaves_like_list_of_all_other_ranks(workers, data):
 def test_every_method_minimises_a_quadratic_loss(config, clock):
     generator = np.random.default_rng(1)
     curvature, optimum = np.array([0.5, 1.0, 2.0]), np.array([3.0, -1.0, 2.0])
-    # Downpour sums the updates of all M workers, so it needs a smaller step size.
-    step_size = 0.03 if isinstance(config, DownpourConfig) else 0.2
+    step_size = 0.2
 
     def updates(weights):
         return -step_size * (curvature * (weights - optimum) + 0.01 * generator.standard_normal(weights.shape))

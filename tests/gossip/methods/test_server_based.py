@@ -95,8 +95,11 @@ def test_async_easgd_matches_matrices_applied_in_request_order(team, order, host
 
 
 @pytest.mark.parametrize("hosts", HOSTS)
-def test_downpour_matches_matrices_applied_in_request_order(team, hosts):
-    job = team("downpour", 2, options={"n_fetch": 2, "n_push": 3}, hosts=hosts, spread=1.0)
+@pytest.mark.parametrize(
+    ("options", "factor"), [({}, 0.5), pytest.param({"server_lr": 0.8}, 0.8, marks=pytest.mark.nightly)]
+)
+def test_downpour_matches_matrices_applied_in_request_order(team, hosts, options, factor):
+    job = team("downpour", 2, options={"n_fetch": 2, "n_push": 3, **options}, hosts=hosts, spread=1.0)
     job.ask("start")
     first = job.vectors()
     state = np.concatenate([first[:1], first, np.zeros_like(first)])  # rows: central weights, 2 workers, 2 accumulators
@@ -109,13 +112,13 @@ def test_downpour_matches_matrices_applied_in_request_order(team, hosts):
         state[m] += update
         state[m + 2] += update
         if steps[rank] % 3 == 0:
-            state[0] += state[m + 2]
+            state[0] += factor * state[m + 2]
             state[m + 2] = 0
         if steps[rank] % 2 == 0:
             state = fetch[rank] @ state
         np.testing.assert_allclose(after, state[m], rtol=1e-5, atol=1e-5)
     last = job.last(job.ask("close"))
-    whole = state[0] + state[3] + state[4]  # leaving workers push their remaining updates
+    whole = state[0] + factor * (state[3] + state[4])  # leaving workers push their remaining updates
     np.testing.assert_allclose(last.ask("vector"), whole, rtol=1e-5, atol=1e-5)
 
 
@@ -138,7 +141,7 @@ def test_concurrent_easgd_updates_conserve_weight_sum(team, hosts):
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_downpour_applies_every_accumulated_update_exactly_once(team, hosts):
-    job = team("downpour", 3, options={"n_fetch": 1, "n_push": 1}, hosts=hosts)
+    job = team("downpour", 3, options={"n_fetch": 1, "n_push": 1, "server_lr": 1}, hosts=hosts)
     job.ask("start")
     start = job.workers[0].ask("central")
     drift = updates(3, 200, len(start)) * 0.01
@@ -147,14 +150,19 @@ def test_downpour_applies_every_accumulated_update_exactly_once(team, hosts):
     np.testing.assert_allclose(last.ask("vector"), start + drift.astype(np.float64).sum((0, 1)), rtol=1e-4, atol=1e-3)
 
 
+KEPT = 1 - 2**-0.5
+"""The share of its statistics that the server of two Downpour workers keeps in a push."""
+
+
 @pytest.mark.parametrize(
     ("method", "options", "mean", "variance"),
     [
         ("easgd", {"tau": 1, "alpha": 0.25}, 0.25 * (2 + 4), 0.5 * 1 + 0.25 * (2 + 4)),
         ("easgd", {"tau": 1, "alpha": 0.25, "mode": "async"}, 0.75 * 0.5 + 1.0, 0.75 * (0.75 + 0.5) + 1.0),
-        ("downpour", {"n_fetch": 1, "n_push": 1}, (1.0 + 4) / 2, ((1 + 2) / 2 + 4) / 2),
+        ("downpour", {"n_fetch": 1, "n_push": 1}, 4 - (2 + 2 * KEPT) * KEPT, 4 - (2 + KEPT) * KEPT),
+        ("downpour", {"n_fetch": 1, "n_push": 1, "server_lr": 1}, (1.0 + 4) / 2, ((1 + 2) / 2 + 4) / 2),
     ],
-    ids=["easgd", "easgd_async", "downpour"],
+    ids=["easgd", "easgd_async", "downpour", "downpour_sum"],
 )
 def test_batch_norm_statistics_are_averaged_not_summed(team, method, options, mean, variance):
     """The running mean starts at 0 and the variance at 1. Worker 0 sends 2 for both, and then worker 1 sends 4."""
