@@ -7,6 +7,8 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+
 from gosgd.configs.quoted_numbers import unquote_arguments
 from gosgd.configs.user_code_location import format_user_error
 from gosgd.configs.user_components import check_call, import_object
@@ -20,6 +22,7 @@ from gosgd.gossip.compression.modulo import Modulo
 from gosgd.gossip.compression.sign import Sign
 from gosgd.gossip.compression.topk import TopK
 from gosgd.utils.errors import UserError, describe
+from gosgd.utils.private_random import preserve_random_state, private_random
 
 COMPRESSORS: dict[str, type[Compressor]] = {
     "float16": Float16,
@@ -33,7 +36,9 @@ COMPRESSORS: dict[str, type[Compressor]] = {
 }
 _NAMES = {compressor: name for name, compressor in COMPRESSORS.items()}
 _ONLY_FOR_UPDATES = Int4, Int2, Sign, TopK
-_DENSE_FRACTION = 0.25
+_TRIAL_NUMEL = 4096
+_MAX_PROMPT_ERROR = 0.25
+"""A relative squared error between that of `int2` and those of `sign` and of `topk` with a quarter of the values."""
 NO_COMPRESSION = None, "none", {"name": "none"}
 
 
@@ -93,9 +98,14 @@ class Compression:
 
     @property
     def delays_updates(self) -> bool:
-        """Whether error feedback needs many exchanges to deliver an update."""
-        compressor = self._instantiate()
-        return isinstance(compressor, Sign) or (isinstance(compressor, TopK) and compressor.fraction < _DENSE_FRACTION)
+        """Whether error feedback needs many exchanges to deliver an update, judging by one of Gaussian noise."""
+        update = torch.randn(
+            _TRIAL_NUMEL, dtype=torch.float32, generator=torch.Generator().manual_seed(0), device="cpu"
+        )
+        with preserve_random_state(), private_random(0):  # all workers must get the same answer
+            compressor = self.create()
+            error = compressor.decode(compressor.encode(update), torch.zeros_like(update)) - update
+        return bool(error.square().mean() > _MAX_PROMPT_ERROR)
 
     def check_suits_weights(self, method: str) -> None:
         """Raise `UserError` if the compressor is too coarse for a method that sends weights rather than updates."""

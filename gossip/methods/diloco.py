@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, ClassVar, Literal
+from functools import cached_property
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -25,8 +26,9 @@ class DiLoCoConfig(OverlappingConfig):
         blocks: number of equal parts (fragments) of the weights, which are exchanged at evenly spaced steps.
         overlap_steps: local steps during which an exchange runs in the background, from 0 (blocking) to `tau`.
         compress: the compressor of the updates, such as `int4` or `int2`. It uses error feedback.
-        outer_lr: learning rate of the outer optimizer.
-        outer_momentum: Nesterov momentum of the outer optimizer.
+        outer_lr: learning rate of the outer optimizer. `auto` is 0.7, or 1 if the compressor rules out momentum.
+        outer_momentum: Nesterov momentum of the outer optimizer. `auto` is 0.9, or 0 with a compressor that delays
+            updates, such as `sign` or `topk`.
         alpha: the share of its local weights that a worker keeps when the global weights arrive. By default, it keeps
             its progress since the snapshot instead.
     """
@@ -39,12 +41,20 @@ class DiLoCoConfig(OverlappingConfig):
     blocks: int = Field(default=1, ge=1, le=MAX_BLOCKS)
     overlap_steps: int = Field(default=0, ge=0)
     compress: Any = None
-    outer_lr: float = Field(default=0.7, gt=0)
-    outer_momentum: float = Field(default=0.9, ge=0, lt=1)
+    outer_lr: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
+    outer_momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = "auto"
     alpha: float | None = Field(default=None, ge=0, le=1)
 
     def update_rule(self) -> DiLoCo:
-        return DiLoCo(self.outer_lr, self.outer_momentum, alpha=self.alpha)
+        """Return the outer optimizer, by default that of the paper. Momentum would amplify delayed updates."""
+        compression = self.message_compression()
+        only_averages = compression is not None and compression.delays_updates and self.outer_momentum in ("auto", 0)
+        lr, momentum = (1.0, 0.0) if only_averages else (0.7, 0.9)
+        return DiLoCo(
+            lr if self.outer_lr == "auto" else self.outer_lr,
+            momentum if self.outer_momentum == "auto" else self.outer_momentum,
+            alpha=self.alpha,
+        )
 
     def _as_matrix(self) -> MatrixConfig:
         shared = {key: getattr(self, key) for key in ("tau", "blocks", "overlap_steps", "trace")}
@@ -76,4 +86,12 @@ class StreamingDiLoCo(MatrixExchange):
     """DiLoCo, which with `blocks`, `overlap_steps` and `compress` is Streaming DiLoCo (Douillard et al. 2025)."""
 
     Options = DiLoCoConfig
+    options: DiLoCoConfig
     traits = LockstepTraits(shards=True)
+
+    @cached_property
+    def _outer_momentum(self) -> float:
+        return self.options.update_rule().outer_momentum
+
+    def stats(self) -> dict[str, float | None]:
+        return super().stats() | {"outer_momentum": self._outer_momentum}

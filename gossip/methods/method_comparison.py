@@ -32,11 +32,14 @@ class Variant(NamedTuple):
 
 
 def variants() -> dict[str, Variant]:
-    """Return all method presets by name, such as `easgd_async`. Methods with required options are omitted."""
+    """Return all method presets by name, such as `easgd_async`.
+
+    Methods with required options are omitted, and so is `matrix`, which is compared under the names of its topologies.
+    """
     by_name: dict[str, Variant] = {}
     for name in METHODS.names():
         config: type[MethodConfig] = METHODS.config(name)
-        if not any(field.is_required() for field in config.model_fields.values()):
+        if name != "matrix" and not any(field.is_required() for field in config.model_fields.values()):
             by_name |= {
                 f"{name}_{suffix}".strip("_"): Variant(name, config, options)
                 for suffix, options in config.variants.items()

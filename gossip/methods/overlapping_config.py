@@ -13,7 +13,6 @@ from gosgd.gossip.rules.diloco import MeanUpdate
 from gosgd.gossip.rules.execution.loading import overrides
 from gosgd.utils.errors import UserError
 
-_MAX_DELAYED_MOMENTUM = 0.5
 _STATE_COPIES = {DiLoCo: 2, Choco: 2, MeanUpdate: 1, FedProx: 1, GradientTracking: 2, Scaffold: 3}
 COSTLY_SHARE = 0.1
 """If evaluations take more of a job's time, `evaluate: global` is advised."""
@@ -91,16 +90,6 @@ class OverlappingConfig(CollectiveConfig):
             raise UserError(f"{got} with the rule's bits={rule.bits}, expected only one of them; remove bits")
         elif type(rule) is ChocoTopK and rule.fraction != ChocoTopK().fraction:
             raise UserError(f"{got}, which replaces the rule's fraction={rule.fraction}, expected only one of them")
-
-    def warnings(self, workers: int) -> list[str]:
-        compression, rule = self.message_compression(), self.update_rule()
-        momentum = getattr(rule, "outer_momentum", 0) if isinstance(rule, DiLoCo) else 0
-        if workers == 1 or compression is None or momentum <= _MAX_DELAYED_MOMENTUM or not compression.delays_updates:
-            return []
-        return [
-            f"outer_momentum={momentum} amplifies the updates that compress={compression.name} delays, so training may"
-            " converge poorly or diverge; set outer_momentum: 0 and outer_lr: 1, or use compress: int4"
-        ]
 
     def copies(self, dimension: int) -> float:
         if self.block_rule() is None:

@@ -10,7 +10,7 @@ from fractions import Fraction
 from functools import cached_property, lru_cache, partial
 from typing import Any, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Average, Mix, Schedule, SyncMixing, worker_rows
@@ -33,10 +33,10 @@ def _periodic_average(tau: int | None, rho: float | None, workers: int, delay: i
 
 
 class PerSynConfig(OverlappingConfig):
-    """Options of `persyn` (local SGD). Set either the period `tau` or the rate `rho`.
+    """Options of `persyn` (local SGD). The rate `rho` is an alternative to the period `tau`.
 
     Attributes:
-        tau: communication period: local steps between two synchronisations.
+        tau: communication period: local steps between two synchronisations; null if `rho` is given.
         rho: synchronisations per step; 1/rho need not be an integer. `auto` stands for 0.1, so that a configuration for
             gossip can be run with `exchange.method=persyn`.
         overlap_steps: local steps during which the all-reduce runs in the background, from 0 (blocking) to the period.
@@ -46,10 +46,16 @@ class PerSynConfig(OverlappingConfig):
 
     alternatives = ("tau", "rho")
     method: Literal["persyn"] = "persyn"
-    tau: int | None = Field(default=None, ge=1)
+    tau: int | None = Field(default=10, ge=1)
     rho: float | None = Field(default=None, ge=0, le=1)
     overlap_steps: int = Field(default=0, ge=0)
     blocks: int = Field(default=1, ge=1, le=MAX_BLOCKS)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _rate_replaces_default_period(cls, options: Any) -> Any:
+        has_rate = isinstance(options, dict) and options.get("rho", cls.model_fields["rho"].default) is not None
+        return {"tau": None, **options} if has_rate else options
 
     @field_validator("rho", mode="before")
     @classmethod

@@ -120,7 +120,7 @@ def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list
     """
     new_values = {key.strip(): value.strip() for key, _, value in (override.partition("=") for override in overrides)}
     method = new_values.get("exchange.method")
-    if method not in METHODS.names():
+    if method not in METHODS.names() or method == stored.exchange.method:
         return []
     fields = METHODS.config(method).model_fields
     unset = [name for name, value in stored.exchange if value is None and name in fields]

@@ -29,7 +29,7 @@ from gosgd.gossip.methods.method_config import CollectiveConfig, MethodConfig
 from gosgd.gossip.methods.overlapping import check_overlap
 from gosgd.gossip.methods.overlapping_config import OverlappingConfig
 from gosgd.gossip.periods import MAX_MIXING_OPS, ScheduleEndedError
-from gosgd.gossip.rules import UpdateRule
+from gosgd.gossip.rules import DiLoCo, UpdateRule
 from gosgd.gossip.rules.execution.loading import (
     NO_TRACE_MESSAGE,
     check_matrix,
@@ -49,6 +49,7 @@ from gosgd.utils.errors import UserError, describe
 NUM_CHECKED_OPS = 200
 """Number of initial mixing matrices that are analyzed to check that the workers' models converge to their mean."""
 _NUM_PRECHECKED_EXCHANGES = 8
+_MAX_DELAYED_MOMENTUM = 0.5
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
 _RESERVED_KEYS = ("seed", "job", "model", "process_group")
 _FORWARDABLE_OPTIONS = {
@@ -117,7 +118,7 @@ class MatrixConfig(OverlappingConfig):
     # with 0.5.0, `overlap_steps` because it depends on `tau`, and `rule` because GoSGD rules use different hooks.
     not_inherited: ClassVar[tuple[str, ...]] = ("tau", "overlap_steps", "rule")
     method: Literal["matrix"] = "matrix"
-    schedule: Any
+    schedule: Any = "ring"
     tau: int | float = Field(default=1, ge=1)
     rule: Any = None
     # Skip pydantic validation: these may be forwarded to the user's schedule function, which can accept any type.
@@ -288,7 +289,7 @@ class MatrixConfig(OverlappingConfig):
         source, problems = self._load_matrix_source(workers), []
         self._check_first_matrices(source)
         if self.is_built_in or workers == 1:
-            return super().warnings(workers)
+            return self._momentum_warnings(workers)
         if isinstance(source, FixedMatrices) and any(mixing_op.uses_center for mixing_op in source.moves):
             problems.append(
                 f"the matrix has {workers + 1} rows for {workers} workers, so the first is the central variable"
@@ -310,7 +311,19 @@ class MatrixConfig(OverlappingConfig):
                 problems += mixing.convergence_warnings(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
-        return super().warnings(workers) + [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
+        name = sources.schedule_name(self.schedule)
+        return self._momentum_warnings(workers) + [f"{name}: {text}" for text in problems]
+
+    def _momentum_warnings(self, workers: int) -> list[str]:
+        """A rule has the options that it was constructed with, so unlike the method `diloco` it cannot adapt."""
+        compression, rule = self.message_compression(), self.update_rule()
+        momentum = getattr(rule, "outer_momentum", 0) if isinstance(rule, DiLoCo) else 0
+        if workers == 1 or compression is None or momentum <= _MAX_DELAYED_MOMENTUM or not compression.delays_updates:
+            return []
+        return [
+            f"the rule's outer_momentum={momentum} amplifies the updates that compress={compression.name} delays, so"
+            " training may converge poorly; set outer_momentum: 0 and outer_lr: 1, as method: diloco does by default"
+        ]
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
         """Validate the first few mixing matrices, so that errors appear before the workers are launched."""

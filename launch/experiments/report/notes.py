@@ -67,9 +67,10 @@ def optimizer_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     for group in groups:
         stats = [line["exchange"] for run in group.runs for line in run.worker_lines if "exchange" in line]
         factors = [one["lr_factor"] for one in stats if one.get("lr_factor")]
+        momenta = [group.runs[0].config.get("exchange.outer_momentum"), *(one.get("outer_momentum") for one in stats)]
         if any(one.get("orthogonalizes") for one in stats):
             labels["orthogonalizes its updates, as Muon does"].append(group.label)
-        elif group.runs[0].config.get("exchange.outer_momentum") not in (None, 0, "auto"):
+        elif any(momentum not in (None, 0, "auto") for momentum in momenta):
             labels["adds outer momentum"].append(group.label)
         elif factors and abs(fmean(factors) - 1) > _NOTABLE_LR_CHANGE:
             labels[f"multiplies the learning rate by {fmean(factors):.1f} to compensate for delays"].append(group.label)

@@ -11,6 +11,7 @@ from gosgd.gossip.compression.int2 import Int2
 from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.compression.shards import shard_layout
 from gosgd.gossip.compression.topk import TopK
+from gosgd.gossip.methods.diloco import DiLoCoConfig
 from gosgd.launch.cli.main import main
 
 M = 4
@@ -212,16 +213,39 @@ def test_a_subclass_of_a_coarse_compressor_may_not_compress_weights():
 @pytest.mark.parametrize(
     ("options", "warns"),
     [
-        ("method: diloco, compress: topk", True),
+        ("method: diloco, compress: topk", False),
         ("method: matrix, schedule: complete, rule: 'gosgd:DiLoCo', compress: sign", True),
-        ("method: diloco, compress: sign, outer_momentum: 0", False),
-        ("method: diloco, compress: {name: topk, fraction: 0.5}", False),
-        ("method: diloco, compress: int4", False),
+        ("method: matrix, schedule: complete, rule: 'gosgd:DiLoCo', compress: int4", False),
     ],
 )
-def test_outer_momentum_with_a_slow_compressor_gets_a_warning(options, warns, capsys):
+def test_a_rule_with_outer_momentum_and_a_slow_compressor_gets_a_warning(options, warns, capsys):
     assert main(["validate", "digits", "run.workers=2", f"exchange={{{options}}}"]) == 0
     assert ("set outer_momentum: 0" in " ".join(" ".join(capsys.readouterr()).split())) == warns
+
+
+class RandomTenth(gosgd.Compressor):
+    def encode(self, vector):
+        return (vector * (torch.rand_like(vector) < 0.1),)
+
+    def decode(self, message, like):
+        return message[0]
+
+
+@pytest.mark.parametrize(
+    ("options", "outer_lr", "outer_momentum"),
+    [
+        *(({"compress": name}, 0.7, 0.9) for name in (None, "bfloat16", "int4", "int2", TopK(0.5))),
+        *(({"compress": name}, 1, 0) for name in ("sign", "topk", RandomTenth)),
+        ({"outer_momentum": 0}, 0.7, 0),
+        ({"compress": "topk", "outer_lr": 0.5}, 0.5, 0),
+        ({"compress": "topk", "outer_momentum": 0.5}, 0.7, 0.5),
+    ],
+)
+def test_diloco_has_no_momentum_by_default_if_its_compressor_delays_updates(options, outer_lr, outer_momentum):
+    random_state = torch.get_rng_state()
+    rule = DiLoCoConfig.of(**options).update_rule()
+    assert (rule.outer_lr, rule.outer_momentum) == (outer_lr, outer_momentum)
+    assert torch.equal(torch.get_rng_state(), random_state)
 
 
 class SparseWorker(StreamedWorker):

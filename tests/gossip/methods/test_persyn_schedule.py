@@ -38,7 +38,12 @@ def test_sync_period_gives_same_schedule_as_its_reciprocal_sync_rate(tau):
         assert [by_period.synchronises(t) for t in range(200)] == [by_rate.synchronises(t) for t in range(200)]
 
 
-@pytest.mark.parametrize("options", [{}, {"tau": 3, "rho": 0.1}])
+@pytest.mark.parametrize(("options", "tau"), [({}, 10), ({"rho": None}, 10), ({"rho": 0.5}, None), ({"rho": 0}, None)])
+def test_the_period_is_10_unless_a_rate_is_given(options, tau):
+    assert PerSynConfig.of(**options).tau == tau
+
+
+@pytest.mark.parametrize("options", [{"tau": None}, {"tau": 3, "rho": 0.1}])
 def test_exactly_one_of_sync_period_and_sync_rate_is_required(options):
     with pytest.raises(ValueError, match="expected exactly one of them"):
         PerSynConfig.of(**options)

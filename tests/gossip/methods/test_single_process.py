@@ -87,6 +87,27 @@ def test_downpour_state_dict_preserves_unpushed_updates(alone):
         one.close()
 
 
+@pytest.mark.parametrize(
+    ("options", "is_from_0_12", "factor"), [({}, False, 0.25), ({}, True, 1), ({"server_lr": 0.5}, True, 0.5)]
+)
+def test_downpour_continues_with_the_server_lr_of_its_state_unless_it_is_given_one(
+    alone, options, is_from_0_12, factor
+):
+    first = gosgd.build("downpour", make_model("mlp"), server_lr=0.25)
+    first.start()
+    state = first.state_dict()
+    first.close()
+    if is_from_0_12:
+        del state["server_lr"]
+    resumed = gosgd.build("downpour", make_model("mlp"), n_push=1, **options)
+    resumed.load_state_dict(state)
+    resumed.start()
+    resumed.flat.vector.add_(1)
+    resumed.step()
+    torch.testing.assert_close(resumed.central(), state["center"] + factor)
+    resumed.close()
+
+
 def test_state_dict_without_central_weights_restores_global_step(alone):
     """A worker on a remote host saves such a state when it cannot reach the parameter server."""
     exchange = gosgd.build("downpour", make_model("mlp"))
@@ -125,7 +146,7 @@ def test_step_raises_after_model_dtype_is_changed(alone, method):
         ("gosgd", {"rho": 65}, "rho: got 65, expected a number <= 64"),
         ("gosgd", {"rhoo": 0.1}, "rhoo: got an unknown key, .*did you mean 'rho'"),
         ("gosgd", {"peers": "star"}, "peers: got 'star'"),
-        ("persyn", {}, "expected exactly one of them"),
+        ("persyn", {"tau": 2, "rho": 0.5}, "expected exactly one of them"),
         ("none", {"rho": 0.1}, "rho: got an unknown key, expected one of trace"),
         ("easgd", {"alpha": 1.0}, "got alpha=1 for 1 workers, expected 0 < alpha < 1: .* would diverge; lower alpha"),
         ("easgd", {"mode": "async", "alpha": 1.5}, "got alpha=1.5 for 1 workers, .* would diverge"),
