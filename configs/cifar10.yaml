@@ -10,4 +10,4 @@ model: {name: cnn}
 optimizer: {name: qhm, lr: 0.7, weight_decay: 1e-4, schedule: {name: cosine, warmup: 1000}}
 exchange: {method: gosgd, rho: auto}
 train: {steps: 20000}
-run: {workers: 8, log_every: 100, eval_every: 1000, eval_samples: 2500, checkpoint_every: 2000}
+run: {workers: 8, log_every: 100, eval_every: 1000, eval_samples: 2500}

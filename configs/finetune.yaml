@@ -12,4 +12,4 @@ optimizer:
   schedule: {name: cosine, warmup: 10, floor: 0.1}
 exchange: {method: gosgd, rho: auto}
 train: {epochs: 3, sampling: sharded, clip: 1.0}
-run: {workers: 2, log_every: 10, eval_every: 200, checkpoint_every: 500}
+run: {workers: 2, log_every: 10, eval_every: 200}

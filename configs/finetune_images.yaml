@@ -8,4 +8,4 @@ model: {name: pretrained, path: microsoft/resnet-50}
 optimizer: {name: adamw, lr: auto, weight_decay: 0.01, decay: weights, schedule: {name: cosine}}
 exchange: {method: gosgd, rho: auto}
 train: {epochs: 5, sampling: sharded}
-run: {workers: 2, log_every: 10, eval_every: 200, eval_samples: 1000, checkpoint_every: 500}
+run: {workers: 2, log_every: 10, eval_every: 200, eval_samples: 1000}

@@ -7,4 +7,4 @@ model: {name: cnn}
 optimizer: {name: sgd, lr: 0.1, weight_decay: 1e-4}
 exchange: {method: gosgd, rho: auto}
 train: {steps: 4000}
-run: {workers: 8, log_every: 100, eval_every: 1000, eval_samples: 2500, checkpoint_every: 1000}
+run: {workers: 8, log_every: 100, eval_every: 1000, eval_samples: 2500}

@@ -28,7 +28,8 @@ class RunOptions(Config):
         grace_s: graceful shutdown: seconds that workers get to save a checkpoint after SIGTERM, SIGUSR2 or Ctrl-C
             before they are killed.
         log_every: logging interval for metrics, in steps.
-        checkpoint_every: checkpoint interval in global steps (the mean step count of the workers); 0: only at the end.
+        checkpoint_every: `auto`: save checkpoints by the clock, every 1 to 15 minutes unless that costs more than 2% of
+            the time; a number: the interval in global steps (the mean step count of the workers); 0: only at the end.
         eval_every: global steps between evaluations of the consensus model; 0: only at the end.
         eval_at_start: also evaluate the initial weights; null: if they come from transformers or `train.init_from`.
         eval_local: also evaluate each worker's local model, and report the means as `local_accuracy`, `local_loss` and
@@ -48,7 +49,7 @@ class RunOptions(Config):
     restarts: int = Field(default=3, ge=0)
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
-    checkpoint_every: int = Field(default=0, ge=0)
+    checkpoint_every: Literal["auto"] | Annotated[int, Field(ge=0)] = "auto"
     eval_every: int = Field(default=0, ge=0)
     eval_at_start: bool | None = None
     eval_local: bool | None = None

@@ -564,6 +564,10 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         return self._consensus.is_loaded or self._runtime.guard.check(self.steps)
 
+    def has_healthy_weights(self) -> bool:
+        """Like `check_weights`, but never replace the weights or raise an error, so that training is unaffected."""
+        return self._runtime.guard.is_healthy()
+
     def _trains(self) -> bool:
         return self.status.started and not (self._left or self._closed)
 

@@ -153,6 +153,10 @@ class DivergenceMonitor:
         self.suspects_divergence |= not within_limit
         return within_limit
 
+    def is_healthy(self) -> bool:
+        """Check all parameters without affecting when a divergence is reported. Synchronizes the device."""
+        return self.measure(self._parameters).read() < self._rms_limit
+
     def find_divergence(self) -> Divergence | None:
         """Check all parameters and describe the divergence, or return None. Synchronizes the device."""
         self.suspects_divergence = False

@@ -12,7 +12,6 @@ from gosgd.launch.cluster.elastic import check_elastic_support
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.yaml_job import YamlJob, load_yaml_job
 from gosgd.launch.errors import print_message
-from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.errors import UserError
@@ -60,8 +59,7 @@ def _build_job(args: Namespace) -> NodeJob:
                 f"{OPTIONS[field]} applies only to scripts, but got the configuration {args.config}; set the keys"
                 " under `run` instead, as in run.dir=DIR"
             )
-        job = load_yaml_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
-        return replace(job, run=with_periodic_checkpoints(job.run))
+        return load_yaml_job(args.config, args.overrides, args.nodes, args.workers_per_node, args.gpus_per_node)
     if args.overrides:
         raise UserError(
             f"got {args.overrides[0]} after a script, expected the script's arguments at the end, after `--`, as in"

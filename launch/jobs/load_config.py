@@ -32,6 +32,9 @@ from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDire
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
+_AUTO_CHECKPOINTS_SINCE = 13
+"""The first version of the run directory whose `run.checkpoint_every: 0` is known to be the user's choice."""
+
 
 class _LoadRequest(NamedTuple):
     """The inputs of `read_run_config`, kept to reload a config on resume. A piped config cannot be read twice."""
@@ -177,6 +180,12 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
     recipe, overrides, workers, requested = request
     directory = RunDirectory(resolve_run_dir(requested, resume))
     stored = stored_config(directory)
+    if stored and stored.run.checkpoint_every == 0 and directory.check_version() < _AUTO_CHECKPOINTS_SINCE:
+        # That was the default, and it loses data, so the run keeps it only if the user asks for it again.
+        stored = stored.model_copy(update={"run": stored.run.model_copy(update={"checkpoint_every": "auto"})})
+        if recipe is not None or requested.path.resolve() == directory.resolved.resolve():
+            overrides = ["run.checkpoint_every=auto", *overrides]
+            requested = requested if recipe else _load_config(requested.path, overrides, workers, resume)
     if recipe is not None:
         original_yaml = directory.read_original_config()
         if stored is None or _is_different_recipe(original_yaml, recipe):

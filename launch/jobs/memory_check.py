@@ -144,6 +144,7 @@ def check_memory(
     host_bytes = shared + 2 * components["weights"] + remote_bytes
     if on_gpu:
         components = host_memory_components(components)
+    components = components | {"checkpoint": 0}  # without memory for a copy, a worker waits for the write instead
     worker_bytes = sum(components.values())
     if worker_bytes and workers * worker_bytes + host_bytes > free_bytes:
         max_workers = (free_bytes - host_bytes) // worker_bytes

@@ -1,4 +1,4 @@
-"""CPU and memory requests and the default checkpoint interval for jobs run by a sweep, SLURM or Kubernetes."""
+"""CPU and memory requests for jobs run by a sweep, SLURM or Kubernetes."""
 
 from __future__ import annotations
 
@@ -28,9 +28,6 @@ _LOADER_WORKER_BYTES = GIB // 2
 _DECODING_CPUS = 4  # CPUs requested per training process for `DataLoader` workers that decode images
 _MEMORY_SAFETY_FACTOR = 1.25
 _EXAMPLE_BATCH_SIZE = 2
-_CHECKPOINTS_PER_RUN = 10
-_MIN_CHECKPOINT_INTERVAL, _MAX_CHECKPOINT_INTERVAL = 10, 1000
-_DEFAULT_CHECKPOINT_INTERVAL = 500
 
 
 class Resources(NamedTuple):
@@ -39,16 +36,6 @@ class Resources(NamedTuple):
     cpus: int
     memory: int
     gpus: int
-
-
-def with_periodic_checkpoints(run: RunConfig) -> RunConfig:
-    """Default `run.checkpoint_every` to a tenth of `train.steps` (clamped), or to a constant for epoch-based runs."""
-    if "checkpoint_every" in run.run.model_fields_set:
-        return run
-    interval = _DEFAULT_CHECKPOINT_INTERVAL
-    if run.train.steps is not None:
-        interval = min(max(run.train.steps // _CHECKPOINTS_PER_RUN, _MIN_CHECKPOINT_INTERVAL), _MAX_CHECKPOINT_INTERVAL)
-    return run.model_copy(update={"run": run.run.model_copy(update={"checkpoint_every": interval})})
 
 
 def required_cpus(run: RunConfig, workers: int, gpus: int, data: Data | None = None) -> int:

@@ -161,6 +161,9 @@ class YamlPlan(JobPlan):
                 f" {self.workers} workers; start all workers together, on several hosts with torchrun"
             )
 
+    def checkpoints_early(self) -> bool:
+        return self.run.run.checkpoint_every == "auto"
+
     def latest_checkpoint_step(self) -> int | None:
         """Return the latest step for which every worker has a checkpoint, or None."""
         checkpoint = find_common_step(self.directory.checkpoints, self.workers)

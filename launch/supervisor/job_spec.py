@@ -106,6 +106,10 @@ class JobSpec(ABC):
         """Given a failed worker's stderr, return extra arguments that may avoid the failure on restart, or None."""
         return None
 
+    def checkpoints_early(self) -> bool:
+        """Return whether a job without checkpoints has trained for only about a minute, however long it has run."""
+        return False
+
     def latest_checkpoint_step(self) -> int | None:
         """Return the latest step at which every worker has a checkpoint, or None if there is no such step."""
         return None

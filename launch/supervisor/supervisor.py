@@ -386,7 +386,8 @@ class Supervisor:
         if delay_s is None:
             raise self._make_run_error(failure, f"{reason}, and {self._restart_limit_message()}")
         step = self.plan.latest_checkpoint_step()
-        if step is None and time.time() - self._workers[0].began > _RESTART_FROM_SCRATCH_LIMIT_S:
+        has_run_long = time.time() - self._workers[0].began > _RESTART_FROM_SCRATCH_LIMIT_S
+        if step is None and has_run_long and not self.plan.checkpoints_early():
             raise self._make_run_error(
                 failure, f"{reason}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
             )

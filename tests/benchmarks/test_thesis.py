@@ -13,7 +13,6 @@ import pytest
 from benchmarks.common import consensus_figure, evaluation_curves, synthetic_files
 from benchmarks.papers import __main__ as thesis
 from benchmarks.papers import consensus_readings, plots, recipe, recipe_runs, result_index, result_pages
-from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import RunConfig
 
@@ -33,12 +32,12 @@ def test_every_recipe_is_made_of_jobs(name, tmp_path):
             if wanted.measure == "consensus_ratio":
                 consensus_readings.Reading(**task.settings["reading"])
                 continue
-            settings = with_periodic_checkpoints(RunConfig.model_validate(place.located(task, wanted.measure)))
+            settings = RunConfig.model_validate(place.located(task, wanted.measure))
             assert settings.run.workers == task.workers
             if wanted.measure == "seconds":
                 assert settings.run.checkpoint_every == 0
             elif scale != "smoke":
-                assert 0 < settings.run.checkpoint_every <= 1000
+                assert settings.run.checkpoint_every == "auto"
     assert not wanted.scales["paper"].less
 
 

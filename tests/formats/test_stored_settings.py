@@ -196,3 +196,14 @@ def test_a_run_from_before_compensation_continues_without_it(overrides, compensa
     """The run's learning rate was tuned without compensation, so enabling it would change the effective rate."""
     copy_of("825c959/gosgd")
     assert resumed("digits", *overrides).exchange.compensate is compensate
+
+
+@pytest.mark.parametrize("config", ["digits", "own.yaml", "run/config.resolved.yaml"])
+def test_a_run_from_before_automatic_checkpoints_gets_them_unless_the_user_objects(config):
+    resolved = copy_of("8fae1bd/gosgd") / "config.resolved.yaml"
+    stored = yaml.safe_load(resolved.read_text())
+    stored["run"]["checkpoint_every"] = 0
+    resolved.write_text(yaml.safe_dump(stored))
+    Path("own.yaml").write_text(OWN_FILE)
+    for overrides, expected in (([], "auto"), (["run.checkpoint_every=0"], 0)):
+        assert read_run_config(config, overrides, resume="run").config.run.checkpoint_every == expected

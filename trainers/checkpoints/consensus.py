@@ -44,7 +44,7 @@ class CheckpointConsensus:
     @classmethod
     def of_run(cls, directory: RunDirectory) -> CheckpointConsensus:
         interval = directory.read_config()["run"]["checkpoint_every"]
-        if not (checkpoints := load_for_consensus(directory.checkpoints, interval)):
+        if not (checkpoints := load_for_consensus(directory.checkpoints, 0 if interval == "auto" else interval)):
             raise UserError(f"{directory.checkpoints}: none of the checkpoints can be read; restore an intact one")
         return cls(directory, checkpoints)
 

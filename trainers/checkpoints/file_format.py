@@ -51,14 +51,13 @@ class CheckpointMetadata:
 
 
 def to_tensor_file(
-    checkpoint_info: CheckpointMetadata, state: dict[str, Any], writers: ShardWriters | None = None, copy: bool = False
+    checkpoint_info: CheckpointMetadata, state: dict[str, Any], writers: ShardWriters | None = None
 ) -> TensorFile:
     """Convert a worker's state to a `TensorFile` that is ready to be written.
 
     Args:
         state: nested dicts, lists and tuples of tensors and plain values; `state["vector"]` is the flattened weights.
         writers: coordinates the FSDP2 processes that each write their shard to the file; None for a single process.
-        copy: copy the tensors to the CPU, so that training can continue while the file is written.
 
     Raises:
         UserError: the state contains a value of an unsupported type.
@@ -67,7 +66,7 @@ def to_tensor_file(
     metadata = {
         name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(checkpoint_info).items()
     }
-    return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(state_tree)}, writers, copy)
+    return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(state_tree)}, writers)
 
 
 def read_metadata(path: Path) -> CheckpointMetadata:

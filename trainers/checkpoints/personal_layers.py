@@ -38,7 +38,7 @@ class PersonalLayers:
         if own_checkpoint is None:
             self._directory.add_notice(
                 f"warning: worker {self._rank} has no checkpoint of its own, so its layers in exchange.local contain"
-                " none of its earlier training; see run.checkpoint_every"
+                " none of its earlier training"
             )
             return
         _, state = own_checkpoint

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 import statistics
@@ -17,13 +18,14 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, read, read_metadata, to_tensor_file
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
+from gosgd.utils.usable_memory import free_memory
 
 _log = logging.getLogger("gosgd")
 _FILE_NAME_PATTERN = re.compile(r"step-(\d{1,18})\.safetensors")
@@ -32,6 +34,8 @@ CHECKPOINTS_TO_KEEP = 2
 """Number of checkpoints kept per worker. In synchronous training, a step counts only if all workers saved it."""
 _MAX_INCOMPLETE_STEPS = 32
 """Limit on the extra checkpoints that a worker keeps for recent steps that some other worker has not saved yet."""
+_MAX_COPY_SHARE = 1 / 2
+"""Share of the free host memory that the copies for background writes may take. Training needs some for its peaks."""
 _SLOW_WRITE_WARNING_S = 1.0
 """Log a warning if training waits longer than this for the previous checkpoint to be written."""
 
@@ -53,8 +57,9 @@ class Checkpoints:
         folder: `checkpoints/` of the run directory.
         together: number of workers that must resume from the same step; 0 if each worker resumes independently.
         writers: coordinates the FSDP2 processes that each write their shard to the same file.
-        interval: number of steps between checkpoints.
+        interval: `run.checkpoint_every`.
         independent: True if weights are never averaged, so an existing worker must not resume from a peer's file.
+        local_workers: number of workers on this host, which may all save at the same time.
     """
 
     def __init__(
@@ -63,10 +68,15 @@ class Checkpoints:
         rank: int,
         together: int = 0,
         writers: ShardWriters | None = None,
-        interval: int = 0,
+        interval: int | Literal["auto"] = 0,
         independent: bool = False,
+        local_workers: int = 1,
     ) -> None:
-        self._folder, self._rank, self._lockstep_workers, self._interval_steps = folder, rank, together, interval
+        self._folder, self._rank, self._lockstep_workers, self._local_workers = folder, rank, together, local_workers
+        # By the clock, any number of steps may lie between two checkpoints. But no worker begins one before all have
+        # written the last, so synchronous workers need few extra files.
+        self._interval_steps = math.inf if interval == "auto" else interval
+        self._max_incomplete_steps = CHECKPOINTS_TO_KEEP if interval == "auto" else _MAX_INCOMPLETE_STEPS
         self._writers, self._models_are_independent = writers or ShardWriters(), independent
         self._rank_folder = _worker_folder(folder, rank)
         self._writer_thread: threading.Thread | None = None
@@ -80,10 +90,11 @@ class Checkpoints:
         """Write a checkpoint and remove outdated ones.
 
         Args:
-            wait: if False, return as soon as the state is copied, and write the file in the background.
+            wait: if False, return as soon as the state is copied, and write the file in the background. That
+                needs enough free memory for the copy.
 
         Returns:
-            False if the checkpoint could not be written. Earlier checkpoints are kept in that case.
+            False if the checkpoint could not be written. The previous one is kept in that case.
         """
         start_time = time.monotonic()
         self.finish()
@@ -95,10 +106,13 @@ class Checkpoints:
                 waited_s,
             )
         try:
-            tensor_file = to_tensor_file(metadata, state, self._writers, copy=not wait)
+            tensor_file = to_tensor_file(metadata, state, self._writers)
         except ValueError as error:
             self._record_failure(metadata, error)
             return False
+        wait = wait or self._local_workers * tensor_file.nbytes > _MAX_COPY_SHARE * free_memory()
+        if not wait:
+            tensor_file.copy_tensors()
         self._writer_thread = threading.Thread(
             target=self._write_and_prune, args=(metadata, tensor_file), name="gosgd-checkpoint", daemon=True
         )
@@ -106,6 +120,10 @@ class Checkpoints:
         if wait:
             self.finish()
         return not wait or self.saved == metadata.step
+
+    @property
+    def is_writing(self) -> bool:
+        return self._writer_thread is not None and self._writer_thread.is_alive()
 
     def finish(self) -> None:
         """Wait until the last checkpoint is written."""
@@ -115,14 +133,19 @@ class Checkpoints:
 
     def _write_and_prune(self, metadata: CheckpointMetadata, tensor_file: TensorFile) -> None:
         start_time = time.monotonic()
+        if self.saved >= 0:  # make room first, so that a disk with space for two checkpoints suffices
+            self._prune(self.saved, CHECKPOINTS_TO_KEEP - 1)
         try:
             tensor_file.write(_checkpoint_path(self._folder, self._rank, metadata.step))
         except Exception as error:  # a failed checkpoint, even from running out of memory, must not stop training
             self._record_failure(metadata, error)
             return
         self.saved, self.write_s = metadata.step, time.monotonic() - start_time
+        self._prune(metadata.step, CHECKPOINTS_TO_KEEP)
+
+    def _prune(self, newest_step: int, keep: int) -> None:
         if self._writers.shard.index == 0:
-            steps_to_keep = self._steps_to_keep(metadata.step)
+            steps_to_keep = self._steps_to_keep(newest_step, keep)
             for step, path in _list_checkpoints(self._folder, self._rank):
                 if step not in steps_to_keep:
                     _try_remove_file(path)
@@ -131,16 +154,14 @@ class Checkpoints:
         self.failures += 1
         _log.warning("checkpoint of step %d not written, training continues: %s", metadata.step, error)
 
-    def _steps_to_keep(self, newest_step: int) -> set[int]:
+    def _steps_to_keep(self, newest_step: int, keep: int) -> set[int]:
         """Return the steps whose checkpoints to keep. Files beyond `newest_step` predate a resume and are dropped."""
         saved_steps = [step for step, _ in _list_checkpoints(self._folder, self._rank) if step <= newest_step]
         if not self._lockstep_workers:
-            return set(saved_steps[-CHECKPOINTS_TO_KEEP:])
-        complete_steps = sorted(_complete_steps(self._folder, self._lockstep_workers) & set(saved_steps))[
-            -CHECKPOINTS_TO_KEEP:
-        ]
+            return set(saved_steps[-keep:])
+        complete_steps = sorted(_complete_steps(self._folder, self._lockstep_workers) & set(saved_steps))[-keep:]
         incomplete_steps = [step for step in saved_steps if not complete_steps or step > complete_steps[-1]]
-        return {*complete_steps, *incomplete_steps[-_MAX_INCOMPLETE_STEPS:]}
+        return {*complete_steps, *incomplete_steps[-self._max_incomplete_steps :]}
 
     def newest(self) -> Checkpoint | None:
         """Load the checkpoint from which an asynchronous worker resumes, skipping damaged files with a warning.

@@ -80,7 +80,6 @@ class TensorFile:
 
     Args:
         tensors: tensors by name. Each process writes its shard of sharded tensors; shard 0 writes unsharded tensors.
-        copy: copy the tensors to the CPU, so that the originals may change before the file is written.
 
     Raises:
         UserError: there are too many tensors.
@@ -91,7 +90,6 @@ class TensorFile:
         tensors: Mapping[str, Tensor | ShardedTensorSlices],
         metadata: Mapping[str, str],
         writers: ShardWriters | None = None,
-        copy: bool = False,
     ) -> None:
         self._writers = writers or ShardWriters()
         self._key = self._writers.next_key_prefix()
@@ -115,8 +113,6 @@ class TensorFile:
                 shape, dtype_code = [end - start], "U8"
             header_entries[name] = {"dtype": dtype_code, "shape": shape, "data_offsets": [start, end]}
         self.nbytes = end  # of all shards, without the header
-        if copy:
-            self._offset_tensors = [(start, part.detach().to("cpu", copy=True)) for start, part in self._offset_tensors]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
         header = HEADER_PREFIX + b"0" * 64 + b'",' + json.dumps(metadata).encode()[1:]
         header += b"," + json.dumps(header_entries).encode()[1:] if header_entries else b"}"
@@ -126,6 +122,10 @@ class TensorFile:
                 f"cannot save the checkpoint or model: got a safetensors header of {len(self._header):,} bytes,"
                 f" expected at most {MAX_HEADER_BYTES:,}; the state has too many tensors or too much non-tensor data"
             )
+
+    def copy_tensors(self) -> None:
+        """Copy the tensors to the CPU, so that the originals may change before the file is written."""
+        self._offset_tensors = [(start, part.detach().to("cpu", copy=True)) for start, part in self._offset_tensors]
 
     def write(self, path: Path) -> None:
         """Write the file atomically; returns when it is complete.

@@ -27,7 +27,6 @@ from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.checkpoints.vector_layout import describe_layout, describe_masses
 from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.trainers.worker.options import WorkerOptions
-from gosgd.trainers.worker.save_time import predict_save_s
 from gosgd.trainers.worker.sent_bytes import SentBytesCounter
 from gosgd.trainers.worker.time_log import TimeLog
 from gosgd.trainers.worker.training_state import TrainingState
@@ -82,6 +81,7 @@ class WorkerCheckpoints:
             writers=writers,
             interval=options.run.checkpoint_every,
             independent=exchange.traits.own_checkpoints_only,
+            local_workers=len(exchange.job.local_ranks),
         )
         self.restored_global_step = 0
         self.simulated_times: list[float] = []
@@ -89,7 +89,6 @@ class WorkerCheckpoints:
         # Personalized layers (`exchange.local`) are never averaged, so they are restored separately.
         self.personal = PersonalLayers(local.bare_model, exchange, directory) if exchange.flat.local_ids() else None
         self._job_number = max(0, directory.job_number())
-        self._predicted_save_s: float | None = None
         self._may_warn = writers.shard.index == 0
 
     def save(self, start_global_step: int, wait: bool = False) -> None:
@@ -145,15 +144,12 @@ class WorkerCheckpoints:
     def warn_if_too_slow(self) -> None:
         """Warn once per host if a checkpoint may not fit into the grace period. Call this after each step."""
         grace_s = self._options.run.grace_s
-        limit_s = _SAVE_SHARE_OF_GRACE * grace_s
-        if self._predicted_save_s is None:
-            self._predicted_save_s = predict_save_s(self._exchange, self._trainer, self._directory.checkpoints, limit_s)
-        if self._may_warn and (save_s := self.files.write_s or self._predicted_save_s) > limit_s:
+        if self._may_warn and (save_s := self.files.write_s) > _SAVE_SHARE_OF_GRACE * grace_s:
             self._may_warn = False
             if self._exchange.job.directory.claim("slow-checkpoint"):
                 _log.warning(
                     "a checkpoint takes about %.3g s, so a stop signal may leave none within run.grace_s = %g s; raise"
-                    " it%s to %d, or set run.checkpoint_every to limit the loss",
+                    " it%s to %d",
                     save_s,
                     grace_s,
                     launcher_settings(),

@@ -193,8 +193,9 @@ class ConsensusEvaluation:
             self.log.block_steps = exchange.publish_global_weights()
         else:
             self.log.publish(needs_mean=not exchange.traits.has_center)
-        options = self._options.run  # checkpoints also replace the snapshots
-        exchange.publishing.plan_downloads(step, min(1.0, (options.checkpoint_every or math.inf) / options.eval_every))
+        options = self._options.run  # checkpoints at fixed steps also replace the snapshots
+        lifetime_steps = math.inf if options.checkpoint_every == "auto" else options.checkpoint_every or math.inf
+        exchange.publishing.plan_downloads(step, min(1.0, lifetime_steps / options.eval_every))
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
         if self._evaluate_sharded(step, self.log.read if is_evaluator else lambda: None):
             return

@@ -17,6 +17,7 @@ from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.simulation.asynchronous_clock import AsynchronousClock
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.trainers.worker.checkpoint_timer import CheckpointTimer
 from gosgd.trainers.worker.checkpoints import WorkerCheckpoints
 from gosgd.trainers.worker.evaluation import ConsensusEvaluation
 from gosgd.trainers.worker.evaluator import Evaluator
@@ -84,6 +85,7 @@ class WorkerServices:
         self._checkpoints = WorkerCheckpoints(
             options, directory, exchange, local, writers, self._sent_bytes, self._time_log
         )
+        self._timer = CheckpointTimer(exchange, self._checkpoints.files, self._stopping.poll)
         self._unsaved = UnsavedSteps(exchange, directory, self._checkpoints.files)
         self._evaluation = ConsensusEvaluation(
             options, directory, exchange, local, evaluator, self._stopping, self._sent_bytes
@@ -133,6 +135,7 @@ class WorkerServices:
                 self._unsaved.settle(f"it raised {describe_error(error)}")
             raise
         finally:
+            self._timer.close()
             self._checkpoints.files.finish()
 
     def steps(self) -> Iterator[int]:
@@ -151,6 +154,7 @@ class WorkerServices:
         self._is_training = True
         self.job.checks.request_stop = lambda: self._stop.interrupt(signal.SIGTERM, None)
         self._unsaved.first_step = self._first_step
+        self._timer.start()
         while (reason := self._reason_to_end()) is None:
             self._begin_step()
             yield self._position
@@ -214,7 +218,7 @@ class WorkerServices:
         self._stop_if_evaluation_aborted()
         self._time_log.start()
         self.local.record_to(self._recorder, exchange.options.averages_gradients and self.job.workers > 1)
-        self._global_step = self._read_global_step()
+        self._update_steps()
         # A restarted worker that rejoins a running job has no evaluation to catch up on, because its peers kept going.
         is_resumed = self._first_step > 0 and (self._should_resume or not self._traits.rejoins)
         if is_resumed:
@@ -251,15 +255,18 @@ class WorkerServices:
     def _evaluate_final_local_model(self) -> dict[str, Any]:
         return self._evaluation.evaluate_local_model(min(self._position, self.local.steps), is_final=True)
 
-    def _read_global_step(self) -> int:
-        """Return the global step (the workers' mean step count), which schedules evaluations and checkpoints.
+    def _update_steps(self, is_checkpoint_due: bool = False) -> bool:
+        """Update `_global_step` (the workers' mean step count), which schedules evaluations and checkpoints.
 
         Also update `_position`, which drives the learning rate and ends training. It is this worker's own step count
         with `train.stop=each`, and the global step otherwise.
+
+        Returns:
+            The first shard's `is_checkpoint_due`, which is sent along to save a collective in every step.
         """
-        (global_step,) = self._shard.agree(self.exchange.job_step)
-        self._position = self.exchange.steps if self.options.stop == "each" else global_step
-        return global_step
+        self._global_step, is_due = self._shard.agree(self.exchange.job_step, is_checkpoint_due)
+        self._position = self.exchange.steps if self.options.stop == "each" else self._global_step
+        return bool(is_due)
 
     def _begin_step(self) -> None:
         if self._simultaneous_evaluation is not None:
@@ -284,11 +291,16 @@ class WorkerServices:
         self._training_log.record_exchange(time.perf_counter() - exchange_start)
         self._sent_bytes.share()
         self._previous_global_step = self._global_step
-        self._global_step = self._read_global_step()
 
         def is_due(interval: int) -> bool:
             return interval > 0 and self._global_step // interval > self._previous_global_step // interval
 
+        if run_options.checkpoint_every == "auto":
+            should_save = self._update_steps(self._shard.index == 0 and self._timer.is_due())
+            should_save &= self._position < self.local.steps  # the final checkpoint follows
+        else:
+            self._update_steps()
+            should_save = is_due(run_options.checkpoint_every)
         should_evaluate = is_due(run_options.eval_every) and self._global_step < self.local.steps
         if should_evaluate and self._traits.steps_together:  # ignore eval steps skipped by a rejoin
             should_evaluate = self._global_step % run_options.eval_every == 0
@@ -296,7 +308,7 @@ class WorkerServices:
             should_evaluate = False
             if local_metrics := self._simultaneous_evaluation.after_step(self._global_step):
                 self._training_log.write(self._global_step, local_metrics)
-        self._evaluate_and_log(should_evaluate, should_save=is_due(run_options.checkpoint_every))
+        self._evaluate_and_log(should_evaluate, should_save)
 
     def _evaluate_and_log(self, should_evaluate: bool, should_save: bool = False) -> None:
         run_options = self.options.run
@@ -313,11 +325,8 @@ class WorkerServices:
         if local_metrics or self.exchange.steps % run_options.log_every == 0:
             self._training_log.write(self._global_step, local_metrics)
         self._stop.step_ends()  # on a GPU, only reading the metrics has waited for the exchange
-        should_save = should_save and not self._shard.any(not self.exchange.check_weights())
         self._checkpoints.warn_if_too_slow()
-        if should_save:  # before the evaluation, which may transfer whole weights
-            with self._recorder.during("checkpoint"):
-                self._checkpoints.save(self._previous_global_step)
+        has_saved = should_save and self._save_if_healthy()  # before the evaluation, which may transfer whole weights
         if should_evaluate or self._evaluation.is_pending:
             self._recorder.switch("evaluation")
         if should_evaluate:  # never true at the last step: the final model is evaluated separately
@@ -326,7 +335,24 @@ class WorkerServices:
         self._evaluation.poll()
         if self._monitor is not None:
             self._monitor.update(all_workers=should_evaluate)
-        if should_save:
-            self._recorder.switch("checkpoint")
-            self._traits.checkpoint_is_due(self._global_step)
+        if has_saved:
+            self._end_checkpoint()
         self._recorder.switch("other")
+
+    def _save_if_healthy(self) -> bool:
+        """Leave diverged weights to the exchange, because a recovery at this moment would change the result."""
+        with self._recorder.during("checkpoint"), self._timer.pausing():
+            if self._shard.any(not self.exchange.has_healthy_weights()):
+                return False
+            self._checkpoints.save(self._previous_global_step)
+            return True
+
+    def _end_checkpoint(self) -> None:
+        run_options = self.options.run
+        self._recorder.switch("checkpoint")
+        # Another host may still be downloading the snapshot of the last evaluation, which this would overwrite.
+        may_be_downloading = run_options.eval_every and self.exchange.publishing.budget is not None
+        if not (may_be_downloading and run_options.checkpoint_every == "auto"):
+            with self._timer.pausing():
+                self._traits.checkpoint_is_due(self._global_step)
+        self._timer.restart()

@@ -138,8 +138,7 @@ class StopRequest:
             self._warns = False
             _log.warning(
                 "a step and its exchange can block for more than %.3g s, so a stop signal may leave no time for a"
-                " checkpoint within run.grace_s = %g s; raise it%s, send less per exchange, or set"
-                " run.checkpoint_every",
+                " checkpoint within run.grace_s = %g s; raise it%s, or send less per exchange",
                 limit_s,
                 self.grace_s,
                 launcher_settings(),

@@ -39,6 +39,11 @@ class WeightGuard:
         if self.watch.after_step(process_steps) or self.recovery.pending:
             self.check(step)
 
+    def is_healthy(self) -> bool:
+        """Like `check`, but never start a recovery."""
+        self._flat.synchronize()
+        return not self.recovery.pending and self.watch.is_healthy()
+
     def check(self, step: int) -> bool:
         """Replace the weights if they have diverged, and return whether they are healthy. Synchronizes the device.
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +28,6 @@ from gosgd.launch.experiments.sweep.evaluations import with_default_eval_interva
 from gosgd.launch.experiments.sweep.runs import ANY_RUN_DIR, JOBS_DIR, SweepRun, config_key, file_lock, write_text
 from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.jobs.job_definition import with_run_dir
-from gosgd.launch.jobs.resources import with_periodic_checkpoints
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDirectory, read_json_object
@@ -48,7 +48,7 @@ class SweepEntry(NamedTuple):
 
     combination: Combination
     run: SweepRun
-    loaded: LoadedConfig[RunConfig]  # the configuration with `run.dir` and periodic checkpointing filled in
+    loaded: LoadedConfig[RunConfig]  # the configuration with `run.dir` filled in
 
 
 class ListedRun(NamedTuple):
@@ -114,15 +114,26 @@ class SweepFolder:
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
         """Choose a run directory for each configuration, reusing that of an identical earlier run. Writes no files."""
         existing_runs = self._runs_by_config()
+        stored_keys = frozenset(existing_runs)
+        stored_intervals = {json.loads(key)["run"]["checkpoint_every"] for key in stored_keys}
+
+        def with_stored_interval(loaded: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig]:
+            """Let `checkpoint_every: auto` match a stored run with an interval in steps, which was the default."""
+            config = loaded.config
+            if config.run.checkpoint_every == "auto" and config_key(config) not in stored_keys:
+                for interval in sorted(stored_intervals - {"auto", 0}):
+                    run_options = config.run.model_copy(update={"checkpoint_every": interval})
+                    if config_key(config.model_copy(update={"run": run_options})) in stored_keys:
+                        return with_values(loaded, {"run.checkpoint_every": interval})
+            return loaded
+
         combinations = [
             dataclasses.replace(combo, loaded=with_values(combo.loaded, {"run.dir": ANY_RUN_DIR}))
             for combo in combinations
         ]
         # Sweeps from older gosgd versions have no default evaluation interval. Do not add one when continuing such a
         # sweep, or the configurations would no longer match and all runs would be trained again.
-        legacy_configs = (
-            with_periodic_checkpoints(combo.loaded.config) for combo in combinations if combo.lacks_eval_every
-        )
+        legacy_configs = (with_stored_interval(combo.loaded).config for combo in combinations if combo.lacks_eval_every)
         if not any(config_key(config) in existing_runs for config in legacy_configs):
             combinations = with_default_eval_interval(combinations)
         used_names = {
@@ -133,8 +144,7 @@ class SweepFolder:
         entries = []
         changed_files: list[list[str]] = []
         for combination in combinations:
-            interval = with_periodic_checkpoints(combination.loaded.config).run.checkpoint_every
-            loaded = with_values(combination.loaded, {"run.checkpoint_every": interval})
+            loaded = with_stored_interval(combination.loaded)
             config = loaded.config
             candidates = existing_runs.setdefault(config_key(config), [])
             digests = file_digests(config, self.path) if candidates else {}

@@ -117,7 +117,7 @@ def test_generated_manifests_share_name_and_namespace(job, capsys, kind):
     configuration = found["ConfigMap"]["data"]["launch.yaml"]
     write_atomically(job / "inside.yaml", lambda draft: draft.write_text(configuration))
     run = configs.load(job / "inside.yaml", [], RunConfig).config.run
-    assert (run.workers, run.dir, run.checkpoint_every) == (6, "runs/small", 10)
+    assert (run.workers, run.dir, run.checkpoint_every) == (6, "runs/small", "auto")
     for pod in pods(found):
         (container,) = pod["containers"]
         volumes = {volume["name"]: volume for volume in pod["volumes"]}

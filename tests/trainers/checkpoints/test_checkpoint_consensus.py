@@ -186,10 +186,9 @@ def test_stale_and_damaged_checkpoints_are_left_out(tmp_path, method, steps, dam
 
 
 @pytest.mark.parametrize(("grace_s", "warnings"), [(1e-6, 1), (1e6, 0)])
-def test_a_job_without_periodic_checkpoints_warns_once_if_saving_takes_too_long(grace_s, warnings, caplog):
-    train("digits", MODEL, f"run.grace_s={grace_s:f}", "run.checkpoint_every=0")
+def test_a_job_warns_once_if_saving_takes_too_long(grace_s, warnings, caplog):
+    train("digits", MODEL, f"run.grace_s={grace_s:f}", "run.checkpoint_every=1")
     assert caplog.text.count("may leave none within run.grace_s") == warnings
-    assert [path.name for path in Path("run/checkpoints/worker-0").iterdir()] == ["step-000000003.safetensors"]
 
 
 DYING = """\

@@ -9,6 +9,7 @@ import torch
 from support.commands import Command, environment
 from support.interpreters import python
 from support.small_checkpoints import ABOUT, path_of, save, state, steps
+from support.small_disk import disk
 
 from gosgd.trainers.checkpoints import selection
 from gosgd.trainers.checkpoints.file_format import to_tensor_file
@@ -265,3 +266,31 @@ def test_the_later_of_two_checkpoints_within_one_global_step_is_resumed(tmp_path
     checkpoints = Checkpoints(tmp_path, 0)
     for load in (checkpoints.newest, checkpoints.load_newest_own, checkpoints.furthest):
         assert load()[0].step == 7
+
+
+def test_a_worker_keeps_its_own_state_if_a_peer_has_saved_later_by_the_clock(tmp_path):
+    save(tmp_path, 0, 9_000, job_step=9_000)
+    save(tmp_path, 1, 5_000, job_step=5_000)
+    assert Checkpoints(tmp_path, 1, interval="auto").newest()[0].worker == 1
+
+
+def test_a_disk_with_room_for_two_checkpoints_suffices():
+    with disk(kibibytes=1000) as folder:
+        checkpoints = Checkpoints(folder, 0)
+        for step in range(1, 5):
+            assert checkpoints.save(replace(ABOUT, step=step), {"vector": torch.zeros(100_000)})
+        assert steps(folder, 0) == [3, 4]
+
+
+def test_few_automatic_checkpoints_are_kept_if_those_of_a_peer_never_appear(tmp_path):
+    checkpoints = Checkpoints(tmp_path, 0, together=2, interval="auto")
+    for step in range(1, 6):
+        checkpoints.save(replace(ABOUT, step=step), state())
+    assert steps(tmp_path, 0) == [4, 5]
+
+
+def test_a_worker_without_memory_for_a_copy_waits_for_the_write(tmp_path, monkeypatch):
+    monkeypatch.delattr(TensorFile, "copy_tensors")
+    checkpoints = Checkpoints(tmp_path, 0, local_workers=2**50)
+    assert checkpoints.save(replace(ABOUT, step=1), state(), wait=False)
+    assert checkpoints.saved == 1

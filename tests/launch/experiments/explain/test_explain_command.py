@@ -155,7 +155,7 @@ def test_a_plan_without_memory_for_the_weights_has_the_right_sizes(recipe, monke
 
 def test_copies_of_gpu_workers_have_to_fit_into_the_memory_of_the_host(monkeypatch):
     monkeypatch.setattr(memory_check, "available_memory", lambda: 1000)
-    components = {"weights": 100, "gradients": 10_000, "evaluation": 100, "checkpoint": 300}
+    components = {"weights": 100, "gradients": 10_000, "evaluation": 100, "process": 300, "checkpoint": 10_000}
     memory_check.check_memory(components, 2, on_gpu=True)
     with pytest.raises(ValueError, match=r"got 3 workers .* on a host .*, expected at most 2 workers"):
         memory_check.check_memory(components, 3, on_gpu=True)

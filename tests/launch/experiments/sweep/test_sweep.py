@@ -211,7 +211,7 @@ def test_slurm_array_requests_resources_of_largest_run(job):
     script = job / "my 100% sweep/slurm.sh"
     for option in ("array=0-3%3\n", "gpus-per-node=4\n", "cpus-per-task=16\n", "time=60\n", "mem="):
         assert f"\n#SBATCH --{option}" in script.read_text()
-    assert "checkpoint_every: 10\n" in (script.parent / "jobs/seed-0_workers-2.yaml").read_text()
+    assert "checkpoint_every: auto\n" in (script.parent / "jobs/seed-0_workers-2.yaml").read_text()
     shellcheck = Path(sys.executable).with_name("shellcheck")
     assert subprocess.run([shellcheck, "--severity=warning", script], check=False).returncode == 0
 
