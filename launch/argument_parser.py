@@ -10,9 +10,9 @@ from typing import Any, NoReturn
 
 from gosgd.configs import suggestion
 from gosgd.launch.errors import INVALID_INPUT
+from gosgd.utils.durations import parse_seconds
 
 NOT_RESUMED = "never"  # the value of --resume that starts a new run
-_SECONDS_PER_UNIT = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 _INVALID_CHOICE_ERROR = re.compile(r"argument (\S+): invalid choice: '(.*)' \(choose from (.*)\)")
 _INVALID_NUMBER_ERROR = re.compile(r"argument (\S+): invalid (int|float) value: (.*)")
 _MAX_HELP_POSITION = 30
@@ -134,8 +134,7 @@ def parse_duration_or_inf(text: str) -> float:
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as `90`, `90s`, `1.5m` or `2h` into seconds."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)
-    if match is None:
+    """The argparse type of a duration, in seconds."""
+    if (seconds := parse_seconds(text)) is None:
         raise argparse.ArgumentTypeError(f"got {text!r}, expected a time such as 30s, 10m or 1.5h")
-    return float(match[1]) * _SECONDS_PER_UNIT[match[2]]
+    return seconds

@@ -1,28 +1,16 @@
-"""The `simulate` configuration section, and parsers for durations, sizes and bandwidths."""
+"""The `simulate` configuration section, and parsers for sizes and bandwidths."""
 
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Mapping
 from typing import Annotated, Any
 
 from pydantic import Field, field_validator
 
 from gosgd.configs.schema_base import Config
+from gosgd.utils.durations import parse_quantity, parse_seconds
 from gosgd.utils.errors import UserError, describe
 
-_TIME_UNITS = {
-    "": 1.0,
-    "min": 60.0,
-    "sec": 1.0,
-    "s": 1.0,
-    "ms": 1e-3,
-    "us": 1e-6,
-    "\N{MICRO SIGN}s": 1e-6,
-    "\N{GREEK SMALL LETTER MU}s": 1e-6,
-    "ns": 1e-9,
-}
 _UNIT_PREFIXES = {"": 1, "k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
 _BIT_RATE_UNITS = ("bit/s", "Bit/s", "bits/s", "bit", "bps")
 _BANDWIDTH_UNITS = {
@@ -33,23 +21,12 @@ _BANDWIDTH_UNITS = {
 # "gb/s" is left out, because someone who ignores case may mean either bits or bytes.
 _BANDWIDTH_UNITS |= {unit.lower(): rate for unit, rate in _BANDWIDTH_UNITS.items() if unit.endswith(_BIT_RATE_UNITS)}
 _SIZE_UNITS = {prefix + "B": factor for prefix, factor in _UNIT_PREFIXES.items()}
-_QUANTITY_PATTERN = re.compile(r"((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?)\s*(\D*)")
 PositiveFloat = Annotated[float, Field(gt=0)]
-
-
-def _parse_quantity(text: Any, units: Mapping[str, float]) -> float | None:
-    match = _QUANTITY_PATTERN.fullmatch(str(text).strip())
-    return float(match[1]) * units[match[2]] if match and match[2] in units else None
 
 
 def parse_bandwidth(bandwidth: str | None) -> float:
     """Convert a bandwidth to bytes per second. None, which means unlimited, and invalid text give infinity."""
-    return _parse_quantity(bandwidth, _BANDWIDTH_UNITS) or math.inf
-
-
-def parse_seconds(text: str) -> float | None:
-    """Convert a duration such as `50ms` or `0.05` to seconds, or return None if it is not one."""
-    return _parse_quantity(text, _TIME_UNITS)
+    return parse_quantity(bandwidth, _BANDWIDTH_UNITS) or math.inf
 
 
 def _parse_step_time(value: Any) -> float:
@@ -100,7 +77,7 @@ class SimulateConfig(Config):
     @classmethod
     def _check_bandwidth(cls, value: Any) -> Any:
         for rate in value if isinstance(value, list) else [value]:
-            if rate is not None and not _parse_quantity(rate, _BANDWIDTH_UNITS):
+            if rate is not None and not parse_quantity(rate, _BANDWIDTH_UNITS):
                 raise UserError(
                     f"got {describe(rate)}, expected a positive rate with its unit, such as 1Gbit/s or 125MB/s, or null"
                     " for unlimited"
@@ -111,7 +88,7 @@ class SimulateConfig(Config):
     @classmethod
     def _check_model_size(cls, value: Any) -> Any:
         # "7B" usually means seven billion parameters, so it must not be read as seven bytes.
-        if value is not None and (_parse_quantity(value, _SIZE_UNITS) or 0) < 1000:
+        if value is not None and (parse_quantity(value, _SIZE_UNITS) or 0) < 1000:
             raise UserError(
                 f"got {describe(value)}, expected a size of at least 1kB with its unit, such as 100MB; one billion"
                 " float32 parameters are 4GB"
@@ -137,7 +114,7 @@ class SimulateConfig(Config):
 
     @property
     def model_bytes(self) -> float | None:
-        return _parse_quantity(self.model_size, _SIZE_UNITS)
+        return parse_quantity(self.model_size, _SIZE_UNITS)
 
     @property
     def latency_s(self) -> float:

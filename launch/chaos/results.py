@@ -14,6 +14,7 @@ from gosgd.launch.chaos.fault_injector import FaultInjector, ProgressSnapshot, W
 from gosgd.launch.output import metric_format, number, table
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import task_metrics
+from gosgd.utils.durations import format_duration
 
 _OUTAGE_MARGIN_S = 0.5
 
@@ -152,7 +153,9 @@ def _median_and_max(values: Iterable[float]) -> dict[str, float] | None:
 def format_results(found: dict[str, Any], folder: Path) -> str:
 
     def format_times(seconds: dict[str, float] | None) -> str:
-        return "-" if seconds is None else f"median {seconds['median']:.2f} s, longest {seconds['max']:.2f} s"
+        if seconds is None:
+            return "-"
+        return f"median {format_duration(seconds['median'])}, longest {format_duration(seconds['max'])}"
 
     mass_text = None
     if found["mass_total"] is not None:

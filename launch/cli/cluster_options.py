@@ -29,12 +29,6 @@ def _parse_bandwidth(text: str) -> float:
     return bytes_per_s
 
 
-def _parse_step_time(text: str) -> float:
-    from gosgd.gossip.simulation.options import parse_seconds
-
-    return parse_seconds(text) or parse_duration(text)
-
-
 def _parse_model_size(text: str) -> str:
     from gosgd.gossip.simulation.options import SimulateConfig
 
@@ -63,7 +57,7 @@ def add_cluster_options(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--step-time",
-        type=_parse_step_time,
+        type=parse_duration,
         metavar="TIME",
         help="computation time of a training step (default: simulate.step_time)",
     )

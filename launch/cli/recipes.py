@@ -45,7 +45,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     if args.action == "list":
         recipe_files = {name: recipe_path(name) for name in recipes()} | bundled_sweeps()
-        print(table([(name, _first_sentence(file.read_text())) for name, file in recipe_files.items()], left=2))
+        print(table([(name, _first_sentence(file.read_text("utf-8"))) for name, file in recipe_files.items()], left=2))
         return 0
     source = bundled_sweeps().get(args.name) or recipe_path(args.name)
     target = Path(args.destination or f"{args.name}.yaml")

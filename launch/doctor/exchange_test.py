@@ -27,6 +27,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.worker_pool import WorkerPool
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import NEWEST_TESTED_TORCH, install_command
 
@@ -133,7 +134,7 @@ class ExchangeTester:
         return (
             f"through shared memory: {num_received} messages of {size(vector.numel() * vector.element_size())} in"
             f" {_STEPS} steps ({vector.device.type}), all intact, mass balanced, median exchange"
-            f" {1e6 * statistics.median(exchange_times):.0f} us"
+            f" {format_duration(statistics.median(exchange_times))}"
         )
 
     def collective(self) -> str:
@@ -150,7 +151,7 @@ class ExchangeTester:
         exchange.close()
         if mean != 0.5:
             raise RuntimeError(f"averaging the test values 0 and 1 over {backend} gave {mean}, expected 0.5")
-        return f"torch.distributed: one average over {backend} in {1e3 * seconds:.1f} ms"
+        return f"torch.distributed: one average over {backend} in {format_duration(seconds)}"
 
     def balanced_sync(self) -> str:
         """Split a batch unevenly between the workers, and check the gradient that `BalancedSync` all-reduces."""
@@ -202,4 +203,4 @@ class ExchangeTester:
             agent.messages()
         if not bool((recv_buffer == 1 - rank).all()):
             raise RuntimeError("the test tensor was corrupted in the transfer over NIXL")
-        return f"between hosts: read {size(4 * _NIXL_NUMEL)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"
+        return f"between hosts: read {size(4 * _NIXL_NUMEL)} over NIXL (UCX) in {format_duration(seconds)}"

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-
 from gosgd.launch.diagnosis.text import describe_locations
 from gosgd.launch.output import metric_format, number, printable, table
 from gosgd.launch.status.job_status import JobStatus, WorkerRow
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 
 _MAX_METRIC_NAME_LENGTH = 14
 
@@ -84,13 +83,9 @@ def _format_progress(status: JobStatus) -> list[str]:
     if status.steps_per_second is not None and not is_simulated:
         parts.append(f"{status.steps_per_second:,.2f} steps/s")
     if status.remaining_s is not None:
-        parts.append(f"{_format_duration(status.remaining_s)} remaining{' in real time' if is_simulated else ''}")
+        parts.append(f"{format_duration(round(status.remaining_s))} remaining{' in real time' if is_simulated else ''}")
     return parts
 
 
-def _format_duration(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 100 else str(timedelta(seconds=round(seconds)))
-
-
 def _format_age(seconds: float | None) -> str:
-    return "-" if seconds is None else f"{_format_duration(seconds)} ago"
+    return "-" if seconds is None else f"{format_duration(round(seconds))} ago"

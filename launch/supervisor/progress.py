@@ -30,6 +30,7 @@ from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_lines
 from gosgd.trainers.run_files.run_summary import WorkerCoverage, task_metrics
 from gosgd.trainers.run_files.worker_records import mean_training_metrics
+from gosgd.utils.durations import format_duration
 from gosgd.utils.errors import clip
 
 _REFRESH_INTERVAL_S = 0.5
@@ -135,8 +136,8 @@ class ProgressBar:
         start, start_steps = self._eta_baseline
         if start_steps < steps_done < self._total_steps:
             remaining_s = (now - start) * (self._total_steps - steps_done) / (steps_done - start_steps)
-            return f"{tqdm.format_interval(remaining_s)} left"
-        return f"in {tqdm.format_interval(now - self._start_time)}"
+            return f"{format_duration(round(remaining_s))} left"
+        return f"in {format_duration(round(now - self._start_time))}"
 
     def _draw(self, now: float, steps_done: int) -> None:
         step, steps = steps_done // self._workers, self._total_steps // self._workers

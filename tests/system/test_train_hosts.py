@@ -575,7 +575,7 @@ def test_workers_send_the_server_only_a_sample_for_the_consensus_error(job, clus
 def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
     """The download takes 20 s, which is longer than both the start timeout and the hang detection timeout."""
     output, _ = train_wide_model(job, cluster, "{method: gosgd, rho: 0, start_timeout_s: 15}", differs=True, mbits=1.2)
-    assert re.search(r"transferring the initial weights: .+B of 3 MB, [\d:]+ left", output)
+    assert re.search(r"transferring the initial weights: .+B of 3 MB, \d+ s left", output)
     assert "starting without" not in output and "may hang" not in output
 
 
@@ -588,7 +588,7 @@ def test_a_long_download_shows_progress_and_does_not_time_out(job, cluster):
 )
 def test_a_finish_without_the_chain_shows_progress(job, cluster, method, subjects):
     output, _ = train_wide_model(job, cluster, f"{{method: {method}}}", mbits=2)
-    assert set(re.findall(r"transferring the (.+): .+B of 3 MB, [\d:]+ left", output)) == set(subjects)
+    assert set(re.findall(r"transferring the (.+): .+B of 3 MB, \d+ s left", output)) == set(subjects)
 
 
 @needs_network

@@ -11,12 +11,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from datetime import timedelta
 from pathlib import Path
 
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 
 PROGRESS_PREFIX = "gosgd: transferring "
 _PROGRESS_INTERVAL_S = 5.0
@@ -138,7 +138,7 @@ def show_progress(
                 start_time = shown_at = now
             elif shown_bytes < nbytes < total_bytes and now - shown_at >= _PROGRESS_INTERVAL_S:
                 shown_at, shown_bytes = now, nbytes
-                remaining = timedelta(seconds=round((now - start_time) * (total_bytes - nbytes) / nbytes))
+                remaining = format_duration(round((now - start_time) * (total_bytes - nbytes) / nbytes))
                 line = f"{PROGRESS_PREFIX}{subject}: {size(nbytes)} of {size(total_bytes)}, {remaining} left"
                 print(line, file=sys.stderr, flush=True)
 

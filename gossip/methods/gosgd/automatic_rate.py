@@ -25,6 +25,7 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.gosgd.cost_meter import WINDOW_STEPS, CostMeter
 from gosgd.gossip.methods.gosgd.link_pacer import BUSY_FRACTION, LinkPacer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+from gosgd.utils.durations import format_duration
 
 AUTO = "auto"
 INITIAL_RHO = 1.0
@@ -76,10 +77,10 @@ class Rate(NamedTuple):
             rate_text += f" ({self.inter_host_rho:.2g} to other hosts)"
         costs = "is assumed to cost" if self.is_cost_assumed else "costs"
         timing_text = (
-            f"a step takes {_format_duration(self.step_s)}, a message {costs} {_format_duration(self.message_s)}"
+            f"a step takes {format_duration(self.step_s)}, a message {costs} {format_duration(self.message_s)}"
         )
         if self.transfer_s is not None:
-            timing_text += f" and travels for {_format_duration(self.transfer_s)}"
+            timing_text += f" and travels for {format_duration(self.transfer_s)}"
         return f"rho auto: {rate_text}, limited by {self.limit.value}; {timing_text}"
 
 
@@ -87,10 +88,6 @@ class _PushCounts(NamedTuple):
     blocks: int
     remote_blocks: int
     skipped: dict[RateBottleneck, int]
-
-
-def _format_duration(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
 
 def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> float:

@@ -16,7 +16,6 @@ from gosgd.launch.experiments.compare.rows import select_rows
 from gosgd.launch.experiments.compare.stages import Stages
 from gosgd.launch.experiments.compare.study import Grid, Study, check_own_files
 from gosgd.launch.experiments.compare.verdict import format_rows, verdict_lines
-from gosgd.launch.experiments.explain.cluster_view import format_seconds
 from gosgd.launch.experiments.sweep.comparison import update_comparison
 from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.experiments.sweep.runs import write_text
@@ -26,6 +25,7 @@ from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.atomic_files import to_json
+from gosgd.utils.durations import format_duration
 
 
 def compare(
@@ -59,7 +59,7 @@ def compare(
 
     stages = Stages(study, found)
     rows = [planner.row(method) for method in selected] or planner.default_rows()
-    print_message(f"training each row for {format_seconds(planner.budget_s)} simulated seconds")
+    print_message(f"training each row for {format_duration(planner.budget_s)} of simulated time")
     results = stages.train({row.method: row for row in rows})
     if all(result.score is None for result in results):
         raise RunFailedError("; ".join(f"{result.name} {result.outcome.problem}" for result in results))

@@ -12,13 +12,14 @@ from gosgd.configs.user_components import import_callable, signature
 from gosgd.launch.experiments.compare.probe import JobProbe, global_batch
 from gosgd.launch.experiments.compare.results import Result, speedup_range
 from gosgd.launch.experiments.compare.rows import DDP, DDP_BF16, NO_COMMUNICATION, ONE_WORKER
-from gosgd.launch.experiments.explain.cluster_view import format_seconds
+from gosgd.launch.experiments.explain.cluster_view import format_number
 from gosgd.launch.experiments.report.groups import group_runs
 from gosgd.launch.experiments.report.notes import GRID_EDGE_MARK, optimizer_notes
 from gosgd.launch.experiments.report.simulated_cluster import describe_cluster
 from gosgd.launch.output import metric_format, number, table
 from gosgd.trainers.data.summary_line import join_with_and
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 
 _AS_MANY_STEPS = 0.9
 _OTHER_SCHEDULE = 0.3
@@ -38,7 +39,7 @@ def format_rows(results: Sequence[Result]) -> str:
                 else f"{key.rpartition('.')[2]}={dump_value(value)}"
                 for key, value in flatten(result.row.settings["exchange"]).items()
             )
-            numbers = f"{result.row.steps:,}", format_seconds(result.seconds or 0), _score(result)
+            numbers = f"{result.row.steps:,}", format_number(result.seconds or 0), _score(result)
             rows.append([result.name, exchange, *numbers, " ".join(tuned)])
     return table(rows, left=2)
 
@@ -60,7 +61,7 @@ def verdict_lines(
     planner, trained = probe.planner, [result for result in results if result.score is not None]
     run, cluster = planner.job.config, planner.cluster
     described = describe_cluster(flatten(run.model_dump(mode="json")))
-    yield f"{run.run.workers} workers, {described}; {format_seconds(planner.budget_s)} s for each method"
+    yield f"{run.run.workers} workers, {described}; {format_duration(planner.budget_s)} for each method"
     baselines = [result for result in (*trained, *longer) if result.row.is_baseline]
     yield _answer(winner, tied, baselines)
     if controls := [result.name for result in (winner, *tied) if result.row.is_control]:
@@ -86,7 +87,7 @@ def verdict_lines(
     yield f"{timed} Compression, start-up and the final average take no simulated time."
     for row in (result.row for result in trained if result.row.note):
         wider = ", although a wider model needs a smaller share" if planner.simulate.model_bytes else ""
-        share = row.note.replace(", which the means include", f", which cost it {format_seconds(row.warmup_s)} s")
+        share = row.note.replace(", which the means include", f", which cost it {format_duration(row.warmup_s)}")
         yield f"{share}{wider}."
     yield from _next_steps(probe, trained)
     path = shlex.quote(str(job_file))

@@ -21,6 +21,7 @@ from gosgd.launch.jobs.prediction.timeouts import MAX_TIMEOUT_S, advised_timeout
 from gosgd.launch.output import table
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 from gosgd.utils.errors import UserError
 
 _SAMPLED_STEPS = 60
@@ -104,7 +105,7 @@ def _warnings(method: MethodConfig, cost: StepCost, finish_s: float) -> Iterator
     if cost.longest_exchange_s and (timeout_s := advised_timeout(method, transfer_s)):
         fix = f"set exchange.timeout_s={timeout_s}" if timeout_s <= MAX_TIMEOUT_S else "use a faster link"
         yield (
-            f"warning: a transfer of this job takes {format_seconds(transfer_s)} s, and may time out after"
+            f"warning: a transfer of this job takes {format_duration(transfer_s)}, and may time out after"
             f" {timeout_of(method):g} s; {fix}"
         )
 
@@ -120,16 +121,16 @@ def _evaluation_s(method: MethodConfig, flat: FlatParameters, finish_s: float) -
 def _evaluation_notes(method: MethodConfig, transfer_s: float, interval: int, step_s: float) -> Iterator[str]:
     total_s = step_s + transfer_s / interval
     yield (
-        f"an evaluation transfers weights for up to {format_seconds(transfer_s)} s; with run.eval_every={interval},"
-        f" this job then takes {format_seconds(total_s)} s per step"
+        f"an evaluation transfers weights for up to {format_duration(transfer_s)}; with run.eval_every={interval},"
+        f" this job then takes {format_duration(total_s)} per step"
     )
     share = 1 - step_s / total_s
     if share > COSTLY_SHARE and method.has_global_weights() and not method.evaluates_global_weights():
         yield global_evaluation_advice(share)
 
 
-def format_seconds(seconds: float) -> str:
-    return f"{seconds:,.0f}" if 100 <= seconds < 10**7 else f"{seconds:.3g}"
+def format_number(value: float) -> str:
+    return f"{value:,.0f}" if 100 <= value < 10**7 else f"{value:.3g}"
 
 
 def format_estimates(estimates: dict[str, Any]) -> list[str]:
@@ -146,5 +147,5 @@ def format_estimates(estimates: dict[str, Any]) -> list[str]:
         if any(value is not None for value in values):
             bound = "<= " if estimates[key].get("bytes_are_upper_bound") else ""
             traffic = "-" if nbytes is None else bound + size(nbytes), "-" if ratio is None else f"{bound}{ratio:.3g}"
-            rows.append([f"  {name}", *traffic, *("-" if time is None else format_seconds(time) for time in times)])
+            rows.append([f"  {name}", *traffic, *("-" if time is None else format_number(time) for time in times)])
     return ["", title, table(rows), *estimates["notes"]]

@@ -9,12 +9,13 @@ from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.experiments.explain.advice import Cluster, Stragglers, advice_for, yaml_line
-from gosgd.launch.experiments.explain.cluster_view import format_seconds, mean_compute_s
+from gosgd.launch.experiments.explain.cluster_view import format_number, mean_compute_s
 from gosgd.launch.jobs.prediction.dry_run import DryRun
 from gosgd.launch.jobs.yaml_plan import check_parallelism
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim.optimizers import OPTIMIZERS
 from gosgd.utils.byte_sizes import size
+from gosgd.utils.durations import format_duration
 from gosgd.utils.errors import UserError
 
 _STRAGGLER_SLOWDOWN = 1.2
@@ -120,10 +121,10 @@ def format_recommendation(link: dict[str, Any], estimates: dict[str, Any]) -> li
     """Return the recommendation, whose first paragraph is valid YAML, then its reason and the other advice."""
     lines = [link["exchange"], *(yaml_line(name, changes) for name, changes in link["layout"].items())]
     if estimates["recommended"]["step_s"] is not None:
-        step_s, ddp_s = (format_seconds(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
-        lines.append(f"# predicted: {step_s} s per step, and {ddp_s} s with DDP")
+        step_s, ddp_s = (format_duration(estimates[key]["step_s"]) for key in ("recommended", "ddp"))
+        lines.append(f"# predicted: {step_s} per step, and {ddp_s} with DDP")
     if (period := estimates["recommended"].get("period") or 0) > 1:
-        lines.append(f"# a worker sends its weights to another host once in {format_seconds(period)} steps")
+        lines.append(f"# a worker sends its weights to another host once in {format_number(period)} steps")
     if period > _LONGEST_USEFUL_PERIOD:
         lines.append("# warning: the workers would hardly train together; use a faster link or a smaller model")
     best, *others = link["advice"]

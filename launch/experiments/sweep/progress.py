@@ -20,6 +20,7 @@ from gosgd.launch.supervisor.growing_log import LogTailer
 from gosgd.launch.supervisor.log_echo import LogEcho
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_summary import task_metrics
+from gosgd.utils.durations import format_duration
 from gosgd.utils.errors import one_line
 
 _BAR_REFRESH_INTERVAL_S = 1.0
@@ -95,7 +96,7 @@ class SweepProgress:
         if not 0 < done_work < self._total_work < math.inf:
             return []
         seconds = (time.monotonic() - self._start_time) * (self._total_work / done_work - 1)
-        return [f"about {seconds / 3600:.1f} h left" if seconds > 7200 else f"about {math.ceil(seconds / 60)} min left"]
+        return [f"about {format_duration(math.ceil(seconds))} left"]
 
     def _print(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may have been closed

@@ -84,7 +84,7 @@ def restart_late(event, **options):
 def test_the_others_wait_for_as_long_as_a_replay_advances(event):
     disk = restart_late(event, replayed_step_s=60)
     assert not disk.deviations
-    assert "rank 1 has replayed 58% of its steps; expected time left: 0:04:00" in disk.lines
+    assert "rank 1 has replayed 58% of its steps; expected time left: 240 s" in disk.lines
 
 
 @pytest.mark.parametrize("options", [{"replayed_step_s": 150}, {"replayed_step_s": 60, "wait_for_restart_s": 200}])

@@ -317,7 +317,7 @@ def test_the_last_updates_of_async_diloco_show_their_progress(build, monkeypatch
         outcomes = pool.map(close, early)
         # One of the two peers reads 26 kB of updates. The total varies, as timing affects the number of control
         # records.
-        until(lambda: re.search(r"the last updates: \d\d\S* kB of \d\d\S* kB, [\d:]+ left", output.getvalue()))
+        until(lambda: re.search(r"the last updates: \d\d\S* kB of \d\d\S* kB, \d+ s left", output.getvalue()))
         assert [close(late), *outcomes] == [False, True, False]
 
 

@@ -107,7 +107,7 @@ def test_an_interrupted_comparison_on_a_slow_link_ends_with_a_speedup_and_a_job_
         assert process.wait() == 130
     assert not Path("runs/job/verdict.json").exists()
     verdict, out, err = compare(*words)
-    assert "DDP_seed-0" not in err and "min left" in err
+    assert "DDP_seed-0" not in err and " left" in err
 
     rows = by_name(verdict)
     assert [row["name"] for row in verdict["rows"]] == ["DDP", "DDP bf16", "GoSGD", "one worker"]

@@ -37,7 +37,7 @@ def explain(job, capsys, monkeypatch):
 def test_the_answer_comes_first_needs_no_data_and_can_be_pasted(explain, model):
     answer, _ = explain(*model.split(), *LINK, "--step-time=0.5s").split("\n\n", 1)
     assert answer.startswith("exchange: {method: ")
-    assert "\n# predicted: 0.5 s per step, and 30" in answer  # DDP sends 1.5 x 498 MB at 25 MB/s
+    assert "\n# predicted: 500 ms per step, and 30" in answer  # DDP sends 1.5 x 498 MB at 25 MB/s
     Path("pasted.yaml").write_text(f"extends: digits\n{answer}")
     assert main(["validate", "pasted.yaml"]) == 0
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from typing import NamedTuple
+
+from gosgd.utils.durations import format_duration
 
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 5.0, 60.0
 
@@ -34,7 +35,7 @@ class ReplayProgress:
             left_s = (end - position) * (now - last.at) / (position - last.position)
             pause_s = min(max(left_s / 10, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
             self._samples[rank] = _ProgressSample(now, position, now + pause_s)
-            left = timedelta(seconds=round(left_s))
+            left = format_duration(round(left_s))
             self._log(f"rank {rank} has replayed {position / end:.0%} of its steps; expected time left: {left}")
 
     def clear(self) -> None:
