@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import itertools
 import re
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -93,7 +94,9 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         character = f"U+{error.character:04X}" if isinstance(error.character, int) else repr(error.character)
-        raise ConfigError(f"{place(line)}: got the character {character}, expected printable text") from None
+        is_utf8 = sys.getfilesystemencoding() == "utf-8"  # else Python has misread UTF-8 in arguments and file names
+        hint = "" if is_utf8 else "; the locale is not UTF-8, so set the environment variable PYTHONUTF8=1"
+        raise ConfigError(f"{place(line)}: got the character {character}, expected printable text{hint}") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 1

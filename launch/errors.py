@@ -44,6 +44,15 @@ def convert_path_errors() -> Iterator[None]:
     """Convert an `OSError` about an unusable path into a `UserError`, because paths are user input."""
     try:
         yield
+    except UnicodeEncodeError as error:
+        if sys.getfilesystemencoding() == "utf-8":
+            raise
+        from gosgd.utils.errors import UserError, clip
+
+        raise UserError(
+            f"got {clip(error.object, 100)!r}, expected only characters of the locale's encoding,"
+            f" {sys.getfilesystemencoding()}; set the environment variable PYTHONUTF8=1"
+        ) from error
     except OSError as error:
         cwd_deleted = error.filename is None and error.errno == errno.ENOENT and not _has_working_directory()
         if not cwd_deleted and (error.filename is None or error.errno not in _UNUSABLE_PATH_ERRNOS):

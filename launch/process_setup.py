@@ -1,4 +1,4 @@
-"""Process startup and shutdown helpers: UTF-8 mode, standard streams, `sys.path` and signal handling.
+"""Process startup and shutdown helpers: standard streams, `sys.path` and signal handling.
 
 Other gosgd modules are imported lazily, so that their slow import happens after Ctrl-C handling is set up.
 """
@@ -11,7 +11,6 @@ import ctypes
 import gc
 import importlib
 import io
-import locale
 import logging
 import multiprocessing
 import os
@@ -56,14 +55,6 @@ def may_use_virtual_local_rank() -> bool:
     """Whether this process appears to run under `torchrun --virtual-local-rank`, where each rank sees only its GPU."""
     visible_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and visible_gpus != "" and "," not in visible_gpus
-
-
-def ensure_utf8_mode() -> None:
-    """Restart Python in UTF-8 mode if the locale has another encoding, so that all files are UTF-8."""
-    encoding = locale.getpreferredencoding(False).lower().replace("-", "")
-    if encoding != "utf8" and os.environ.get("PYTHONUTF8") != "1":  # avoid an endless restart loop under python -E
-        os.environ["PYTHONUTF8"] = "1"
-        os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def import_torch() -> None:

@@ -59,7 +59,7 @@ def write_shm_text(path: Path, text: str, replace: bool = True) -> None:
     """Atomically write a file in a shared-memory directory. Does nothing if the job has ended and removed it."""
     with contextlib.suppress(FileNotFoundError):
         write_atomically(
-            path, lambda temp_path: temp_path.write_text(text), False, replace=replace, create_folder=False
+            path, lambda temp_path: temp_path.write_text(text, "utf-8"), False, replace=replace, create_folder=False
         )
 
 

@@ -32,10 +32,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if sys.platform == "win32":  # it lacks the signals that the next import needs
         print_message(LINUX_REQUIRED)
         return INVALID_INPUT
-    from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams, skip_final_collection
+    from gosgd.launch.process_setup import restore_standard_streams, skip_final_collection
 
     if arguments is None:
-        ensure_utf8_mode()
         atexit.register(skip_final_collection)
     restore_standard_streams()
     try:

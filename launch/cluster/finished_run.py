@@ -33,7 +33,7 @@ def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
 
 def main(folder: str, configuration: str) -> int:
     """Return the exit code 0 if the job is finished, and 1 otherwise."""
-    is_script = "script" in yaml.safe_load(Path(configuration).read_text())
+    is_script = "script" in yaml.safe_load(Path(configuration).read_text("utf-8"))
     run = load(configuration, [], ScriptRun).config if is_script else load(configuration, [], RunConfig).config
     return 0 if is_finished(run, RunDirectory(folder)) else 1
 

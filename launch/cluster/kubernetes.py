@@ -68,7 +68,7 @@ def run(given: argparse.Namespace) -> int:
     reject_control_characters(job.setting("dir"), path.parent)
     manifest_yaml = render_manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
     job.prepare_directory()  # after rendering, so that an invalid --pod-patch creates no directory
-    write_atomically(path, lambda temp_path: temp_path.write_text(manifest_yaml))
+    write_atomically(path, lambda temp_path: temp_path.write_text(manifest_yaml, "utf-8"))
     if getattr(given, "elastic", False):
         print_elastic_notice(job)
     if kind == "statefulset" and job.gpus:

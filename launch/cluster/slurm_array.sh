@@ -8,7 +8,6 @@
 {% include "slurm_allocation.sh" %}
 set -u
 export PYTHONSAFEPATH=1  # folders in the working directory hide no modules
-export PYTHONUTF8=1
 
 runs=(
 {% for name in names %}

@@ -122,7 +122,9 @@ class DiagnosisFiles:
         for path in self._folder.glob("diagnosis-*.json"):
             with contextlib.suppress(FileNotFoundError):
                 if time.time() - path.stat().st_mtime < _STALE_AFTER_S:
-                    diagnoses[int(path.stem.partition("-")[2])] = HostDiagnosis.model_validate_json(path.read_text())
+                    diagnoses[int(path.stem.partition("-")[2])] = HostDiagnosis.model_validate_json(
+                        path.read_text("utf-8")
+                    )
         return diagnoses
 
     def _write(self, name: str, text: str) -> None:
@@ -132,6 +134,6 @@ class DiagnosisFiles:
 
 def _read_text_or_empty(path: Path) -> str:
     try:
-        return path.read_text()
+        return path.read_text("utf-8")
     except FileNotFoundError:
         return ""

@@ -58,7 +58,7 @@ def plan_with_host_settings(
     """
     with tempfile.TemporaryDirectory() as folder:
         config_path = str(Path(folder, "job.yaml"))
-        Path(config_path).write_text(job.description)
+        Path(config_path).write_text(job.description, "utf-8")
         try:
             job_config = read_run_config(config_path, []).config
             overrides = overrides if whole is None else _as_overrides(whole, job_config)

@@ -94,7 +94,7 @@ class YamlJobDefinition(JobDefinition):
         load_method_traits(loaded).check_network()
         proposal.check_settings(loaded.config, str(loaded.path))
         hash_user_files(loaded.config).warn_of_differences(proposal.files)
-        if directory.resolved.is_file() and directory.resolved.read_text() == proposal.config:
+        if directory.resolved.is_file() and directory.resolved.read_text("utf-8") == proposal.config:
             directory.check_owner()
         else:
             directory.check(proposal.resume)

@@ -6,6 +6,7 @@ The launcher reads request.json from FOLDER and writes outcome.json to it.
 from __future__ import annotations
 
 import functools
+import io
 import json
 import os
 import shutil
@@ -47,9 +48,11 @@ class TrainOutcome(NamedTuple):
 
 def main(folder: Path) -> None:
     """Run the job described in `folder`/request.json. If the parent process dies, the workers checkpoint and exit."""
-    process_setup.ensure_utf8_mode()
     process_setup.restore_python_path()
     process_setup.restore_standard_streams()
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors="backslashreplace")  # as the calling process decodes them
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # SIG_IGN may have been inherited from the caller
     process_setup.prctl(process_setup.PR_SET_PDEATHSIG, signal.SIGTERM)
     try:

@@ -260,8 +260,8 @@ def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int,
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
     _redirect_fd(1, request["stdout"], flags)
     _redirect_fd(2, request["stderr"], flags)
-    sys.stdout = open(1, "w", buffering=1, closefd=False)  # noqa: SIM115
-    sys.stderr = open(2, "w", buffering=1, closefd=False, errors="backslashreplace")  # noqa: SIM115
+    sys.stdout = open(1, "w", buffering=1, encoding="utf-8", closefd=False)  # noqa: SIM115
+    sys.stderr = open(2, "w", buffering=1, encoding="utf-8", closefd=False, errors="backslashreplace")  # noqa: SIM115
     prctl(_PR_SET_NAME, request["name"].encode())
     if signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

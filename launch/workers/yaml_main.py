@@ -9,7 +9,6 @@ from typing import NoReturn
 
 from gosgd.launch.process_setup import (
     add_working_directory_to_path,
-    ensure_utf8_mode,
     restore_standard_streams,
     signals_blocked,
 )
@@ -34,5 +33,4 @@ def main(arguments: Sequence[str]) -> NoReturn:
 
 
 if __name__ == "__main__":
-    ensure_utf8_mode()
     main(sys.argv[1:])

@@ -60,7 +60,7 @@ def adapter_base_model(path: str) -> str | None:
     if not file.is_file():
         return None
     with wrap_load_errors("model.path", path):
-        config = json.loads(file.read_text())
+        config = json.loads(file.read_text("utf-8"))
         base_model = str(config["base_model_name_or_path"])
     return (
         f"{base_model}@{config['revision']}" if config.get("revision") and not Path(base_model).exists() else base_model

@@ -211,7 +211,7 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
         name=series,
         id=f"{directory.identity}-{series}",
         resume="allow",
-        config=yaml.safe_load(directory.resolved.read_text()),
+        config=yaml.safe_load(directory.resolved.read_text("utf-8")),
         reinit="create_new",  # a process may log two W&B runs at once: training and evaluation metrics
         settings=Settings(console="off", quiet=True),
     ) as run:
@@ -236,7 +236,7 @@ def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord])
     else:
         tags = {"series": series_id, "group": group}
         run_id = client.create_run(experiment_id, run_name=f"{group}/{series}", tags=tags).info.run_id
-        config = flatten(yaml.safe_load(directory.resolved.read_text()))
+        config = flatten(yaml.safe_load(directory.resolved.read_text("utf-8")))
         client.log_batch(
             run_id, params=[Param(sanitize_mlflow_key(name), str(value)) for name, value in config.items()]
         )

@@ -107,6 +107,13 @@ class RunDirectory:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
             NewerFormatError: a newer gosgd version wrote files in the directory.
         """
+        try:
+            os.fsencode(self.path.absolute()).decode("utf-8")
+        except UnicodeDecodeError:  # safetensors could not read the checkpoints
+            raise UserError(
+                f"run.dir: got {self.path.absolute()}, expected a path that is UTF-8 on disk; choose another one, or if"
+                " the locale is not UTF-8, set the environment variable PYTHONUTF8=1"
+            ) from None
         ancestor = self._nearest_existing_ancestor()
         if not ancestor.is_dir():
             raise UserError(f"run.dir: got {ancestor}, which is a file; expected a directory")
@@ -227,7 +234,7 @@ class RunDirectory:
             (self._original_config_file.name, loaded_config.text),
             (self._environment_file.name, json.dumps(environment_info, indent=2) + "\n"),
         ):
-            write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
+            write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text, "utf-8"))  # type: ignore[misc]
         stored_objects.copy_into(self.path, dump(loaded_config.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
             make_private_dir(folder)  # owner-only access also covers files that other libraries create inside
@@ -252,7 +259,7 @@ class RunDirectory:
             raise UserError(f"got {self.path} without {self.resolved.name}, expected a run directory")
         self.check_version()
         try:
-            config = yaml.safe_load(self.resolved.read_text())
+            config = yaml.safe_load(self.resolved.read_text("utf-8"))
         except (yaml.YAMLError, UnicodeDecodeError) as error:
             raise UserError(f"{self.resolved}: cannot be read: {error}") from None
         if not isinstance(config, dict):
@@ -267,7 +274,7 @@ class RunDirectory:
     def read_original_config(self) -> str:
         """Return the config text that the latest job was started with, or "" if it cannot be read."""
         try:
-            return self._original_config_file.read_text()
+            return self._original_config_file.read_text("utf-8")
         except (OSError, ValueError):
             return ""
 
@@ -275,7 +282,7 @@ class RunDirectory:
         """Add entries to `env.json`, unless the disk is full."""
         text = json.dumps(self.read_environment() | entries, indent=2) + "\n"
         with contextlib.suppress(OSError):
-            write_atomically(self._environment_file, lambda temp_path: temp_path.write_text(text))
+            write_atomically(self._environment_file, lambda temp_path: temp_path.write_text(text, "utf-8"))
 
     def add_notice(self, text: str) -> None:
         """Record a message for the launcher to print. `env.json` keeps only the most recent messages."""
@@ -445,7 +452,7 @@ def parse_timestamped_records(text: str) -> Iterator[dict[str, Any]]:
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
     """Read the timestamped records of a JSON-lines file, sorted by time. Damaged lines are skipped."""
-    text = path.read_text(errors="replace") if path.is_file() else ""
+    text = path.read_text("utf-8", errors="replace") if path.is_file() else ""
     return sorted(parse_timestamped_records(text), key=lambda record: record["time"])
 
 

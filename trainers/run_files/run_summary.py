@@ -127,4 +127,4 @@ def summary_text(summary: RunSummary, metrics: Mapping[str, float | None]) -> st
 
 
 def write_summary(directory: RunDirectory, summary: RunSummary, metrics: Mapping[str, float | None]) -> None:
-    write_atomically(directory.summary, lambda temp_path: temp_path.write_text(summary_text(summary, metrics)))
+    write_atomically(directory.summary, lambda temp_path: temp_path.write_text(summary_text(summary, metrics), "utf-8"))

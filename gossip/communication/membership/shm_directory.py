@@ -326,7 +326,7 @@ def _propose_tensor_location(path: Path, parent_dir: Path) -> bool:
     if parent_dir != path.parent:
         spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # cleanup skips new dot-directories
     write_shm_text(path / _TENSOR_LOCATION_FILE, spill_dir, replace=False)
-    is_first = (path / _TENSOR_LOCATION_FILE).read_text() == spill_dir
+    is_first = (path / _TENSOR_LOCATION_FILE).read_text("utf-8") == spill_dir
     if spill_dir and not is_first:
         Path(spill_dir).rmdir()
     return is_first
@@ -334,7 +334,7 @@ def _propose_tensor_location(path: Path, parent_dir: Path) -> bool:
 
 def _spill_directory(path: Path) -> Path | None:
     try:
-        spill_dir = Path((path / _TENSOR_LOCATION_FILE).read_text())
+        spill_dir = Path((path / _TENSOR_LOCATION_FILE).read_text("utf-8"))
     except FileNotFoundError:
         return None
     return spill_dir if spill_dir.name.startswith(f".{SPILL_PREFIX}") else None

@@ -148,7 +148,7 @@ class SharedMemory(JobMembers, Transport):
         cached_version, text = self._note_cache.get(member.rank, (None, ""))
         if version != cached_version:
             with contextlib.suppress(FileNotFoundError):  # the worker has posted nothing, or the job has ended
-                text = (self.directory.path / f"note-{member.rank}").read_text()
+                text = (self.directory.path / f"note-{member.rank}").read_text("utf-8")
             self._note_cache[member.rank] = version, text
         return text
 

@@ -180,7 +180,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         return tensor.device == self._device and tensor.element_size() > 1
 
     def _join_next_group(self, local_tensors: dict[str, AddedTensor]) -> None:
-        announcement = json.loads(self._next_announcement_path().read_text())
+        announcement = json.loads(self._next_announcement_path().read_text("utf-8"))
         directory = self._job.directory.shard_directory(_FIRST_DIRECTORY_INDEX + len(self.groups))
         group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
         # `supervised=True` stops this exchange from deleting its shared memory; the model's exchange does that.

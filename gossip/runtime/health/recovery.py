@@ -42,7 +42,7 @@ class RecoveryResult(Enum):
 def reported_divergence(directory: ShmDirectory) -> str | None:
     """Return the text of the `DivergedError` of a worker on this host, or None if there was none."""
     try:
-        return (directory.path / _REPORT_FILE).read_text()
+        return (directory.path / _REPORT_FILE).read_text("utf-8")
     except OSError:
         return None
 
@@ -117,7 +117,8 @@ class Recovery:
         )
         with contextlib.suppress(OSError):
             write_atomically(
-                self._job.directory.top_level_directory().path / _REPORT_FILE, lambda path: path.write_text(text)
+                self._job.directory.top_level_directory().path / _REPORT_FILE,
+                lambda path: path.write_text(text, "utf-8"),
             )
         return DivergedError(text)
 

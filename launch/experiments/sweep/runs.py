@@ -133,7 +133,7 @@ def config_key(config: RunConfig) -> str:
 
 def write_text(path: Path, text: str) -> None:
     """Replace a file atomically."""
-    write_atomically(path, lambda temp_path: temp_path.write_text(text))
+    write_atomically(path, lambda temp_path: temp_path.write_text(text, "utf-8"))
 
 
 @contextlib.contextmanager

@@ -149,14 +149,14 @@ def test_unknown_config_key_exits_with_code_2_without_traceback(job):
 
 @pytest.mark.slow
 def test_under_torchrun_all_ranks_exit_2_and_only_rank_0_prints_the_error(job):
-    ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    c_locale = {"LC_ALL": "C"}
     name = "ö" * 150  # 300 bytes
 
     def start(rank: int) -> subprocess.Popen[str]:
         place = {"RANK": str(rank), "WORLD_SIZE": "2", "LOCAL_RANK": str(rank)}
         return subprocess.Popen(
             [sys.executable, "-m", "gosgd", "train", "small.yaml", f"run.dir={name}"],
-            env=environment() | ascii_only | place | {"MASTER_ADDR": "localhost", "MASTER_PORT": str(port)},
+            env=environment() | c_locale | place | {"MASTER_ADDR": "localhost", "MASTER_PORT": str(port)},
             stderr=subprocess.PIPE,
             encoding="utf-8",
         )

@@ -62,14 +62,29 @@ def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_loca
 
     (job / "größer").mkdir()
     (job / "größer" / "job.yaml").write_text(f"# größer\n{CONFIG}", encoding="utf-8")
-    command = [*GOSGD, "train", "größer/job.yaml", "train.steps=20", "run.dir=größer/run", "--workers", "4"]
+    command = [*GOSGD, "train", "größer/job.yaml", "train.steps=20", "run.dir=run", "--workers", "4"]
     with subprocess.Popen(command, env=BUFFERED | ASCII, preexec_fn=bare) as process:
         try:
             assert process.wait() == 0
         finally:
             process.kill()
-    assert (job / "größer" / "run" / "final" / "summary.json").exists()
-    assert (job / "größer" / "run" / "config.yaml").read_text(encoding="utf-8").startswith("# größer")
+    assert (job / "run" / "final" / "summary.json").exists()
+    assert (job / "run" / "config.yaml").read_text(encoding="utf-8").startswith("# größer")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [["größer.yaml"], ["small.yaml", "run.dir=größer"]])
+def test_a_path_that_the_locale_cannot_express_is_rejected_with_the_fix(job, arguments):
+    (job / "größer.yaml").write_text("extends: small.yaml\nrun: {dir: größer}\n", "utf-8")
+    done = run("train", *arguments, env=BUFFERED | ASCII)
+    assert done.returncode == 2 and done.stderr.endswith("set the environment variable PYTHONUTF8=1\n")
+
+
+def test_a_run_directory_whose_checkpoints_could_not_be_read_is_rejected(job, monkeypatch, capfd):
+    (folder := job / os.fsdecode(b"na\xefve")).mkdir()
+    monkeypatch.chdir(folder)
+    assert main(["train", "../small.yaml"]) == 2
+    assert "expected a path that is UTF-8 on disk" in capfd.readouterr().err
 
 
 def test_non_utf8_path_is_printed_escaped(job):

@@ -95,7 +95,7 @@ class JobMarks:
 
     def failed_rows(self) -> str | None:
         """Return the error recorded by `mark_failed_rows` on this host, or None if load balancing caused none."""
-        return self._balancing_failure.read_text() if self._balancing_failure.exists() else None
+        return self._balancing_failure.read_text("utf-8") if self._balancing_failure.exists() else None
 
     def mark_lost_output(self) -> None:
         """Record that some of the script's output was discarded, because the disk was full."""

@@ -97,7 +97,7 @@ def script_choices(given: Namespace) -> dict[str, Any]:
 
 def stored_run(directory: RunDirectory) -> ScriptRun:
     """Return the configuration of an existing run. Raise a `UserError` if `gosgd train` created the run."""
-    if "\nscript:" not in directory.resolved.read_text():
+    if "\nscript:" not in directory.resolved.read_text("utf-8"):
         raise UserError(
             f"{directory.path} is a run of gosgd train, which gosgd run cannot continue; use gosgd train, or another"
             " directory"
