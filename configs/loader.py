@@ -18,6 +18,7 @@ from gosgd.configs.inheritance import merge_documents
 from gosgd.configs.overrides import apply_override
 from gosgd.configs.quoted_numbers import unquote_numbers
 from gosgd.configs.references import References, escape_references
+from gosgd.configs.removed_keys import upgrade_stored
 from gosgd.configs.schema_base import Config
 from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX, Document, parse
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
@@ -111,6 +112,7 @@ def read_document(
         raise ConfigError(f"{document.place(())[1]}: got {actual}, expected a mapping with keys among {keys}")
     if path.name == RESOLVED_CONFIG_FILE or text.startswith(_RESOLVED_HEADER):
         document.data = escape_references(document.data)
+    upgrade_stored(document.data)
     if "extends" in document.data and "extends" not in schema.model_fields:
         document = _merge_with_base(path, document, schema, extended_by)
     return path, text, document

@@ -26,9 +26,9 @@ from gosgd.launch.worker_pool import WorkerPool
 
 RATES = {"gossip 0.01": 0.01, "gossip 0.1": 0.1, "gossip 0.4": 0.4, "gossip 1": 1.0}
 OTHER_OPTIONS: dict[str, dict[str, Any]] = {
-    "int8": {"rho": 1.0, "wire_dtype": "int8"},
+    "int8": {"rho": 1.0, "compress": "int8"},
     "auto": {"rho": "auto"},
-    "auto-int8": {"rho": "auto", "wire_dtype": "int8"},
+    "auto-int8": {"rho": "auto", "compress": "int8"},
 }
 """Variants that are measured on request, each with a model and an exchange of its own."""
 _WARM_UP = 10

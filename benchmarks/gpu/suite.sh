@@ -187,12 +187,12 @@ PYTHON_END
     language_model)
         run optimizers 180 "$PYTHON" -m benchmarks.gpu --parts optimizers --rounds 5 --steps 20 --json "$OUT/gpu_optimizers.json" "${quick[@]}"
         runs=()
-        for variant in "adamw float32" "muon float32" "muon int8"; do
-            read -r optimizer wire_dtype <<<"$variant"
-            name=gpt_${optimizer}_$wire_dtype
+        for variant in "adamw none" "muon none" "muon int8"; do
+            read -r optimizer compress <<<"$variant"
+            name=gpt_${optimizer}_$compress
             rm -rf "$OUT/run_$name"
             run "train_$name" 110 "$PYTHON" -m gosgd train gpt --workers 4 "optimizer.name=$optimizer" exchange.rho=auto \
-                "exchange.wire_dtype=$wire_dtype" run.workers_per_device=4 run.checkpoint_every=0 run.tensorboard=false \
+                "exchange.compress=$compress" run.workers_per_device=4 run.checkpoint_every=0 run.tensorboard=false \
                 "run.dir=$OUT/run_$name" "${tiny[@]}"
             [[ -s "$OUT/run_$name/workers/0/metrics.jsonl" ]] && runs+=("$OUT/run_$name")
         done

@@ -67,7 +67,7 @@ variants:
   # Ranked separately, because the methods above send float32.
   slow link, GoSGD with int8:
     simulate: *slow
-    exchange: &int8 {method: gosgd, rho: auto, wire_dtype: int8}
+    exchange: &int8 {method: gosgd, rho: auto, compress: int8}
 
   slow link and stragglers, GoSGD: {simulate: &both {bandwidth: 1Gbit/s, jitter: 0.7}, exchange: *gosgd}
   slow link and stragglers, DDP: {simulate: *both, exchange: *ddp, optimizer: {lr: 0.1}, tune: *fixed}

@@ -104,7 +104,9 @@ class Worker:
     def open(self, wire: str) -> None:
         """Start a gossip exchange, which only runs during its own variants."""
         model = copy.deepcopy(self._model)
-        self._gossip = gosgd.GoSGD(model, job=self._job(), seed=0, rho=0.0, wire_dtype=wire)
+        self._gossip = gosgd.GoSGD(
+            model, job=self._job(), seed=0, rho=0.0, compress=None if wire == "float32" else wire
+        )
         self._loops["gossip"] = self._loop(model, exchange=self._gossip.step)
         self._gossip.start()
         while not self._gossip.queue.available(0):

@@ -23,7 +23,7 @@ from gosgd.launch.worker_pool import WorkerPool
 VARIANTS: dict[str, dict[str, Any] | None] = {
     "no exchange": None,
     "gossip": {},
-    "gossip, bfloat16": {"wire_dtype": "bfloat16"},
+    "gossip, bfloat16": {"compress": "bfloat16"},
     "gossip, one block": {"blocks": 1, "slots": 1},
 }
 

@@ -20,7 +20,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.transports.vector_layout import default_block_count, with_block
-from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES, GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 COPY = "plain copy"
@@ -70,7 +70,9 @@ class Messages:
 def measure(network: str, rounds: int, compiled: bool) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
-    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in (*WIRE_DTYPES, "modulo")}
+    messages = {
+        wire_dtype: Messages(flat, wire_dtype) for wire_dtype in ("float32", "float16", "bfloat16", "int8", "modulo")
+    }
     if compiled:
         messages |= {f"{name}, compiled": Messages(flat, name, compiled=True) for name in ("int8", "modulo")}
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}

@@ -13,7 +13,7 @@ from gosgd.trainers.run_files.run_directory import read_lines
 
 _HOSTS = 4
 _STEP_S = 0.25
-_METHODS: dict[str, dict[str, Any]] = {"gosgd": {"rho": "auto", "wire_dtype": "int8"}, "async_diloco": {}}
+_METHODS: dict[str, dict[str, Any]] = {"gosgd": {"rho": "auto", "compress": "int8"}, "async_diloco": {}}
 
 
 def _train(job: dict[str, Any], mbits: float | None) -> dict[str, float]:

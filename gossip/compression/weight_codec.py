@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
@@ -62,13 +61,8 @@ class WeightCodec:
             self.compressors[block].merge(compressed, self.parameters[block], weight, distances)
         elif distances is not None:
             distances.record(self.parameters[block].new_zeros(()))
-        if not received.numel():
-            return
-        buffers = self._buffers[block]
-        if received.dtype != buffers.dtype:  # keep the values that match up to rounding, so that constants stay exact
-            is_unchanged = (buffers.to(received.dtype) == received) & received.isfinite()
-            received = torch.where(is_unchanged, buffers, received.to(buffers.dtype))
-        lerp_or_copy(buffers, received, weight)
+        if received.numel():
+            lerp_or_copy(self._buffers[block], received, weight)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the states of the compressors, or {} if they have none."""

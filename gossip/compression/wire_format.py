@@ -15,14 +15,13 @@ from gosgd.gossip.compression.message_format import MessageFormat
 from gosgd.utils.errors import ConfigError
 
 COMPRESSED = torch.uint8
-"""The dtype of the messages of `exchange.compress`. Those of `wire_dtype` have that dtype."""
+"""The dtype of compressed messages."""
 
 
 class WireFormat:
     """Lays out one message per block.
 
     Args:
-        message_dtype: `COMPRESSED`, or a `wire_dtype`, which names its compressor.
         parts: the blocks of the flat weights, largest first.
         parameter_size: the number of leading elements that are parameters. Module buffers follow.
         tensor_starts: the offsets of the parameters.
@@ -33,27 +32,21 @@ class WireFormat:
 
     def __init__(
         self,
-        message_dtype: torch.dtype,
-        compression: Compression | None,
+        compression: Compression,
         parts: Sequence[range],
         parameter_size: int,
         tensor_starts: Sequence[int],
         dtype: torch.dtype,
     ) -> None:
-        if message_dtype != COMPRESSED or compression is None:
-            compression = Compression(str(message_dtype).removeprefix("torch."))
         self.compression = compression
-        self._message_dtype = message_dtype
         self._parts = parts
         self._itemsize = dtype.itemsize
-        # `wire_dtype: bfloat16` has the range of float32, and its released results depend on rounded buffers.
-        buffer_dtype = torch.bfloat16 if message_dtype == torch.bfloat16 else dtype
         self.messages = []
         for part in parts:
             end = max(part.start, min(part.stop, parameter_size))
             edges = [part.start, *sorted({start for start in tensor_starts if part.start < start < end}), end]
             placement = Placement(part.start, tuple(stop - start for start, stop in pairwise(edges)), dtype)
-            buffers = TensorSpec((len(part) - placement.numel,), buffer_dtype)
+            buffers = TensorSpec((len(part) - placement.numel,), dtype)
             self.messages.append(MessageFormat(compression.sizer, placement, buffers))
         largest, capacity = max(map(self.nbytes, range(len(parts)))), len(parts[0]) * dtype.itemsize
         if largest > capacity:
@@ -85,6 +78,4 @@ class WireFormat:
         """Return a block's message in the buffer `slot`. It keeps the dtype of the weights if it is not compressed."""
         if self._is_exact(block):
             return slot[: max(1, len(self._parts[block]))]  # a network read needs at least one byte
-        # As without compression, a 16-bit `wire_dtype` pads the last block to the length of the others.
-        shortest = len(self._parts[0]) if self._message_dtype.is_floating_point else 1
-        return slot.view(self._message_dtype)[: max(shortest, self.nbytes(block) // self._message_dtype.itemsize)]
+        return slot.view(COMPRESSED)[: max(1, self.nbytes(block))]

@@ -283,11 +283,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 " the checkpoint from another method?"
             )
 
-    def _vector_spec(self, slots: int = 0, wire_dtype: torch.dtype | None = None) -> VectorSpec:
+    def _vector_spec(self, slots: int = 0) -> VectorSpec:
         num_blocks = self.options.blocks_of(self.flat.dimension)
         # Peers compare this hash on joining. Include the block count, since all must split the weights the same way.
         fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
-        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, num_blocks)
+        return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, num_blocks)
 
     # ---- Construction
 

@@ -11,6 +11,7 @@ import torch
 from pydantic import Field, model_validator
 from typing_extensions import Self
 
+from gosgd.configs.removed_keys import REMOVED_EXCHANGE_KEYS
 from gosgd.configs.schema_base import Config
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.transports.vector_layout import default_block_count
@@ -66,6 +67,8 @@ class MethodConfig(Config):
     @classmethod
     def unknown_key_hint(cls, key: str) -> str:
         """Return the end of an error message that names the methods with this option, and this method's equivalent."""
+        if key in REMOVED_EXCHANGE_KEYS:
+            return f"; {key} was removed: {REMOVED_EXCHANGE_KEYS[key]}"
         owners = sorted(_methods_with_option(MethodConfig, key))
         hint = f"; {key} is an option of {', '.join(owners)}" if owners else ""
         equivalents = [f"{name} ({meaning})" for name, meaning in _RATE_OPTIONS.items() if name in cls.model_fields]

@@ -36,13 +36,10 @@ class ServerBasedConfig(MethodConfig):
         server_loss: what to do if the parameter server fails: `restart` it while the workers wait (no update is lost),
             or `stop` the job.
         snapshot_s: seconds between checkpoints of the parameter server's weights; 0: only at the end.
-        server: has no effect, because the central variable is always in a server process. The deprecated value
-            `sharded` means `process`.
     """
 
     server_loss: Literal["restart", "stop"] = "restart"
     snapshot_s: float = Field(default=30.0, ge=0)
-    server: Literal["process"] | None = None
 
 
 class ServerBased(Exchange):

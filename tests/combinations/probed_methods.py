@@ -88,7 +88,6 @@ VARIANTS = {
     "gosgd_uniform": gossip(peers="uniform"),
     "gosgd_adaptive": gossip(rho=0.5, peers="adaptive"),
     "gosgd_auto": gossip(rho="auto", max_bandwidth=1000),
-    **{f"wire_{name}": gossip(wire_dtype=name) for name in ("float16", "bfloat16", "int8")},
     **{f"compress_{name}": gossip(compress=name) for name in ("float16", "bfloat16", "int8")},
     # The probe's workers jump apart within one step, and a 2-bit message then has an error of 0.7 times their distance.
     # test_compressed_gossip.py shows that workers which are apart from the start converge to their mean.

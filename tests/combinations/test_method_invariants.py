@@ -19,7 +19,7 @@ from gosgd.gossip.compression.loading import COMPRESSORS
 IN_CI = [
     *(f"{name}-2-equal" for name in ("ad_psgd", "pairs", "gosgd_adopting", "fully_sync", "streamed_persyn", "easgd")),
     *(f"{name}-2-unequal" for name in ("none", "balanced_sync", "push_sum", "downpour", "async_diloco", "diloco")),
-    *(f"{name}-3-unequal" for name in ("gosgd_auto", "compress_modulo", "wire_float16")),
+    *(f"{name}-3-unequal" for name in ("gosgd_auto", "compress_modulo", "compress_float16")),
     "ad_psgd_directed-3-equal",
 ]
 RATE_WINDOW = 50
@@ -97,10 +97,7 @@ def check_personal_layers(job):
 
 def check_constant_buffers(job):
     values = np.stack([*(record.constants for records in job.records for record in records), job.final["constants"]])
-    # `wire_dtype` quantizes buffers too, whereas `compress` does not.
-    is_rounded = job.variant.exchange.get("wire_dtype") in ("float16", "bfloat16")
-    tolerances = {"rtol": 2**-8, "atol": 2**-24} if is_rounded else {"rtol": 1e-5}
-    np.testing.assert_allclose(values, CONSTANTS.expand(values.shape), **tolerances)
+    np.testing.assert_allclose(values, CONSTANTS.expand(values.shape), rtol=1e-5)
 
 
 def check_evaluated_steps(job):

@@ -15,8 +15,6 @@ from gosgd.launch.experiments.report.run_reader import read_all
 from gosgd.trainers.evaluation.completed_run import load_completed_run
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
-pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
-
 
 @pytest.fixture(autouse=True)
 def working_directory(tmp_path, monkeypatch):

@@ -24,7 +24,6 @@ from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.train_step import LocalTrainer
 
-pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 STEPS = 16
 WITH_RULES = ("/rule", "/choco", "/merge", "/p2p", "/diloco_4_bits")
 COMPRESSED = ["6aef368/modulo_matrix", "6aef368/diloco_int2", "6aef368/diloco_sign"]

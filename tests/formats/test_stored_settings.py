@@ -16,9 +16,9 @@ from gosgd.launch.jobs.join_handshake import TorchrunJobInfo
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
-pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
 OWN_FILE = """\
 name: digits
 data: {name: digits}
@@ -36,7 +36,7 @@ def working_directory(tmp_path, monkeypatch):
 
 def changes(name, run):
     """Return the keys whose value in `run` differs from the stored run's, with the new value, or None if removed."""
-    stored = flatten(yaml.safe_load((STORED / name / "config.resolved.yaml").read_text()))
+    stored = flatten(RunDirectory(STORED / name).read_config())
     now = flatten(yaml.safe_load(dump(run)))
     return {key: now.get(key) for key, value in stored.items() if now.get(key) != value and key != "run.dir"}
 
@@ -50,8 +50,7 @@ def resumed(config, *overrides, workers=None):
 @pytest.mark.in_ci("8fae1bd/*", "1edf36b/*", "8466932/*")
 def test_resuming_by_the_name_of_the_recipe_changes_only_the_overrides(name, capsys):
     recipe = yaml.safe_load((copy_of(name) / "config.yaml").read_text())["name"]
-    replaced = {"exchange.server": "process"} if name.endswith("sharded") else {}
-    assert changes(name, resumed(recipe, "train.steps=20")) == {"train.steps": 20} | replaced
+    assert changes(name, resumed(recipe, "train.steps=20")) == {"train.steps": 20}
     said = [line for line in capsys.readouterr().err.splitlines() if not line.startswith("gosgd: data: ")]
     if name.endswith("/simulated"):  # its stored train.monitor watches the test set
         assert "train.monitor selects the model on the test set" in said.pop()
@@ -207,3 +206,16 @@ def test_a_run_from_before_automatic_checkpoints_gets_them_unless_the_user_objec
     Path("own.yaml").write_text(OWN_FILE)
     for overrides, expected in (([], "auto"), (["run.checkpoint_every=0"], 0)):
         assert read_run_config(config, overrides, resume="run").config.run.checkpoint_every == expected
+
+
+def test_a_stored_wire_dtype_becomes_compress():
+    (name,) = [name for name in RUNS if name.endswith("/int8")]
+    assert "wire_dtype: int8" in (copy_of(name) / "config.resolved.yaml").read_text()
+    assert resumed("digits", "train.steps=20").exchange.compress == "int8"
+
+
+@pytest.mark.parametrize("exchange", ["{method: gosgd, wire_dtype: int8}", "{method: downpour, server: process}"])
+def test_a_removed_key_in_the_file_of_a_new_job_is_rejected_with_the_fix(exchange):
+    Path("job.yaml").write_text(OWN_FILE.replace("{method: gosgd}", exchange))
+    with pytest.raises(UserError, match=r"job.yaml:5: .* was removed: (use compress|leave it out)"):
+        read_run_config("job.yaml", [], None)

@@ -9,8 +9,6 @@ from support.stored_runs import RUNS, STORED, copy_of, json_of
 from gosgd.gossip.analysis.replay import Replay, read_traces
 from gosgd.launch.cli.main import main
 
-pytestmark = pytest.mark.filterwarnings("ignore:server. sharded is deprecated")
-
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in RUNS if any((STORED / name).glob("trace/*"))])

@@ -119,7 +119,7 @@ def test_a_preempted_job_resumes_without_losing_a_step(job, method, phase, seed)
 
 @pytest.mark.nightly
 def test_eager_messages_in_flight_do_not_delay_a_checkpoint(job):
-    exchange = "exchange={method: gosgd, rho: auto, blocks: 32, wire_dtype: float16}"  # messages of 47 kB
+    exchange = "exchange={method: gosgd, rho: auto, blocks: 32, compress: float16}"  # messages of 47 kB
     with on_slow_link(job, exchange) as hosts:
         until(lambda: len(completed_steps(job, 0)) > STEPS / 2)
         preempt(job, hosts)

@@ -45,6 +45,7 @@ import yaml
 from gosgd.configs import stored_objects
 from gosgd.configs.loader import RESOLVED_CONFIG_FILE as RESOLVED_CONFIG_FILE
 from gosgd.configs.loader import LoadedConfig, dump
+from gosgd.configs.removed_keys import upgrade_stored
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
 from gosgd.utils import format_versions
@@ -264,6 +265,7 @@ class RunDirectory:
             raise UserError(f"{self.resolved}: cannot be read: {error}") from None
         if not isinstance(config, dict):
             raise UserError(f"{self.resolved}: cannot be read: the file is empty or is not a YAML mapping")
+        upgrade_stored(config)
         return config
 
     def read_worker_metrics(self) -> dict[int, list[dict[str, Any]]]:

@@ -16,8 +16,8 @@ rows:
   fully_sync: {}
   gossip: {exchange: {method: gosgd, rho: 0.1, compensate: false}}
   gossip_adaptive: {exchange: {method: gosgd, rho: 0.1, peers: adaptive, compensate: false}}
-  gossip_float16: {exchange: {method: gosgd, rho: 0.1, wire_dtype: float16, compensate: false}}
-  gossip_bfloat16: {exchange: {method: gosgd, rho: 0.1, wire_dtype: bfloat16, compensate: false}}
+  gossip_float16: {exchange: {method: gosgd, rho: 0.1, compress: float16, compensate: false}}
+  gossip_bfloat16: {exchange: {method: gosgd, rho: 0.1, compress: bfloat16, compensate: false}}
 scales:
   smoke: {over: {run: {workers: 2, log_every: 5, eval_every: 5}, train: {steps: 10}}, rows: [fully_sync, gossip]}
   cpu: {seeds: 5}

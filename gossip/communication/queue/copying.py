@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
-import torch
 from torch import Event, Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -14,7 +13,7 @@ from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
 from gosgd.gossip.compression.base import Workspace
 from gosgd.gossip.compression.weight_codec import WeightCodec
-from gosgd.gossip.compression.wire_format import WireFormat
+from gosgd.gossip.compression.wire_format import COMPRESSED, WireFormat
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.divergence import AsyncRms, has_fast_dot
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -26,11 +25,6 @@ _ESTIMATE_INTERVAL_STEPS = 10
 """Steps between estimates of how far the workers' weights differ. An estimate doubles a small model's merge time."""
 
 
-def _wire_dtype_format(flat: FlatParameters, parts: Sequence[slice], wire_dtype: torch.dtype) -> WireFormat:
-    blocks = [range(len(flat.vector))[span] for span in parts]
-    return WireFormat(wire_dtype, None, blocks, flat.parameter_size, flat.parameter_starts, flat.vector.dtype)
-
-
 class WeightCopier:
     """Copies the model's weights into message buffers (slots), and averages received messages into the model.
 
@@ -40,9 +34,10 @@ class WeightCopier:
         parts: slices of the flat weights (blocks) that are sent as separate messages. Defaults to a single block.
         worker: worker id that is mixed into the seed, so that quantization noise is independent across workers.
         compile_after: number of elements to process eagerly before switching to `torch.compile`.
-        wire_format: returns the layout of the messages with a dtype. The default knows only those of `wire_dtype`.
+        wire_format: the layout of compressed messages, if there are any.
 
     Attributes:
+        codec: writes and merges compressed messages.
         timer: if set, times the writes and merges.
         can_measure_magnitude: whether `write_and_measure` is supported, which requires weights on the CPU.
     """
@@ -55,15 +50,14 @@ class WeightCopier:
         parts: Sequence[slice] = (slice(0, None),),
         worker: tuple[int, ...] = (),
         compile_after: int = COMPILE_BREAK_EVEN_NUMEL,
-        wire_format: Callable[[torch.dtype], WireFormat] | None = None,
+        wire_format: WireFormat | None = None,
     ) -> None:
         self._blocks = [flat.vector[span] for span in parts]
         self._parameters = [min(max(0, flat.parameter_size - span.start), len(flat.vector[span])) for span in parts]
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
-        self._wire_format = wire_format or partial(_wire_dtype_format, flat, parts)
-        self._workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
-        self._codecs: dict[torch.dtype, WeightCodec] = {}
+        workspace = Workspace(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
+        self.codec = None if wire_format is None else WeightCodec(wire_format, self._blocks, workspace)
         self._copy_and_measure = MeasuringCopy(compile_after)
         self.can_measure_magnitude = has_fast_dot(flat.vector) and not self.backend.asynchronous
         self._overlap_enabled = False
@@ -71,12 +65,6 @@ class WeightCopier:
         self._error_estimates = [ConsensusErrorEstimator(seed=seed) for _ in parts]
         self._next_estimate_step = [0] * len(parts)
         self._staleness_sum = self._staleness_max = self._merge_count = 0
-
-    def codec(self, message_dtype: torch.dtype) -> WeightCodec:
-        """Return the codec for the compressed messages that have this dtype."""
-        if message_dtype not in self._codecs:
-            self._codecs[message_dtype] = WeightCodec(self._wire_format(message_dtype), self._blocks, self._workspace)
-        return self._codecs[message_dtype]
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
         """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
@@ -96,8 +84,8 @@ class WeightCopier:
 
     def _write(self, slot: Tensor, block: int) -> Event | None:
         weights = self._blocks[block]
-        if slot.dtype != weights.dtype:
-            return self.backend.compute_into(slot, partial(self.codec(slot.dtype).write, block))
+        if self.codec is not None and slot.dtype == COMPRESSED:
+            return self.backend.compute_into(slot, partial(self.codec.write, block))
         event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
         self._blocks_being_copied.add(block)
         if not self._overlap_enabled:
@@ -107,8 +95,8 @@ class WeightCopier:
     def write_and_measure(self, slot: Tensor, block: int = 0) -> AsyncRms:
         """Copy a block of weights into the buffer `slot`, and return its parameters' RMS (a lower bound for int8)."""
         weights, param_count = self._blocks[block], self._parameters[block]
-        if slot.dtype != weights.dtype:
-            square_sum = self.codec(slot.dtype).write_and_measure(block, slot)
+        if self.codec is not None and slot.dtype == COMPRESSED:
+            square_sum = self.codec.write_and_measure(block, slot)
         else:
             square_sum = self._copy_and_measure(weights[:param_count], slot[:param_count])
             slot[param_count : len(weights)].copy_(weights[param_count:])
@@ -140,8 +128,8 @@ class WeightCopier:
         message = self.backend.fetch(slot)
         weights, param_count = self._blocks[block], self._parameters[block]
         distances = self._error_estimates[block] if estimate_error else None
-        if message.dtype != weights.dtype:
-            self.codec(message.dtype).merge(block, message, weight, distances)
+        if self.codec is not None and message.dtype == COMPRESSED:
+            self.codec.merge(block, message, weight, distances)
         else:
             if distances is not None:
                 distances.observe(weights[:param_count], message[:param_count])

@@ -8,15 +8,14 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from gosgd.gossip.compression.int8 import Int8Layout
 from gosgd.gossip.compression.loading import Compression
-from gosgd.gossip.compression.wire_format import COMPRESSED, WireFormat
+from gosgd.gossip.compression.wire_format import WireFormat
 
-_WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8, COMPRESSED)
 # A 64-bit descriptor tells the receiver how to read a message. From the low bits up, it holds the buffer index, the
-# dtype's index, the ON_GPU flag, and the model block's index (or, for raw bytes, the length in `_length_unit`s).
-_DTYPE_SHIFT = 32
-_DTYPE_MASK = 0xFF
+# message's format, the ON_GPU flag, and the model block's index (or, for raw bytes, the length in `_length_unit`s).
+_FORMAT_SHIFT = 32
+_FORMAT_MASK = 0xFF
+_EXACT, _COMPRESSED = 0, 1
 _BLOCK_SHIFT = 41
 _MIN_BLOCK_NUMEL = 1 << 20
 MAX_DEFAULT_BLOCKS = 8
@@ -27,17 +26,13 @@ def default_block_count(dimension: int) -> int:
     return min(MAX_DEFAULT_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
-def _dtype_index(descriptor: int) -> int:
-    return descriptor >> _DTYPE_SHIFT & _DTYPE_MASK
-
-
-def is_int8(descriptor: int) -> bool:
-    return _dtype_index(descriptor) == _WIRE_DTYPES.index(torch.int8)
+def _format(descriptor: int) -> int:
+    return descriptor >> _FORMAT_SHIFT & _FORMAT_MASK
 
 
 def is_compressed(descriptor: int) -> bool:
-    """Return whether a message uses `exchange.compress` or `wire_dtype`."""
-    return _dtype_index(descriptor) != 0
+    """Return whether a message uses `exchange.compress`."""
+    return _format(descriptor) != _EXACT
 
 
 def with_block(descriptor: int, block: int) -> int:
@@ -63,11 +58,10 @@ class VectorSpec:
     dtype: torch.dtype = torch.float32
     slots: int = 0  # message buffers per worker; each holds one block until the receiver has read it
     fingerprint: int = 0  # hash that identifies the model
-    wire_dtype: torch.dtype | None = None  # dtype of the weights in messages; defaults to `dtype`
     blocks: int = 1  # number of blocks that the vector is split into for sending
     buffers: int = 0  # number of trailing elements that are module buffers, which are not compressed
     slot_bytes: int = 0  # buffer size for variable-length byte messages, or 0 if messages are weight blocks
-    compression: Compression | None = None  # replaces `wire_dtype`
+    compression: Compression | None = None
     tensor_starts: tuple[int, ...] = ()  # offsets of the parameters, at which a compressor may start a new group
 
     @property
@@ -88,49 +82,29 @@ class VectorSpec:
         """Return the slice of the flat vector that a block covers."""
         return slice(block * self.block_size, min((block + 1) * self.block_size, self.dimension))
 
-    def int8_layout(self, block: int) -> Int8Layout:
-        return Int8Layout.of(range(self.dimension)[self.part(block)], self.dimension - self.buffers, self.dtype)
-
-    def int8_bytes(self, block: int, for_scaling: bool) -> int:
-        return self.wire_format(torch.int8).nbytes(block, for_scaling)
-
-    @property
-    def message_dtype(self) -> torch.dtype | None:
-        """The dtype that marks this worker's compressed messages, or None if it sends the weights as they are."""
-        if self.compression is not None:
-            return COMPRESSED
-        is_smaller = self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
-        return self.wire_dtype if is_smaller else None
-
     @cached_property
-    def _wire_formats(self) -> dict[torch.dtype, WireFormat]:
-        return {}
-
-    def wire_format(self, message_dtype: torch.dtype) -> WireFormat:
-        """Return the format of compressed messages. A peer's `wire_dtype` may differ from this worker's."""
-        if message_dtype not in self._wire_formats:
-            parts = [range(self.dimension)[self.part(block)] for block in range(self.blocks)]
-            self._wire_formats[message_dtype] = WireFormat(
-                message_dtype, self.compression, parts, self.dimension - self.buffers, self.tensor_starts, self.dtype
-            )
-        return self._wire_formats[message_dtype]
+    def wire_format(self) -> WireFormat | None:
+        """The layout of compressed messages, or None if the weights are sent as they are."""
+        if self.compression is None:
+            return None
+        parts = [range(self.dimension)[self.part(block)] for block in range(self.blocks)]
+        return WireFormat(self.compression, parts, self.dimension - self.buffers, self.tensor_starts, self.dtype)
 
     def message_bytes(self, for_scaling: bool = False) -> int:
         """Return the number of bytes needed to send all blocks. See `WireFormat.nbytes` for `for_scaling`."""
-        if self.message_dtype is None:
+        if self.wire_format is None:
             return self.dimension * self.dtype.itemsize
-        return sum(self.wire_format(self.message_dtype).nbytes(block, for_scaling) for block in range(self.blocks))
+        return sum(self.wire_format.nbytes(block, for_scaling) for block in range(self.blocks))
 
     def bytes_for_scaling(self, message: Tensor, descriptor: int) -> int:
         """Return the size of a message that `simulate.model_size` multiplies."""
-        dtype = _WIRE_DTYPES[_dtype_index(descriptor)]
-        if dtype is None or dtype.is_floating_point:
+        if self.wire_format is None or not is_compressed(descriptor):
             return message.nbytes
-        return self.wire_format(dtype).nbytes(descriptor >> _BLOCK_SHIFT, for_scaling=True)
+        return self.wire_format.nbytes(descriptor >> _BLOCK_SHIFT, for_scaling=True)
 
     def encode(self, slot: int, exact: bool) -> int:
-        """Pack the buffer index `slot` and the message's dtype into one integer. `exact` disables compression."""
-        return slot if exact else slot | _WIRE_DTYPES.index(self.message_dtype) << _DTYPE_SHIFT
+        """Pack the buffer index `slot` and the message's format into one integer. `exact` disables compression."""
+        return slot if exact or self.compression is None else slot | _COMPRESSED << _FORMAT_SHIFT
 
     def decode(self, slot: Tensor, descriptor: int) -> Tensor:
         """View the buffer `slot` with the dtype and the length of the message that `descriptor` stands for.
@@ -140,15 +114,11 @@ class VectorSpec:
         """
         if self.slot_bytes:
             return slot[: _length_unit(self.slot_bytes) * (descriptor >> _BLOCK_SHIFT)]
-        dtype_index = _dtype_index(descriptor)
-        if dtype_index >= len(_WIRE_DTYPES):
-            raise ValueError(f"got a message in format {dtype_index}, expected 0 to {len(_WIRE_DTYPES) - 1}")
-        dtype = _WIRE_DTYPES[dtype_index] or self.dtype
-        if dtype.itemsize > self.dtype.itemsize:
-            raise ValueError(
-                f"got a message with dtype {dtype}, expected at most {self.dtype.itemsize} bytes per element"
-            )
         block = descriptor >> _BLOCK_SHIFT
         if block >= self.blocks:
             raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")
-        return slot[: self.block_size] if dtype == self.dtype else self.wire_format(dtype).view(slot, block)
+        if not is_compressed(descriptor):
+            return slot[: self.block_size]
+        if self.wire_format is None or _format(descriptor) != _COMPRESSED:
+            raise ValueError(f"got a message in format {_format(descriptor)}, expected one that this worker sends")
+        return self.wire_format.view(slot, block)

@@ -27,7 +27,6 @@ from gosgd.gossip.rules import UpdateRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, create_rule
 from gosgd.utils.errors import InvalidKeyError, UserError
 
-WIRE_DTYPES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MAX_RHO = 64.0
 _LARGE_MODEL_NUMEL = 32_000_000
 """Models this large have a limited number of send buffers, and skip sends while all are in use."""
@@ -69,8 +68,6 @@ class GoSGDConfig(MethodConfig):
         compress: message compression: `modulo` (2 bits per weight, or `{name: modulo, bits: 3}` for 3 or 4), `int8`,
             `float16`, `bfloat16`, or the `module:Class` of a `gosgd.Compressor`. Buffers, and messages to joining and
             from leaving workers, are sent exactly.
-        wire_dtype: another way to choose `int8`, `float16` or `bfloat16`, which here also rounds buffers. `float32` is
-            lossless.
         max_bandwidth: bandwidth limit per worker, in bytes per second. Messages above it are skipped, except those to
             joining workers and at the end of training.
         leave_host: with `hierarchical` peers, the probability that a message goes to another host. With more messages
@@ -94,7 +91,6 @@ class GoSGDConfig(MethodConfig):
     patience: int = Field(default=50, ge=1)
     start_timeout_s: float = Field(default=120.0, gt=0)
     compress: Any = None
-    wire_dtype: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     max_bandwidth: float | None = Field(default=None, gt=0)
     leave_host: float = Field(default=0.1, ge=0, le=1)
     memory: Literal["auto", "device", "host"] = "auto"
@@ -159,21 +155,10 @@ class GoSGDConfig(MethodConfig):
                 raise UserError(
                     f"got blocks={self.blocks} with an update rule, which needs all weights; expected 0 or 1"
                 )
-        if (compression := self.message_compression()) is not None:
-            if self.wire_dtype != "float32":
-                raise UserError(
-                    f"got compress={compression.name} with wire_dtype={self.wire_dtype}, expected only one of them;"
-                    " remove wire_dtype, or set it to float32"
-                )
-            if self.trace != "off":
-                raise UserError(
-                    f"got compress={compression.name} with trace={self.trace}, expected only one of them: compressed"
-                    " messages cannot be replayed"
-                )
-        if self.trace != "off" and self.wire_dtype != "float32":
+        if self.trace != "off" and (compression := self.message_compression()) is not None:
             raise UserError(
-                f"got wire_dtype={self.wire_dtype} with trace={self.trace}, expected float32: quantized messages"
-                " cannot be replayed"
+                f"got compress={compression.name} with trace={self.trace}, expected only one of them: compressed"
+                " messages cannot be replayed"
             )
         if self.peers != ADAPTIVE:
             chooser(self.peers)
@@ -268,7 +253,6 @@ class GoSGDConfig(MethodConfig):
         return VectorSpec(
             dimension,
             dtype,
-            wire_dtype=WIRE_DTYPES[self.wire_dtype],
             blocks=self.blocks_of(dimension),
             buffers=buffers,
             compression=self.message_compression(),

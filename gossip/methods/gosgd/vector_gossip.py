@@ -20,7 +20,6 @@ from gosgd.gossip.communication.queue.mass import TOTAL_MASS
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.compression.wire_format import COMPRESSED
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd import leaving, receiving, weight_request
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assumed_message_cost_s
@@ -71,8 +70,8 @@ class VectorGossip(PeerExchange):
         buffers = flat.dimension - flat.parameter_size
         spec = self.options.message_spec(flat.dimension, flat.vector.dtype, buffers, flat.parameter_starts)
         fingerprint = self._vector_spec().fingerprint
-        if spec.compression is not None:  # a peer with another compressor would misread the messages
-            fingerprint ^= spec.wire_format(COMPRESSED).fingerprint
+        if spec.wire_format is not None:  # a peer with another compressor would misread the messages
+            fingerprint ^= spec.wire_format.fingerprint
         return replace(spec, slots=slots, fingerprint=fingerprint)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -82,7 +81,7 @@ class VectorGossip(PeerExchange):
         self._copier = WeightCopier(
             self.flat, self.seed, parts=block_slices, worker=self.me, wire_format=spec.wire_format
         )
-        self._codec = None if spec.message_dtype is None else self._copier.codec(spec.message_dtype)
+        self._codec = self._copier.codec
         self.queue = MessageQueue(
             self.transport,
             self.initial,
@@ -299,7 +298,8 @@ class VectorGossip(PeerExchange):
             self.job.clock.recorder.send(message_id.receiver.rank, nbytes, (self.queue, message_id))
             if self.queue.decoding_needs_weights and self.view.status(message_id.receiver).state == State.ACTIVE:
                 # The receiver may have asked for an exact block.
-                usual_bytes = self.transport.spec.wire_format(COMPRESSED).nbytes(message_id.block)
+                assert self.transport.spec.wire_format is not None
+                usual_bytes = self.transport.spec.wire_format.nbytes(message_id.block)
                 self._byte_budget.spend_bytes(nbytes - usual_bytes)
         return is_approved
 

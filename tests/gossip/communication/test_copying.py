@@ -8,36 +8,48 @@ import torch
 from torch import nn
 
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.compression.int8 import Int8Layout
+from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.compression.wire_format import WireFormat
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
+
+
+def copier_and_slot(flat, compress, part=slice(0, None), **options):
+    """Return a copier for one block of the weights, and a buffer for its message."""
+    block = flat.vector[part]
+    if compress is None:
+        return WeightCopier(flat, 0, parts=[part], **options), torch.zeros_like(block)
+    parts = [range(flat.dimension)[part]]
+    layout = WireFormat(Compression(compress), parts, flat.parameter_size, flat.parameter_starts, block.dtype)
+    copier = WeightCopier(flat, 0, parts=[part], wire_format=layout, **options)
+    return copier, layout.view(torch.zeros_like(block), 0)
 
 
 def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:
     """Merge a model's weights with a copy of them that was quantized to `dtype`."""
     flat = FlatParameters(model)
-    messages, slot = WeightCopier(flat, 0), torch.empty_like(flat.vector).view(dtype)
+    messages, slot = copier_and_slot(flat, str(dtype).removeprefix("torch."))
     messages.write(slot)
     messages.merge(slot, weight, 1)
 
 
 @pytest.mark.parametrize("weight", [0.25, 0.75, 1.0])
 def test_float16_message_clamps_parameters_but_not_buffers(weight):
-    model = nn.BatchNorm1d(4)
+    model = nn.BatchNorm1d(64)
     model.running_var.fill_(1e5)
     model.running_mean.fill_(-1e30)
     nn.init.constant_(model.bias, -1e5)
     passed_on(model, torch.float16, weight)
-    assert torch.equal(model.running_var, torch.full((4,), 1e5))
-    assert torch.equal(model.running_mean, torch.full((4,), -1e30))
-    torch.testing.assert_close(model.bias, torch.full((4,), -(1 - weight) * 1e5 - weight * 65504))
+    assert torch.equal(model.running_var, torch.full((64,), 1e5))
+    assert torch.equal(model.running_mean, torch.full((64,), -1e30))
+    torch.testing.assert_close(model.bias, torch.full((64,), -(1 - weight) * 1e5 - weight * 65504))
 
 
 def test_bfloat16_message_preserves_large_float32_values():
-    model = nn.BatchNorm1d(4)
+    model = nn.BatchNorm1d(64)
     model.running_var.fill_(1e30)
     passed_on(model, torch.bfloat16, 0.5)
-    torch.testing.assert_close(model.running_var, torch.full((4,), 1e30), rtol=0.01, atol=0)
+    torch.testing.assert_close(model.running_var, torch.full((64,), 1e30), rtol=0.01, atol=0)
 
 
 def test_float16_message_is_lossless_for_float16_model():
@@ -49,10 +61,10 @@ def test_float16_message_is_lossless_for_float16_model():
 
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
 @pytest.mark.parametrize("compile_after", [COMPILE_BREAK_EVEN_NUMEL, pytest.param(0, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
-@pytest.mark.in_ci("wire_dtype1-*")
+@pytest.mark.parametrize("compress", [None, "int8"])
+@pytest.mark.in_ci("int8-*")
 def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
-    wire_dtype, compile_after, caplog, monkeypatch
+    compress, compile_after, caplog, monkeypatch
 ):
     for threshold in ("weights.vector_copies._MIN_COMPILE_NUMEL", "compression.int8._SMALL"):
         monkeypatch.setattr(f"gosgd.gossip.{threshold}", 1)
@@ -61,13 +73,11 @@ def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
     flat = FlatParameters(model)
     part = slice(1001, flat.dimension)
     block, parameters = flat.vector[part], flat.vector[part.start : flat.parameter_size]
-    copier = WeightCopier(flat, 0, parts=[part], compile_after=compile_after)
-    nbytes = Int8Layout.of(range(part.start, part.stop), flat.parameter_size, torch.float32).nbytes
-    slot = torch.zeros(nbytes if wire_dtype == torch.int8 else len(block), dtype=wire_dtype)
+    copier, slot = copier_and_slot(flat, compress, part, compile_after=compile_after)
 
     size = parameters.double().square().mean().sqrt().item()
     measured = copier.write_and_measure(slot).read()
-    if wire_dtype == torch.int8:
+    if compress == "int8":
         assert size / 8 <= measured <= size
     else:
         assert measured == pytest.approx(size, rel=1e-4)

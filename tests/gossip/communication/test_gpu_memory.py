@@ -17,6 +17,7 @@ from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, get_cuda_ipc
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
+from gosgd.gossip.compression.loading import Compression
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 D = 64
@@ -189,9 +190,9 @@ def test_joining_worker_recovers_push_sum_mass_of_unreadable_message_from_dead_s
 
 
 def test_bfloat16_message_round_trips_through_gpu_memory(directory):
-    here, there = started(*(enter(directory, rank, wire_dtype=torch.bfloat16) for rank in range(2)))
-    found = send(here, there, 1.5)
-    assert (found.dtype, found[-1]) == (torch.bfloat16, 1.5)
+    here, there = started(*(enter(directory, rank, compression=Compression("bfloat16")) for rank in range(2)))
+    found = send(here, there, 3)
+    assert (found.dtype, found.tolist()) == (torch.uint8, [3] * 2 * D)
     assert send(here, there, 1.5, exact=True).dtype == torch.float32
 
 

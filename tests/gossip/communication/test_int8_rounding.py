@@ -7,6 +7,7 @@ import torch
 
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
 from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE, Int8Layout, Int8Quantizer
+from gosgd.gossip.compression.loading import Compression
 
 
 def received(weights, rounding=None):
@@ -97,7 +98,7 @@ def test_quantization_groups_are_aligned_regardless_of_block_offset():
 
 
 def test_decode_rejects_out_of_range_block_index():
-    spec = VectorSpec(256, wire_dtype=torch.int8, blocks=2)
+    spec = VectorSpec(256, compression=Compression("int8"), blocks=2)
     word = spec.encode(0, exact=False)
     assert spec.decode(torch.empty(128), with_block(word, 1)).nbytes == 2 * (QUANT_GROUP_SIZE + 4)
     with pytest.raises(ValueError, match="got a message with block 2, expected 0 to 1"):

@@ -14,6 +14,7 @@ from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, has_rdma
 from gosgd.gossip.communication.transports.remote.state_updates import Codec, StateUpdate, WorkerAddress
+from gosgd.gossip.compression.loading import Compression
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -43,12 +44,11 @@ def test_gpu_to_gpu_message_bypasses_host_memory(hosts):
     assert not in_host_memory(here) + in_host_memory(there)
 
 
-@pytest.mark.parametrize("wire_dtype", [torch.bfloat16, torch.float16])
-def test_gpu_to_gpu_message_supports_reduced_precision(hosts, wire_dtype):
-    here, there = (hosts(rank, ipc=ipc, wire_dtype=wire_dtype) for rank in range(2))
+def test_gpu_to_gpu_message_supports_reduced_precision(hosts):
+    here, there = (hosts(rank, ipc=ipc, compression=Compression("bfloat16")) for rank in range(2))
     meet(here, there)
-    vector, _ = carry(here, there, 1.5)
-    assert (vector.dtype, vector.tolist()) == (wire_dtype, [1.5] * D)
+    vector, _ = carry(here, there, 3)
+    assert (vector.dtype, vector.tolist()) == (torch.uint8, [3] * 2 * D)
 
 
 def test_message_is_delivered_after_buffer_pool_grows(hosts):

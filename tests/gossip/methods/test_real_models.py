@@ -41,7 +41,7 @@ class LanguageModelWorker(Worker):
 
 @pytest.mark.parametrize(
     ("method", "options"),
-    [("gosgd", {"rho": 0.5}), ("gosgd", {"rho": 0.5, "wire_dtype": "bfloat16"}), ("persyn", {"tau": 2})],
+    [("gosgd", {"rho": 0.5}), ("gosgd", {"rho": 0.5, "compress": "bfloat16"}), ("persyn", {"tau": 2})],
     ids=["gosgd", "gosgd bfloat16", "persyn"],
 )
 def test_transformer_with_inf_causal_mask_trains_on_two_workers(team, method, options):
@@ -61,7 +61,7 @@ def test_transformer_with_inf_causal_mask_trains_on_two_workers(team, method, op
 
 METHODS = {
     "gosgd": {"rho": 1.0},
-    "gosgd in float16": {"rho": 1.0, "wire_dtype": "float16"},
+    "gosgd in float16": {"rho": 1.0, "compress": "float16"},
     "p2p": {},
     "async_diloco": {"period": 1},
     "persyn": {"tau": 1},

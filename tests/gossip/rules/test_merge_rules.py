@@ -27,9 +27,9 @@ class Maximum(gosgd.UpdateRule):
         return message.share * torch.maximum(weights, message.weights)
 
 
-@pytest.mark.parametrize(("wire_dtype", "tolerance"), [("float32", 1e-6), ("int8", 0.02)])
-def test_custom_merge_rule_applies_to_parameters_but_not_buffers_or_final_average(team, wire_dtype, tolerance):
-    options = {"rho": 1, "peers": "uniform", "rule": Maximum, "wire_dtype": wire_dtype, "compensate": False}
+@pytest.mark.parametrize(("compress", "tolerance"), [(None, 1e-6), ("int8", 0.02)])
+def test_custom_merge_rule_applies_to_parameters_but_not_buffers_or_final_average(team, compress, tolerance):
+    options = {"rho": 1, "peers": "uniform", "rule": Maximum, "compress": compress, "compensate": False}
     workers = team("gosgd", 2, options, kind="batch_norm")
     sender, receiver = workers.workers
     workers.ask("start")

@@ -71,7 +71,7 @@ def served(worker, peer, *call):
     return worker.answer()
 
 
-@pytest.mark.parametrize("options", [{"rho": 0}, {"rho": 1, "blocks": 8, "slots": 2, "wire_dtype": "int8"}])
+@pytest.mark.parametrize("options", [{"rho": 0}, {"rho": 1, "blocks": 8, "slots": 2, "compress": "int8"}])
 def test_diverged_worker_recovers_from_peer_weights(team, options):
     job = started(team, "gosgd", 2, options)
     good, bad = job.workers

@@ -26,7 +26,7 @@ METHODS = {
     "p2p": "exchange={method: p2p}",
     "async_diloco": "exchange={method: async_diloco}",
     "gosgd": "exchange={method: gosgd, rho: 0.5}",
-    "gosgd_blocks": "exchange={method: gosgd, rho: 0.9, blocks: 4, slots: 1, wire_dtype: int8, max_bandwidth: 700}",
+    "gosgd_blocks": "exchange={method: gosgd, rho: 0.9, blocks: 4, slots: 1, compress: int8, max_bandwidth: 700}",
     "gosgd_auto": "exchange={method: gosgd, rho: auto, blocks: 16}",
     "gosgd_adaptive": "exchange={method: gosgd, rho: 0.5, peers: adaptive}",
     "downpour": "exchange={method: downpour, n_push: 5, n_fetch: 5}",
@@ -82,7 +82,7 @@ def test_the_simulated_time_equals_the_closed_form(method, capsys):
 @pytest.mark.slow
 def test_int8_messages_take_the_time_of_the_simulated_model():
     # The real model's blocks are too small to be quantized, but those of the simulated 64 MB model are not.
-    exchange = "exchange={method: gosgd, rho: 0.125, blocks: 8, wire_dtype: int8}"
+    exchange = "exchange={method: gosgd, rho: 0.125, blocks: 8, compress: int8}"
     train("run", exchange, "run.workers=2", "simulate={step_time: 1, model_size: 64MB, bandwidth: 17MB/s}")
     sends = json.loads(Path("run/workers/0/timeline.json").read_text())["send"]
     assert min(end - start for start, end in sends) == pytest.approx(1 / 8)

@@ -147,7 +147,7 @@ def test_quoted_numbers_stay_text_for_keys_that_may_take_text():
         ("gosgd, tau: 8", "persyn; this method has rho (exchanges per step)"),
         ("async_diloco, tau: 8", "persyn; this method has period (steps between exchanges)"),
         ("matrix, schedule: ring, period: 8", "of async_diloco; this method has tau (steps between exchanges)"),
-        ("persyn, tau: 8, wire_dtype: int8", "wire_dtype is an option of gosgd"),
+        ("persyn, tau: 8, leave_host: 0.5", "leave_host is an option of gosgd"),
         ("fully_sync, rho: 1", "rho is an option of gosgd, persyn"),
     ],
 )

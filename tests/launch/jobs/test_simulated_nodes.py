@@ -68,7 +68,7 @@ def test_predicted_traffic_and_step_time_match_closed_form(case):
 
 @pytest.mark.parametrize("buffers", [0, 1024])
 def test_predicted_int8_traffic_is_that_of_the_simulated_model(buffers):
-    exchange = "exchange={method: gosgd, rho: 0.1, wire_dtype: int8, blocks: 7}"
+    exchange = "exchange={method: gosgd, rho: 0.1, compress: int8, blocks: 7}"
     run = load("job.yaml", [LINKS, "run.workers=2", exchange], RunConfig).config
     model = torch.nn.Linear(1024, 1, bias=False)
     if buffers:

@@ -21,12 +21,10 @@ from support.launching import (
 )
 from support.run_files import lines, summary_of
 
-from gosgd.configs import load
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor import fork_server, supervisor
-from gosgd.trainers.config import RunConfig
 
 SLOW = ("train.steps=1500", "run.eval_every=0")
 ASYNC = "exchange={method: easgd, mode: async, tau: 3}"
@@ -204,11 +202,6 @@ def test_invalid_options_are_reported_with_file_and_line(job, capsys, exchange, 
     assert re.search(rf"bad\.yaml:6: {expected}", err), err
     assert len(err.splitlines()) <= 2
     assert job_directories() == []
-
-
-@pytest.mark.parametrize(("recipe", "place"), [("digits_downpour", "process"), ("digits_easgd", None)])
-def test_legacy_exchange_server_option_is_accepted(recipe, place):
-    assert load(recipe, [f"exchange.server={place or 'null'}"], RunConfig).config.exchange.server == place
 
 
 def test_dry_run_memory_estimate_includes_buffers_and_central_weights(job, capsys):

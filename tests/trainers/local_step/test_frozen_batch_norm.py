@@ -58,7 +58,7 @@ def test_a_frozen_layer_is_still_regularized():
 
 JOBS = {
     "persyn": ["exchange={method: persyn, tau: 2}", "run.workers=3"],
-    "quantized": ["exchange={method: gosgd, rho: 1, wire_dtype: bfloat16}", "run.workers=2"],
+    "quantized": ["exchange={method: gosgd, rho: 1, compress: bfloat16}", "run.workers=2"],
     "balanced": ["exchange={method: balanced_sync}", "run.workers=2", "train.precision=bf16"],
     "replicated": ["train.replicate=2", "run.workers=1"],
     "sharded": ["train.shard=2", "run.workers=1"],

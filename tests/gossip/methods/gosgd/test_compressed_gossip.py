@@ -269,7 +269,7 @@ def test_exact_blocks_count_towards_max_bandwidth(workers):
 
 @pytest.mark.parametrize(
     "option",
-    [{"wire_dtype": "int8"}, {"compress": "int8"}, {"wire_dtype": "bfloat16"}, {"compress": "float16"}],
+    [{"compress": "int8"}, {"compress": "bfloat16"}, {"compress": "float16"}],
     ids=str,
 )
 @pytest.mark.parametrize(("rate", "warns"), [(1e-6, True), (1e-3, False)])
@@ -300,10 +300,10 @@ class Half(gosgd.Compressor):
         return like.copy_(message[1].neg_())
 
 
-@pytest.mark.parametrize(("compress", "wire_dtype"), [(Half, "float16"), (Half(), "float16"), ("int8", "int8")])
-def test_compress_equals_wire_dtype(compress, wire_dtype):
+@pytest.mark.parametrize("compress", [Half, Half()])
+def test_a_custom_compressor_equals_the_built_in_one(compress):
     results = []
-    for option in ({"compress": compress}, {"wire_dtype": wire_dtype}):
+    for option in ({"compress": compress}, {"compress": "float16"}):
         with gossip_workers() as start:
             team = start(*[option | {"rho": 2.0, "blocks": 3}] * 3)
             train(team, 4, noise(0.1))
@@ -360,7 +360,7 @@ def test_a_faulty_compressor_is_named(workers, hooks, expected):
         ({"compress": "torch.nn:Linear"}, "of a gosgd.Compressor"),
         ({"compress": {"name": "modulo", "bits": 1}}, "got bits=1, expected 2, 3 or 4"),
         ({"compress": {"name": "modulo", "bit": 2}}, "unexpected keyword argument 'bit'"),
-        ({"compress": "modulo", "wire_dtype": "int8"}, "only one of them"),
+        ({"wire_dtype": "int8"}, "wire_dtype was removed: use compress"),
         ({"compress": "modulo", "trace": "events"}, "cannot be replayed"),
     ],
 )

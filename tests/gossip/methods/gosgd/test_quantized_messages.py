@@ -13,9 +13,9 @@ from gosgd.gossip.methods.gosgd import leaving as joining_and_leaving
 from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.runtime.job import Job
 
-INT8 = {"wire_dtype": "int8"}
+INT8 = {"compress": "int8"}
 MODULO = {"compress": "modulo"}
-ROUNDED = [{"wire_dtype": "float16"}, {"wire_dtype": "bfloat16"}, INT8, MODULO]
+ROUNDED = [{"compress": "float16"}, {"compress": "bfloat16"}, INT8, MODULO]
 
 
 @pytest.fixture
@@ -58,8 +58,8 @@ def test_model_smaller_than_quantization_group_is_sent_losslessly(workers, block
     assert torch.equal(receiver.flat.vector, expected)
 
 
-def test_receivers_share_one_int8_message_regardless_of_their_own_message_dtype(workers):
-    sender, first, second = workers(INT8 | {"blocks": 3}, INT8 | {"blocks": 3}, {"blocks": 3})
+def test_receivers_share_one_int8_message(workers):
+    sender, first, second = workers(*[INT8 | {"blocks": 3}] * 3)
     second.flat.vector.copy_(first.flat.vector)
     expected = first.flat.vector.lerp(sender.flat.vector, 1 / 4)
     push(sender, first, second)

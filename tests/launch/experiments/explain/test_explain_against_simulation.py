@@ -34,7 +34,7 @@ CASES = {  # For each method and case: the options, the bandwidth in Mbit/s, and
     "gosgd": {
         "modulo": ("rho: auto, compress: modulo", 200, 72),
         "every_peer": ("rho: auto, compress: modulo", 100_000, 72),
-        "auto": ("rho: auto, wire_dtype: int8", 200, 96),
+        "auto": ("rho: auto, compress: int8", 200, 96),
         "fixed": ("rho: 0.25", 2000, 48),
         "saturated": ("rho: 1", 1000, 96),
     },

@@ -39,7 +39,7 @@ def test_gossip_is_explained(job, capsys):
     assert figures["this"]["exchange"] == "method: gosgd", "options with their defaults are omitted"
     assert figures["this"]["messages"] == 0.1
     assert figures["this"]["bytes"] == pytest.approx(0.1 * figures["vector_bytes"])
-    rounded = explained(capsys, "--workers", "4", "exchange={method: gosgd, wire_dtype: bfloat16}")
+    rounded = explained(capsys, "--workers", "4", "exchange={method: gosgd, compress: bfloat16}")
     assert rounded["this"]["bytes"] == pytest.approx(0.05 * figures["vector_bytes"])
     adaptive, uniform = (
         next(one for one in figures["others"] if peers in one["exchange"]) for peers in ("adaptive", "uniform")

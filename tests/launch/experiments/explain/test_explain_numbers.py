@@ -146,7 +146,7 @@ def test_the_bytes_of_an_all_reduce_of_16_bit_weights_are_those_of_its_float32_s
     assert found["this"]["bytes"] == 1.5 * 4 * 640
 
 
-@pytest.mark.parametrize("exchange", ["{method: gosgd, wire_dtype: int8}", "{method: async_diloco}"])
+@pytest.mark.parametrize("exchange", ["{method: gosgd, compress: int8}", "{method: async_diloco}"])
 def test_buffers_are_not_quantized(explain, job, exchange):
     (job / "buffered.py").write_text(
         "import torch\n\nclass Net(torch.nn.Linear):\n"
