@@ -307,6 +307,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.listener = Exchange.make_listener(self, models[0])
         try:
             self.job.checks.allow(allow)
+            self.job.check_addresses()
             self.check_method_options(self.options, self.job.workers)
             self.flat = FlatParameters(model, self.options.local_patterns())
             self.options = self.options.for_model(self.flat.vector, self.job.clock.model_bytes, self.job.spans_hosts)
