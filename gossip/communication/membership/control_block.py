@@ -95,6 +95,7 @@ DETAILS_SIZE = 4
 SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
 TRANSFER_NS = DETAILS_OFFSET + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 DEPARTURE_NS = TRANSFER_NS + 1  # when a paced message may leave for another host, on the sender's clock; otherwise 0
+LOAD_TAG = DEPARTURE_NS + 1  # the four words of a `LoadTag`
 
 SLOT_INDEX_MASK = (1 << 32) - 1
 """Extracts the buffer index from the 64-bit word that encodes a message's location and format."""

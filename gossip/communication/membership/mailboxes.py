@@ -50,6 +50,15 @@ class MessageDetails(NamedTuple):
     slot_descriptor: int  # packed buffer index and wire format
 
 
+class LoadTag(NamedTuple):
+    """The newest load of weights, such as a roll-back, that the weights in a message have gone through."""
+
+    number: int = 0  # counts the loads
+    step: int = 0
+    start: int = 0  # the loaded tensors lie between these offsets of the flat vector
+    stop: int = 0
+
+
 class MailboxReader:
     """Reads one worker's shared record of sent and received messages. In every method, `rank` is the peer's rank."""
 
@@ -100,6 +109,10 @@ class MailboxReader:
         index = control_block.announcement_index(self._mailboxes.of(rank, block))
         return self._control_block[index + control_block.DEPARTURE_NS] / 1e9
 
+    def load_tag(self, rank: int, block: int) -> LoadTag:
+        index = control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOAD_TAG
+        return LoadTag(*[self._control_block[index + offset] for offset in range(len(LoadTag._fields))])
+
     def reported_transfer_end(self, rank: int, block: int) -> float:
         """Return when the last byte of the latest message from a remote rank left its sender, on the sender's clock."""
         index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
@@ -148,6 +161,12 @@ class MailboxWriter:
         """Tell the network thread when to send the message that is announced next. 0 means that it is not paced."""
         index = control_block.announcement_index(self._mailboxes.of(rank, block))
         self._control_block[index + control_block.DEPARTURE_NS] = round(seconds * 1e9)
+
+    def set_load_tag(self, rank: int, block: int, tag: LoadTag) -> None:
+        """Tag the message that is announced next. The receiver must have acknowledged the previous one."""
+        start = control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.LOAD_TAG
+        for index, word in enumerate(tag, start):
+            self._control_block[index] = word
 
     def announce(self, receiver: WorkerId, block: int, sequence: int, details: MessageDetails, sent_mass: int) -> None:
         """Notify the receiver of a message. `sent_mass` is the cumulative push-sum weight, including this message."""

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.distributed import DistError
 
 from gosgd.gossip.communication.deadline import Cancelled
+from gosgd.gossip.communication.membership.mailboxes import LoadTag
 from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, map_vector
@@ -152,6 +153,8 @@ class CentralClient:
             total steps of all workers before the job was resumed).
         is_resumed: set this before `join`, so that the server prefers these weights to fresh ones of equal version.
         job_step: set by `join` to the global step of the snapshot that the server resumed from, if any.
+        load_tag: the newest load of weights on this worker. `elastic` skips the tensors of any that it has yet to make.
+        newest_load: the newest load on any worker, as of the last response.
         requests, waited_s: number of requests, and their total duration.
     """
 
@@ -179,6 +182,7 @@ class CentralClient:
         path = transport.directory.tensors / protocol.buffer_file_name(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.is_resumed = False
+        self.load_tag = self.newest_load = LoadTag()
         self.version = 0
         self.requests = 0
         self.job_step = 0
@@ -219,7 +223,7 @@ class CentralClient:
 
         Returns the server's count of updates and fetches, or None if the worker was interrupted before the response.
         """
-        return self._move("elastic", vector, alpha=alpha)
+        return self._move("elastic", vector, alpha=alpha, load=self.load_tag)
 
     def flush(self, vector: Tensor, share: float, server_lr: float = 1.0) -> int | None:
         """Push a Downpour update. Returns the server's count of updates and fetches, or None if interrupted."""
@@ -314,7 +318,7 @@ class CentralClient:
         self._request_cancelled = True
         return None
 
-    def _move(self, op: str, vector: Tensor | None = None, **fields: float) -> int | None:
+    def _move(self, op: str, vector: Tensor | None = None, **fields: object) -> int | None:
         clock = self._transport.clock
         request_bytes = 0 if vector is None else vector.nbytes
         response_bytes = self.buffer.nbytes if op in protocol.OPS_RETURNING_WEIGHTS else 0
@@ -325,7 +329,7 @@ class CentralClient:
             clock.recorder.send(SERVER, request_bytes + response_bytes)
         return None if response is None else int(response["number"])
 
-    def _call_server(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
+    def _call_server(self, op: str, vector: Tensor | None = None, **fields: object) -> dict[str, Any] | None:
         """Send a request and return the response, or None if this or an earlier request was interrupted."""
         if self._request_cancelled or (op in _TRANSFER_OPS and self._is_out_of_time()):
             return None
@@ -341,6 +345,7 @@ class CentralClient:
             self._disconnect()
             raise
         self.version = response["version"]
+        self.newest_load = LoadTag(*response.get("load", self.newest_load))
         self._peer_steps = response.get("others", self._peer_steps)
         if response.get("phase") == JobPhase.STOPPING:  # a worker on another host has triggered early stopping
             self._transport.status.set_job_phase(JobPhase.STOPPING)

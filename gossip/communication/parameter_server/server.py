@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.communication.membership.host_members import JobMembers
+from gosgd.gossip.communication.membership.mailboxes import LoadTag
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
@@ -87,6 +88,7 @@ class Server:
         self._deadline = time.monotonic() + start_s
         self._members = JobMembers(directory)
         self._lock = threading.Condition()
+        self._newest_load = LoadTag()
         self._clients: dict[int, _Client] = {}
         self._failed_ranks: set[int] = set()
         # Limit local and remote handshakes separately, so that network clients cannot lock out local workers.
@@ -345,6 +347,8 @@ class Server:
             elif client.remote is not None:
                 client.remote.update(message["steps"], message["finished"])
             response = self._execute_request(client, op, message)
+            if response and self._newest_load.number:
+                response["load"] = self._newest_load
             if op in _TIMED_REQUESTS:
                 self._request_timings.append((op, rank, start_time - arrival_time, time.monotonic() - start_time))
                 self._simulated_seconds = message.get("simulated_seconds")
@@ -354,6 +358,13 @@ class Server:
                 )
                 response["phase"] = self._members.phase()
         return response
+
+    def _find_stale_part(self, load: LoadTag) -> slice:
+        """Return the part of the weights that a peer has loaded, as in a roll-back, and this worker not yet."""
+        self._newest_load = newest = max(self._newest_load, load)
+        if load.number == newest.number:
+            return slice(0)
+        return slice(newest.start, newest.stop) if load.number == newest.number - 1 else slice(None)
 
     def _execute_request(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
         rank, buffer, variable = client.member.rank, client.buffer, self._central
@@ -369,6 +380,8 @@ class Server:
                     WorkerId(rank, generation) for generation in range(worker_id.generation)
                 )
             case "elastic":
+                stale = self._find_stale_part(LoadTag(*message["load"]))
+                buffer[stale] = variable.vector[stale]  # so that neither side moves
                 op_number = variable.elastic(buffer, message["alpha"], rank, message["request"])
             case "flush":
                 op_number = variable.flush(buffer, message["share"], rank, message["request"], message["server_lr"])

@@ -32,6 +32,7 @@ def test_field_offsets_do_not_overlap(capacity):
     used = [*range(control_block.HEADER_SIZE)]
     for rank in range(capacity):
         used += [control_block.announcement_index(rank)]
+        used += [control_block.announcement_index(rank) + control_block.LOAD_TAG + word for word in range(4)]
         blocks = {control_block.details_index(rank, sequence) for sequence in range(4)}
         assert blocks == {control_block.details_index(rank, 0), control_block.details_index(rank, 1)}, (
             "two blocks, used in turn"
