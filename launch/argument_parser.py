@@ -111,6 +111,12 @@ def add_script_options(parser: argparse._ActionsContainer) -> None:
         " repeated. The default method is balanced_sync, or gosgd if the script imports gosgd or you pass a"
         " gossip option or --listen",
     )
+    parser.add_argument(
+        "--allow",
+        action="append",
+        metavar="CHECK",
+        help="name of a check that should not stop the job, such as public_address; may be repeated",
+    )
 
 
 def add_tokenizer_option(parser: argparse.ArgumentParser) -> None:

@@ -14,6 +14,7 @@ REPLACED = {
     "torch.distributed": "init_process_group destroy_process_group broadcast_object_list",
     "torch.distributed.distributed_c10d": (
         "init_process_group destroy_process_group broadcast_object_list _new_process_group_helper"
+        " _object_to_tensor _tensor_to_object"
     ),
     "torch.distributed.checkpoint.state_dict_saver": "_save_state_dict",
     "torch.distributed.checkpoint.state_dict_loader": "_load_state_dict",

@@ -48,11 +48,14 @@ def serve_store(address: str, port: int = 0, **options: Any) -> TCPStore:
     return TCPStore(address, port, is_master=True, master_listen_fd=listener.detach(), **options)
 
 
-def bind_collectives(address: str) -> None:
-    """Make gloo and NCCL listen on the interface of `address`, unless the user has selected an interface for them."""
-    interface = interface_of(address)
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
-    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # without "=", eth1 would also select eth10
+def bind_gloo(address: str) -> None:
+    """Make new gloo groups listen on the interface of `address`, unless an interface is selected already."""
+    os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_of(address))
+
+
+def bind_nccl(address: str) -> None:
+    """Like `bind_gloo`. NCCL reads its variable only once, so all groups of a process use the same interface."""
+    os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(address)}")  # without "=", eth1 also selects eth10
 
 
 # ---- choosing the address

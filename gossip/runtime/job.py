@@ -27,7 +27,8 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.network import (
     LOOPBACK,
     address_towards,
-    bind_collectives,
+    bind_gloo,
+    bind_nccl,
     check_private,
     host_address,
     resolve,
@@ -132,7 +133,7 @@ class Job:
             if shard and shard.index:
                 directory = directory.shard_directory(shard.index)
             if launcher_hosts is not None:
-                bind_collectives(launcher_hosts.address)
+                bind_nccl(launcher_hosts.address)
             return cls(
                 rank // num_shards, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
             )
@@ -149,8 +150,10 @@ class Job:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
             return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _rendezvous(rank, workers, shard)
-        bind_collectives(hosts.address)
         is_multi_host = len(hosts.ranks) > 1
+        bind_nccl(hosts.address)
+        if not is_multi_host or dist.is_initialized():  # otherwise `process_group` knows whether gloo leaves the host
+            bind_gloo(hosts.address)
         return cls(rank // num_shards, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
 
     @property
@@ -224,7 +227,8 @@ class Job:
         rank, world_size = self.rank * shard.count + shard.index, self.workers * shard.count
         if own_replica:
             rank, world_size = shard.index, shard.count
-        bind_collectives(self.address)
+        bind_gloo(LOOPBACK if own_replica else self.address)
+        bind_nccl(self.address)
         if self.is_large_simulation:  # connect two workers only when they first communicate
             os.environ.setdefault("TORCH_GLOO_LAZY_INIT", "1")
         store = self.store(f"replica-{shard.start}" if own_replica else "group", own_replica)

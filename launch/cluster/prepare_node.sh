@@ -5,6 +5,6 @@
 {% if elastic %}
 # With --listen and --join, UCX would use only the IP interface of the job's address, and no InfiniBand.
 if [ -z "${UCX_NET_DEVICES-}" ] && grep -qs ACTIVE /sys/class/infiniband/*/ports/*/state; then
-    export UCX_NET_DEVICES=all UCX_TCP_BRIDGE_ENABLE="${UCX_TCP_BRIDGE_ENABLE:-n}"
+    export UCX_NET_DEVICES=all
 fi
 {% endif %}

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.communication.network import host_address
+from gosgd.gossip.communication.network import check_private, host_address, public_addresses
 from gosgd.gossip.communication.store.signed_records import SECRET_ENV, secret_file
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
@@ -25,7 +25,7 @@ from gosgd.launch.rendezvous.tcp_store import AddressTakenError, StoreClient, St
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import Placement
-from gosgd.launch.supervisor.job_spec import JobSpec
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
 _STORE_RECOVERY_TIMEOUT_S = 3.0
@@ -141,11 +141,16 @@ class ElasticMembership(HostMembership):
 
     Args:
         joining_workers: number of workers to add to a running job, or 0 if this host starts the job.
+
+    Raises:
+        UserError: this host has no route to the job, or would send weights over a public address.
     """
 
-    def __init__(self, plan: JobSpec, place: JobRendezvous, job: JobDescription, joining_workers: int = 0) -> None:
+    def __init__(self, plan: JobPlan, place: JobRendezvous, job: JobDescription, joining_workers: int = 0) -> None:
         self._host_relay = StoreRelay(place.client, partial(place.open_job_records, job), plan.planned_steps)
         super().__init__(plan, self._host_relay)
+        self._own_address = host_address(place.client.address.host)
+        check_private(public_addresses(self._own_address), Checks(plan.loaded.config.run.allow))
         self._rendezvous = place
         self._job_description = job
         self._joining_workers = joining_workers
@@ -158,7 +163,6 @@ class ElasticMembership(HostMembership):
         """
         plan, job_info, relay = self._plan, self._job_description, self._host_relay
         address = self._rendezvous.client.address
-        own_address = host_address(address.host)
         earlier_host = previous_membership(plan.directory).get("host")
         plan.prepare_directory()  # takes a lock, so an earlier launcher in this directory cannot still be running
         try:
@@ -178,7 +182,9 @@ class ElasticMembership(HostMembership):
             relay.pending_notices.append(
                 f"other hosts need {secret_hint}, and join with: gosgd {job_info.command} --join {address}"
             )
-        self._connect(self._shm_dir, derive_key(f"workers of job {job_info.id}"), elastic=True, address=own_address)
+        self._connect(
+            self._shm_dir, derive_key(f"workers of job {job_info.id}"), elastic=True, address=self._own_address
+        )
         return self._shm_dir
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.configs import dump
+from gosgd.gossip.communication.network import check_private
 from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
@@ -31,6 +32,7 @@ from gosgd.launch.rendezvous.torchrun_node import is_local_rank_zero, supervise_
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 from gosgd.utils.srun import SEPARATE_JOBS_HINT, srun_tasks
 
@@ -109,7 +111,7 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
             if not job.directory.path.exists():
                 return None, None
             time.sleep(_POLL_INTERVAL_S)
-        return None, _HandshakeResult.model_validate_json(result_path.read_text())
+        return None, _HandshakeResult.model_validate_json(result_path.read_text("utf-8"))
     plan = None
     try:
         if not has_one_command:
@@ -127,7 +129,7 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
     except (UserError, TimeoutError) as error:
         handshake = _HandshakeResult(refusal=str(error))
         print_message(handshake.refusal)  # print first: torchrun kills this process once another rank exits
-    write_atomically(result_path, lambda temp_path: temp_path.write_text(handshake.model_dump_json()))
+    write_atomically(result_path, lambda temp_path: temp_path.write_text(handshake.model_dump_json(), "utf-8"))
     return plan, handshake
 
 
@@ -155,6 +157,7 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
             plan = definition.plan_new(job)
             if hosts is not None:
                 plan.method_traits.check_network()
+                check_private(hosts.public_addresses, Checks(plan.loaded.config.run.allow))
             plan.prepare_directory()
     except BaseException as error:  # publish any error, even from user code, or the other hosts wait for minutes
         if hosts is not None:

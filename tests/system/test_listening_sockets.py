@@ -246,8 +246,9 @@ def test_on_two_machines_only_the_store_of_torchrun_listens_beyond_one_interface
         options = f"--nnodes=2 --node-rank={rank} --master-addr={FIRST_HOST} --master-port={PORT}"
         machine.start(torchrun, f"{options} -m gosgd {UNDER_TORCHRUN[case]}")
     watch(first, second)
-    assert first.addresses(except_port=PORT) == {first.address}
-    assert second.addresses() == (set() if case == "train-downpour" else {second.address})
+    within_worker = {LOOPBACK} if case == "train-replicated" else set()
+    assert first.addresses(except_port=PORT) == {first.address} | within_worker
+    assert second.addresses() == (set() if case == "train-downpour" else {second.address} | within_worker)
 
 
 @pytest.mark.nightly

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator
 
 from gosgd.configs.schema_base import Config, Field
+from gosgd.utils.checks import check_names
 
 Steps = Literal["auto", "equal", "by-speed"]
 BALANCED = "balanced_sync"
@@ -48,6 +51,7 @@ class ScriptOptions(Config):
         steps: whether fast workers take more steps; `auto` allows it where it is known to be safe.
         group_size: number of processes per worker, which average their gradients with DDP.
         exchange: `method` and its options, used if the script does not set them.
+        allow: names of the checks that should not stop this job.
     """
 
     dir: str
@@ -61,6 +65,7 @@ class ScriptOptions(Config):
     steps: Steps = "auto"
     group_size: int = Field(default=1, ge=1)
     exchange: dict[str, Any] = Field(default_factory=dict)
+    allow: Annotated[list[str], BeforeValidator(check_names)] = Field(default_factory=list)
 
 
 class ScriptRun(Config):
@@ -78,7 +83,8 @@ class SharedSettings(Config):
     steps: Steps
     group_size: int
     exchange: dict[str, Any]
+    allow: list[str]
 
     @classmethod
     def of_run(cls, run: ScriptRun) -> SharedSettings:
-        return cls(script=run.script, steps=run.run.steps, group_size=run.run.group_size, exchange=run.run.exchange)
+        return cls(script=run.script, **run.run.model_dump(include=cls.model_fields.keys() - {"script"}))

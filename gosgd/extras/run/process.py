@@ -7,6 +7,7 @@ behave like the originals.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import pickle
@@ -24,6 +25,7 @@ from gosgd.extras.run.collectives.call import CollectiveCall
 from gosgd.extras.run.collectives.messages import PointToPoint
 from gosgd.extras.run.collectives.operations import CollectiveWork, GroupState, ScriptWork
 from gosgd.extras.run.collectives.script_collectives import ScriptCollectives
+from gosgd.extras.run.collectives.signed_objects import ObjectSigner
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import Position
 from gosgd.extras.run.strategy import Strategy
@@ -76,6 +78,7 @@ class ScriptProcess:
         self.own_checkpoint: Position | None = None
         self.has_captured_graph = False
         self.on_backward: Callable[[Any], None] = lambda roots: None
+        self._is_last_result_recorded = False
         self._suspended: tuple[Strategy, int] | None = None
         ranks.while_waiting = lambda: self.strategy.while_waiting()
         _current = self
@@ -91,6 +94,10 @@ class ScriptProcess:
     def replays(self) -> bool:
         """Whether the script is replaying work already done by this job, or by the job that it resumes."""
         return self.ranks.replays or self.strategy.replays_earlier_job or self.strategy.replays_journal
+
+    @functools.cached_property
+    def object_signer(self) -> ObjectSigner:
+        return ObjectSigner(self.ranks.key, lambda: self._is_last_result_recorded)
 
     def suspend_strategy(self, exit_code: int) -> None:
         """Run the rest of an interrupted script with torch's normal behavior, because its worker has left the job."""
@@ -174,6 +181,7 @@ class ScriptProcess:
 
     def begin_operation(self, group: GroupState, call: CollectiveCall, frame: FrameType) -> dist.Work:
         """Start one of the script's `torch.distributed` operations. Raise `UserError` if local steps rule it out."""
+        self._is_last_result_recorded = False
         if group.plain is not None:
             self.note_plain_operation()
             return call.on(group.plain)
@@ -183,6 +191,7 @@ class ScriptProcess:
             call.deliver(call.alone(1))
             return ScriptWork(call)
         if self.strategy.replay_operation(group, call, frame):
+            self._is_last_result_recorded = True
             return ScriptWork(call)
         situation = self.strategy.situation_of(call, frame)
         if situation is None:  # the other ranks are at different steps, so do not wait for them
@@ -192,7 +201,12 @@ class ScriptProcess:
                 self.collectives.reduce_latest(group, call, place_of(frame)) if is_reduction else call.alone(size)
             )
             return ScriptWork(call)
-        return (PointToPoint if call.name in ("send", "recv") else CollectiveWork)(group, call, situation)
+        if call.name in ("send", "recv"):
+            return PointToPoint(group, call, situation)
+        collective = CollectiveWork(group, call, situation)
+        # After a resume, a rank whose journal ends early gets the result from the journal of a peer.
+        self._is_last_result_recorded = collective.is_from_cache and self.strategy.replays_earlier_job
+        return collective
 
 
 def _file_record(file: os.stat_result) -> str:

@@ -45,6 +45,7 @@ class ScriptWorker(ScriptProcess):
     """A script process started by `gosgd run`."""
 
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
+        job.checks.allow(run.run.allow)
         shard = job.shard or Shard()
         self._store = job.store(f"script-{shard.start}", own_replica=True) if shard.count > 1 else HashStore()
         whole = job.directory.top_level_directory()

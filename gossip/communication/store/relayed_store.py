@@ -80,7 +80,7 @@ class RelayedStore(Store):
         records = {}
         for path in self._local_dir.glob("[!.]*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
-                records[unquote(path.name)] = path.read_text()
+                records[unquote(path.name)] = path.read_text("utf-8")
         return records
 
     def deliver(self, records: Mapping[str, str]) -> None:

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import HashStore, PrefixStore
 
-from gosgd.gossip.communication.network import bind_collectives
+from gosgd.gossip.communication.network import bind_nccl
 from gosgd.gossip.methods.balanced_sync.communicator import Communicator, launch_failures_as_dist_errors
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
@@ -121,7 +121,7 @@ class QuorumGroup:
         if self.size == 1:
             return
         self._host = host
-        bind_collectives(host)
+        bind_nccl(host)
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         options._timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)

@@ -153,6 +153,9 @@ class ScriptWork(dist.Work):
 class CollectiveWork(ScriptWork):
     """A fault-tolerant collective. The constructor starts it.
 
+    Attributes:
+        is_from_cache: whether the result came from the result cache.
+
     Raises:
         LostRankError: the collective cannot complete correctly. `wait` can raise this too.
         UserError: the ranks call different collectives.
@@ -160,6 +163,7 @@ class CollectiveWork(ScriptWork):
 
     def __init__(self, group: GroupState, call: CollectiveCall, situation: Situation) -> None:
         super().__init__(call)
+        self.is_from_cache = False
         self._group, self._situation = group, situation
         self._ranks = group.ranks
         self._position = position = group.ranks.own.position
@@ -445,6 +449,7 @@ class CollectiveWork(ScriptWork):
             group.counts["collective"] -= 1
             values = None
         if values is not None:
+            self.is_from_cache = True
             call.deliver(values)
         elif not call.results or not call.delivers:
             call.deliver(call.results)

@@ -16,7 +16,7 @@ from torch.distributed import PrefixStore, TCPStore
 
 from gosgd.extras.run.collectives.call import CPU
 from gosgd.extras.run.ranks.ranks import Ranks
-from gosgd.gossip.communication.network import bind_collectives, serve_store
+from gosgd.gossip.communication.network import bind_nccl, serve_store
 from gosgd.gossip.methods.balanced_sync.communicator import create_nccl_backend
 
 
@@ -55,7 +55,7 @@ def plain_group(
     group._set_default_backend(kinds.GLOO)
     group._register_backend(CPU, kinds.GLOO, backend)
     if uses_gpus and can_use_nccl():
-        bind_collectives(ranks.address)
+        bind_nccl(ranks.address)
         nccl: Any = dist.ProcessGroupNCCL
         nccl_options = options if isinstance(options, nccl.Options) else nccl.Options()
         nccl_options._timeout = timeout

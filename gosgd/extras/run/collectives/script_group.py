@@ -18,6 +18,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import AllgatherOptions
 
 from gosgd.extras.run.collectives.call import CPU, CollectiveCall, Needs
+from gosgd.extras.run.collectives.signed_objects import ObjectSigner
 
 BACKEND = "gosgd"
 _log = logging.getLogger("gosgd")
@@ -42,9 +43,12 @@ _ALL_TO_ALL_SINGLE = _existing_method("all_to_all_single", "alltoall_base")
 class ScriptGroup(dist.ProcessGroup):
     """A process group that turns each call into a `CollectiveCall` for `begin`. torch dictates the method names."""
 
-    def __init__(self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work]) -> None:
+    def __init__(
+        self, rank: int, size: int, begin: Callable[[CollectiveCall], dist.Work], signer: ObjectSigner
+    ) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg, arg-type, unused-ignore]
         self._begin = begin
+        self.signer = signer
         self._name = ""
         self._description = ""
         self.is_registered = False
@@ -98,11 +102,13 @@ class ScriptGroup(dist.ProcessGroup):
             own = pickle.dumps([None] * len(objects))
         options = dist.BroadcastOptions()
         options.rootRank = source
-        length = torch.tensor([len(own)], device=CPU)
+        signed = own + self.signer.signature(own)
+        length = torch.tensor([len(signed)], device=CPU)
         self.broadcast([length], options, "broadcast_object_list").wait()
-        sent = bytearray(own if len(own) == length else int(length))
+        sent = bytearray(signed if len(signed) == length else int(length))
         self.broadcast([torch.frombuffer(sent, dtype=torch.uint8)], options, "broadcast_object_list").wait()
-        if sent != own:
+        if not sent.startswith(own):
+            self.signer.check(memoryview(sent))
             objects[:] = pickle.loads(sent)
 
     # ---- operations that need all ranks

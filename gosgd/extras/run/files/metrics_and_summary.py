@@ -120,6 +120,8 @@ class ScriptRecords:
     def write_summary(self, summary: RunSummary) -> None:
         """Write the summary, which tells the launcher that the job is done."""
         summary["deviations"] = self._deviations.entries()
+        if allowed := {*summary.get("allowed", ()), *self._run.run.allow}:
+            summary["allowed"] = sorted(allowed)
         write_summary(self._directory, summary, self._final_metrics)
 
     def write_final_summary(self, summary: RunSummary, marks: JobMarks) -> None:

@@ -32,7 +32,7 @@ from gosgd.extras.run.synchronous.balancing.division import MovedWorkError
 from gosgd.extras.run.synchronous.restart.catch_up import NoMemberLeftError
 from gosgd.extras.run.terminal import NOTE
 from gosgd.extras.run.worker import ScriptWorker
-from gosgd.gossip.communication.network import bind_collectives
+from gosgd.gossip.communication.network import LOOPBACK, bind_gloo, bind_nccl
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
@@ -69,8 +69,9 @@ def _work_with_group(directory: RunDirectory) -> int:
     size = load(directory.resolved, [], ScriptRun).config.run.group_size
     others = Command("gosgd.extras.run.launcher.script_main", [str(directory.path), "follow"])
     of_worker = Job.from_environment()
-    if size > 1:
-        bind_collectives(of_worker.address)
+    if size > 1:  # for the process group within this worker
+        bind_gloo(LOOPBACK)
+        bind_nccl(of_worker.address)
     with group_processes(size, of_worker, others) as job:
         # Exiting here kills the worker's other processes, which have already exited if all went well.
         sys.exit(_work(directory, job))

@@ -36,6 +36,7 @@ OPTIONS = {
     "steps": "--steps",
     "group_size": "--group-size",
     "exchange": "--exchange",
+    "allow": "--allow",
 }
 """The command-line flag of `gosgd run` and `gosgd launch` for each field of `ScriptOptions`."""
 
@@ -91,7 +92,7 @@ def script_choices(given: Namespace) -> dict[str, Any]:
         exchange[key] = parse(value, lambda _: "--exchange", (key,)).data
     if given.group_size is not None and given.group_size < 1:
         raise UserError(f"got --group-size {given.group_size}, expected 1 or more")
-    choices = {"steps": given.steps, "group_size": given.group_size, "exchange": exchange}
+    choices = {"steps": given.steps, "group_size": given.group_size, "exchange": exchange, "allow": given.allow}
     return {name: value for name, value in choices.items() if value}
 
 

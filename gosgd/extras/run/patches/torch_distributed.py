@@ -60,7 +60,7 @@ def register_backend() -> None:
                 )
             return process.begin_operation(state, call, sys._getframe())
 
-        group = ScriptGroup(options.group_rank, len(members), begin)
+        group = ScriptGroup(options.group_rank, len(members), begin, process.object_signer)
         group.barrier().wait()  # as in torch, creating a group waits for all its members
         return group
 
@@ -100,6 +100,23 @@ def register_backend() -> None:
         return group.broadcast_objects(
             object_list, dist.get_group_rank(group, given.get("src") or 0) if source is None else source
         )
+
+    # All other object collectives of torch pickle and unpickle through these two functions.
+
+    @_wrap(distributed_c10d, "_object_to_tensor")
+    def pickle_object(original: Function, value: Any, device: Any, group: Any, *more: Any, **options: Any) -> Any:
+        pickled, size = original(value, device, group, *more, **options)
+        if not isinstance(script_group := group or dist.group.WORLD, ScriptGroup):
+            return pickled, size
+        signature = bytearray(script_group.signer.signature(pickled.cpu().numpy().data))
+        signed = torch.cat([pickled, torch.frombuffer(signature, dtype=torch.uint8).to(device)])
+        return signed, torch.tensor([len(signed)], device=device)
+
+    @_wrap(distributed_c10d, "_tensor_to_object")
+    def unpickle_object(original: Function, signed: Any, size: Any, group: Any, *more: Any, **options: Any) -> Any:
+        if isinstance(script_group := group or dist.group.WORLD, ScriptGroup):
+            script_group.signer.check(signed.cpu().numpy().data[: int(size)])
+        return original(signed, size, group, *more, **options)
 
 
 def patch_process_groups(rank: int, size: int, store: Store, may_run_plain: bool) -> None:

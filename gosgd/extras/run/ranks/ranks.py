@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
 import pickle
+import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -32,6 +34,7 @@ STOPPED_S = 10.0
 """Timeout after which the ranks stop waiting for a suspended process or an unreachable host."""
 _HEARTBEAT_S = 1.0
 _SEARCH_S = 0.2
+_KEY = "key"
 _HAS_EXTRA_WORKERS = "has-guests"
 _SHORTEST_PAUSE_S, _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 5e-5, 2e-3, 0.02
 _POLL_FRACTION = 0.02
@@ -59,7 +62,6 @@ class Ranks:
         own: the status of this process. The other ranks see changes to it after `announce`.
         workers: the number of workers that the job started with.
         address: the IP address at which other hosts reach this host.
-        key: the shared secret of a multi-host job.
         is_elastic: whether other hosts may join.
         visible_rank: the rank that the script sees. Libraries check that it is below the world size, so an extra worker
             sees the ranks of the last original worker.
@@ -80,7 +82,6 @@ class Ranks:
         self.visible_rank = min(rank, size - group.size + group.index)
         self.is_extra_worker = rank >= size
         self.address = job.address
-        self.key = b"" if hosts is None else hosts.key
         self.is_elastic = job.elastic
         self.board = Board(directory.path / BOARD_FOLDER, spill)
         self.waited_s = 0.0  # total time that the script has waited for other ranks
@@ -91,6 +92,7 @@ class Ranks:
         self.behind_until = START
         self.on_announcement: Callable[[], None] = lambda: None
         self._directory = directory
+        self._hosts = hosts
         self._host = directory.host()
         self._capacity = directory.capacity * group.size
         self._known_ranks = set(range(size)) - {rank}
@@ -114,6 +116,16 @@ class Ranks:
         self.own = self._first_status()
         try_lock(self._signs.lock_of(rank, self.own.generation))
         self.announce()
+
+    @functools.cached_property
+    def key(self) -> bytes:
+        """The secret that the processes of the job share. On a single host, the first one to ask chooses it."""
+        if self._hosts is not None:
+            return self._hosts.key
+        self.board.put(_KEY, secrets.token_bytes(32))
+        key = self.board.get(_KEY)
+        assert key is not None
+        return bytes(key)
 
     def _first_status(self) -> Status:
         own = Status(0, os.getpid(), self._host, self._detector.address, in_step=not self.is_extra_worker)

@@ -85,7 +85,7 @@ def _import_nixl_api() -> Any:
 def _select_devices(address: str, use_rdma: bool) -> None:
     """Restrict UCX to the interface of `address` and perhaps the RDMA ports, unless the user has listed devices."""
     # With its default, "all", UCX would also listen on every other IP interface.
-    if (selected := os.environ.get("UCX_NET_DEVICES")) in (None, "all"):
+    if (selected := os.environ.get("UCX_NET_DEVICES", "")) in ("", "all"):
         ports = rdma_ports() if use_rdma or selected else []
         os.environ["UCX_NET_DEVICES"] = ",".join([interface_of(address), *ports])
 
