@@ -35,7 +35,8 @@ class ServerBasedConfig(MethodConfig):
     Attributes:
         server_loss: what to do if the parameter server fails: `restart` it while the workers wait (no update is lost),
             or `stop` the job.
-        snapshot_s: seconds between checkpoints of the parameter server's weights; 0: only at the end.
+        snapshot_s: seconds between checkpoints of the parameter server's weights, or longer if they are slow to save;
+            0: only at the end.
     """
 
     server_loss: Literal["restart", "stop"] = "restart"
@@ -193,7 +194,7 @@ class ServerBased(Exchange):
         return {
             "requests": num_requests,
             "answer_ms": 1e3 * self.client.waited_s / num_requests if num_requests else None,
-            "center_version": self.client.version,
+            "center_version": self.client.exchanged_version,
             **super().stats(),
         }
 

@@ -35,6 +35,8 @@ _CONNECT_TIMEOUT_S = 2.0
 _LOOKUP_TIMEOUT_S = 10.0
 _SERVER_BYTES_PER_S = 4e8  # assumed server throughput; a stopping worker waits longer for a larger response
 _TRANSFER_OPS = ("elastic", "flush", "fetch", "peek", "publish")
+_OBSERVING_OPS = ("peek", "status")
+"""Requests for evaluations and checkpoints, which must affect neither training nor its metrics."""
 _GENERATION_SHIFT = 40  # request ids start at restart count << 40, so they stay unique across restarts
 
 
@@ -144,7 +146,7 @@ class CentralClient:
     Args:
         parameters: number of leading vector elements that are parameters rather than buffers.
         patient: whether to wait for a server restart. If False, losing the server raises an error.
-        snapshot_s: seconds between the server's snapshots.
+        snapshot_s: minimum seconds between the server's snapshots.
 
     Attributes:
         buffer: flat tensor that holds the weights or weight difference from the last response.
@@ -154,8 +156,9 @@ class CentralClient:
         is_resumed: set this before `join`, so that the server prefers these weights to fresh ones of equal version.
         job_step: set by `join` to the global step of the snapshot that the server resumed from, if any.
         load_tag: the newest load of weights on this worker. `elastic` skips the tensors of any that it has yet to make.
-        newest_load: the newest load on any worker, as of the last response.
-        requests, waited_s: number of requests, and their total duration.
+        newest_load: the newest load on any worker, as of the last exchange.
+        requests, waited_s: number of requests that belong to training, and their total duration.
+        exchanged_version: `version` as of the last of those requests.
     """
 
     def __init__(
@@ -183,7 +186,7 @@ class CentralClient:
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.is_resumed = False
         self.load_tag = self.newest_load = LoadTag()
-        self.version = 0
+        self.version = self.exchanged_version = 0
         self.requests = 0
         self.job_step = 0
         self.waited_s = 0.0
@@ -345,12 +348,14 @@ class CentralClient:
             self._disconnect()
             raise
         self.version = response["version"]
-        self.newest_load = LoadTag(*response.get("load", self.newest_load))
         self._peer_steps = response.get("others", self._peer_steps)
         if response.get("phase") == JobPhase.STOPPING:  # a worker on another host has triggered early stopping
             self._transport.status.set_job_phase(JobPhase.STOPPING)
-        self.requests += 1
-        self.waited_s += time.monotonic() - start_time
+        if op not in _OBSERVING_OPS:
+            self.newest_load = LoadTag(*response.get("load", self.newest_load))
+            self.requests += 1
+            self.waited_s += time.monotonic() - start_time
+            self.exchanged_version = self.version
         return response
 
     def _answer(self, message: dict[str, Any], vector: Tensor | None) -> dict[str, Any]:

@@ -33,6 +33,7 @@ from gosgd.gossip.weights.tensor_pieces import digest
 from gosgd.gossip.weights.weight_sample import sample_indices
 from gosgd.utils.atomic_files import write_atomically, write_shm_text
 from gosgd.utils.errors import UserError
+from gosgd.utils.save_interval import save_interval_s
 
 _log = logging.getLogger("gosgd")
 START_TIMEOUT_S = 120.0  # timeout for all initial workers to join
@@ -99,6 +100,7 @@ class Server:
         self._shutting_down = self._accept_failing = False
         self._job_step = 0  # global step of the snapshot that the server resumed from
         self._snapshot_s, self._saved_at, self._saved_version = 0.0, time.monotonic(), -1
+        self._copy_s = self._write_s = 0.0  # of the last snapshot; requests wait while it is copied
         self._snapshot_thread: threading.Thread | None = None
         self._central = CentralVariable.open(directory.tensors / protocol.WEIGHTS_FILE, directory.capacity)
         if self._central is not None:
@@ -125,7 +127,8 @@ class Server:
                         parent, self._shutting_down = None, True
                 if time.monotonic() - self._reported_at >= METRICS_INTERVAL_S:
                     self._log_request_metrics()
-                snapshot_due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
+                interval_s = save_interval_s(self._copy_s, self._write_s, self._snapshot_s)
+                snapshot_due = self._snapshot_s > 0 and time.monotonic() - self._saved_at >= interval_s
                 if snapshot_due and (self._snapshot_thread is None or not self._snapshot_thread.is_alive()):
                     # Save in a background thread, so that the server keeps accepting connections.
                     self._snapshot_thread = threading.Thread(
@@ -189,8 +192,9 @@ class Server:
                 return
             job_step = self._members.total_steps(earlier=True) // self._directory.founders
             snapshot = self._central.snapshot()._replace(job_step=job_step)
-        self._saved_version = snapshot.version
+        self._saved_version, copied_at = snapshot.version, time.monotonic()
         snapshots.write(self._snapshot_dir, snapshot)
+        self._copy_s, self._write_s = copied_at - self._saved_at, time.monotonic() - copied_at
 
     # ---- membership
 

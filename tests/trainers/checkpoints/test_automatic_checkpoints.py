@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 from support import loop_jobs
+from support.cluster_of_hosts import Cluster
 from support.frequent_checkpoints import OPTIMIZER
-from support.simulated_jobs import IRREGULAR, outcome, train
+from support.simulated_jobs import IRREGULAR, command, outcome, train
 
 from gosgd.gossip.methods import METHODS
 from gosgd.utils.save_interval import save_interval_s
@@ -97,3 +98,19 @@ def test_synchronous_workers_restart_from_a_step_that_all_have_saved(layout, mon
 def test_the_processes_of_an_asynchronous_worker_save_together(layout):
     train("run", "simulate=null", "run.workers=2", "train.stop=each", layout, OPTIMIZER)
     assert [len(steps) for steps in saved_steps("run")] == [2, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", ["persyn", "downpour"])
+def test_workers_on_two_hosts_save(method, tmp_path):
+    _, *arguments = command("run", f"exchange={EXCHANGES[method]}", "simulate=null", "run.workers=2", OPTIMIZER)
+    cluster = Cluster(tmp_path, 2)
+    try:
+        cluster.start_all(*arguments, "train.stop=each")
+        assert cluster.ended() == [0, 0], cluster.errors(0) + cluster.errors(1)
+    finally:
+        cluster.end()
+    first, second = saved_steps("run")
+    assert len(first) == len(second) == 2
+    assert first == second or method == "downpour"
