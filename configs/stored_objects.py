@@ -26,8 +26,34 @@ OBJECTS_DIR = "objects"
 PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
 _REFERENCE_PATTERN = re.compile(rf"{re.escape(MODULE_NAME)}:(\w+)")
 
+_MOVED = {
+    "configs.support.errors:UserError": "utils.errors:UserError",
+    "gossip.communication_matrices:Rule": "gossip.communication_matrices:MixingRule",
+    "gossip.communication_matrices:Together": "gossip.communication_matrices:SyncMixing",
+    "gossip.communication_matrices:WithCenter": "gossip.communication_matrices:ServerMixing",
+    "gossip.communication_matrices:WithPeer": "gossip.communication_matrices:PeerMixing",
+    "gossip.consensus.consensus_error:consensus_error": "gossip:consensus_error",
+    "gossip.health.recovery:DivergedError": "gossip:DivergedError",
+    "gossip.job:Job": "gossip:Job",
+    "gossip.kinds.peers:Pushing": "gossip.runtime.traits.peers:GossipTraits",
+    "gossip.membership.job_view:JobView": "gossip.communication.membership.job_view:JobView",
+    "gossip.membership.published_weights:consensus_of": "gossip:consensus_of",
+    "gossip.methods.gosgd.rule_gossip:RuleGossip": "gossip:GoSGD",
+    "trainers.integrations.lightning:GossipCallback": "extras.integrations.lightning:GossipCallback",
+    "trainers.integrations.transformers:GossipCallback": "extras.integrations.transformers:GossipCallback",
+    "trainers.user_scripts.job_sampler:JobSampler": "extras.run.job_sampler:JobSampler",
+}
+"""Where the documented classes and functions are that a stored pickle names by the path of an earlier release."""
+
 search_path: list[Path] = []
 """Directories whose objects/ subfolder is searched for pickled user objects. Later entries take precedence."""
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if module.startswith("gosgd.") and (moved := _MOVED.get(f"{module.removeprefix('gosgd.')}:{name}")):
+            module, name = f"gosgd.{moved}".split(":")
+        return super().find_class(module, name)
 
 
 def add_to_search_path(directory: Path) -> None:
@@ -59,7 +85,7 @@ def load(name: str) -> Any:
 
     try:
         with file.open("rb") as stream:
-            return np.load(stream, allow_pickle=False) if file.suffix == ".npy" else pickle.load(stream)
+            return np.load(stream, allow_pickle=False) if file.suffix == ".npy" else _Unpickler(stream).load()
     except Exception as error:  # unpickling imports user modules, which may raise anything
         raise UserError(f"{file}: cannot be loaded: {type(error).__name__}: {error}") from error
 

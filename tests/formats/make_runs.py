@@ -110,6 +110,25 @@ COMMANDS[IN_OPERATION] = ["run", "--workers", "2", "--run-dir", IN_OPERATION, "t
 SWEPT = ["exchange={method: matrix, schedule: 'stored_schedule:pull'}", "seed=0,1"]
 COMMANDS["sweep"] = ["sweep", *RUNS["table"], *SWEPT, "--out", "sweep"]
 COMMANDS["tuned_sweep"] = ["sweep", "tuned_sweep.yaml", "--out", "tuned_sweep"]
+COMMANDS["comparison"] = ["compare", "comparison.yaml", "--methods", "gosgd", "fully_sync", "--out", "comparison"]
+PICKLED = """
+import torch
+import gosgd
+from gosgd import DivergedError, Job
+from gosgd.configs.support.errors import UserError
+
+
+class Net(torch.nn.Sequential):
+    names = DivergedError, Job, UserError
+
+    def __init__(self):
+        super().__init__(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+
+
+settings = {"train.epochs": None, "train.steps": 12, "run.tensorboard": False, "run.dir": "pickled"}
+gosgd.train("digits_fully_sync", {"model": {"name": Net}, **settings}, workers=2)
+"""
+"""A program for commit fe1f08b whose pickled model names three classes by modules that have moved since."""
 BALANCED = ("balanced_sync", "script_with_ddp", *STOPPED, IN_OPERATION)
 LACKS = {
     "8fae1bd": ("async_diloco", "gpt", "script", *BALANCED),
@@ -174,7 +193,8 @@ def main():
         if archive.exists():
             subprocess.run(["tar", "-xf", archive, "-C", folder], check=True)
         for name in names:
-            done = subprocess.run([*WITH_PID, *program, *COMMANDS[name]], cwd=folder, env=environment)
+            command = [sys.executable, "-c", PICKLED] if name == "pickled" else [*program, *COMMANDS[name]]
+            done = subprocess.run([*WITH_PID, *command], cwd=folder, env=environment)
             assert done.returncode == (128 + signal.SIGTERM if name == IN_OPERATION else 0), name
             keep(folder / name, release / name)
             pack(release, archive)

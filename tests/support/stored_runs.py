@@ -42,7 +42,7 @@ STORED = _unpack()
 _ALL = sorted(f"{path.parent.parent.name}/{path.parent.name}" for path in STORED.glob("*/*/env.json"))
 SCRIPT_RUNS = [name for name in _ALL if name.endswith("/script")]
 LOOP_RUNS = [name for name in _ALL if name.endswith("/loop")]
-RUNS = [name for name in _ALL if "/script" not in name and "/loop" not in name]
+RUNS = [name for name in _ALL if not any(kind in name for kind in ("/script", "/loop", "/pickled"))]
 """The runs of the built-in trainer, with names such as `8fae1bd/gosgd`."""
 RELEASES = [name.partition("/")[0] for name in RUNS if name.endswith("/gosgd")]
 """The names of the release folders that contain a GoSGD run."""

@@ -1,0 +1,38 @@
+"""A comparison that release 0.12.0 has stored can be reported, repeated without training, and launched."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from make_runs import COMMANDS
+from support.commands import main
+from support.stored_runs import STORED, contents, copy_of, json_of
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(STORED / "comparison.yaml", tmp_path)
+    return copy_of("sweep_3_comparison/comparison").rename("comparison")
+
+
+@pytest.mark.slow
+def test_the_report_has_the_stored_verdict(folder):
+    assert main(["report", str(folder)]) == 0
+    assert json_of(folder / "verdict.json")["text"][1] in (folder / "report.html").read_text()
+
+
+@pytest.mark.slow
+def test_the_same_command_gives_the_same_verdict_from_the_stored_runs(folder):
+    verdict, runs = json_of(folder / "verdict.json"), {run: contents(run) for run in folder.glob("*_seed-0/final")}
+    assert main(COMMANDS["comparison"]) == 0
+    assert {run: contents(run) for run in folder.glob("*_seed-0/final")} == runs
+    for key in ("best", "speedup_range", "rows", "longer_rows"):
+        assert json_of(folder / "verdict.json")[key] == verdict[key]
+
+
+@pytest.mark.slow
+def test_the_best_job_can_be_launched(folder):
+    launch = ["launch", "slurm", str(folder / "best.yaml"), "run.dir=cluster", "--nodes", "2", "--gpus-per-node", "1"]
+    assert main(launch) == 0
+    assert Path("cluster/slurm.sh").is_file()
