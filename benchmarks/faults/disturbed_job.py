@@ -20,8 +20,7 @@ from gosgd.launch.chaos.comparison import with_run_overrides
 from gosgd.launch.chaos.fault_injector import FaultInjector
 from gosgd.launch.chaos.fault_schedule import Fault, FaultRates
 from gosgd.launch.chaos.plot import draw
-from gosgd.launch.chaos.results import JobRecord, compare_runs
-from gosgd.launch.chaos.results import format_results as format_results
+from gosgd.launch.chaos.results import JobRecord, compare_runs, format_results
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.compression.base import Placement, RoundingCompressor, Tensors, TensorSpec, Workspace
-from gosgd.gossip.compression.message_format import PackedTensors
 from gosgd.gossip.weights.consensus_error import ConsensusErrorEstimator
 from gosgd.gossip.weights.vector_copies import conversion_chunk_size
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledKernel
@@ -158,10 +157,6 @@ class Int8Layout:
         """Split a weight block into views: unquantized head, quantization groups (one per row), unquantized tail."""
         head, groups, tail = block.split_with_sizes([self.head, self.groups * QUANT_GROUP_SIZE, self.tail])
         return head, groups.view(self.groups, QUANT_GROUP_SIZE), tail
-
-    def split_message(self, message: Tensor) -> Int8Message:
-        """Split a raw int8 message buffer into typed views."""
-        return Int8Message(*PackedTensors(self.specs).views(message))
 
 
 def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:

@@ -34,7 +34,7 @@ from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
-from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, create_listener
+from gosgd.gossip.runtime.lifecycle.listener import StoppedByPeer, create_listener
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
 from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.gossip.runtime.traits.base import MethodTraits
@@ -304,7 +304,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.seed = seed
         models = [model] if isinstance(model, nn.Module) else list(model)
         self.job = self._find_job(job, find_shard(models))
-        self.listener = Exchange.make_listener(self, models[0])
+        self.listener = create_listener(self, models[0])
         try:
             self.job.checks.allow(allow)
             self.job.check_addresses()
@@ -336,10 +336,6 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._show: Callable[[str], None] = lambda line: print(line, file=sys.stderr)  # prints a user-facing message
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
-
-    def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the parameter name is public API)
-        """Create the object that notifies the `gosgd run` launcher when this worker starts and finishes."""
-        return create_listener(exchange, model)
 
     @classmethod
     def check_method_options(cls, options: MethodConfig, workers: int) -> None:

@@ -50,7 +50,7 @@ class FullySyncConfig(CollectiveConfig):
         return {"name": value} if key == "compress" and isinstance(value, str) else value
 
     def hook_options(self) -> HookOptions | None:
-        if self._is_custom_option("compress") or self.compress in NO_COMPRESSION:
+        if self.compress in NO_COMPRESSION:
             return None
         return parse_hook_options(self.compress)
 

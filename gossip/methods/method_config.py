@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, ClassVar, Literal
@@ -43,7 +42,7 @@ class MethodConfig(Config):
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
     """Option presets for method comparisons. Each key is appended to the method's name, as in `easgd_async`."""
     earlier_values: ClassVar[Mapping[str, Any]] = {}
-    """Backward-compatible values for options that are missing from a run saved by an earlier release."""
+    """The values of options that are missing from a run saved by an earlier release."""
     live_difference: ClassVar[str] = ""
     """Text printed by `gosgd consensus --real` that explains how real workers differ from simulated ones."""
     averages_gradients: ClassVar[bool] = False
@@ -78,12 +77,7 @@ class MethodConfig(Config):
 
     def local_patterns(self) -> list[str]:
         """Return the patterns of the tensors that are never exchanged."""
-        return [] if self._is_custom_option("local") else list(self.local or ())
-
-    def _is_custom_option(self, name: str) -> bool:
-        """Return whether a user-defined subclass declares this option, shadowing a built-in option of the same name."""
-        declaring_class = next(owner for owner in type(self).__mro__ if name in inspect.get_annotations(owner))
-        return not declaring_class.__module__.startswith("gosgd.")
+        return list(self.local or ())
 
     def exchanges(self, workers: int) -> Schedule:
         """Describe which workers average their weights and when, to derive mixing matrices, costs and simulations.
@@ -246,6 +240,6 @@ class CollectiveConfig(MethodConfig):
     timeout_s: float = Field(default=COLLECTIVE_TIMEOUT_S, ge=1, le=10**6)
 
     def collective_timeout(self) -> timedelta | None:
-        if self._is_custom_option("timeout_s") or self.timeout_s == COLLECTIVE_TIMEOUT_S:
+        if self.timeout_s == COLLECTIVE_TIMEOUT_S:
             return None
         return timedelta(seconds=self.timeout_s)

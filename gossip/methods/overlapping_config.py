@@ -49,7 +49,7 @@ class OverlappingConfig(CollectiveConfig):
         return self.update_rule() or (UpdateRule() if self.message_compression() else None)
 
     def message_compression(self) -> Compression | None:
-        if self._is_custom_option("compress") or self.compress in NO_COMPRESSION:
+        if self.compress in NO_COMPRESSION:
             return None
         try:
             return Compression(self.compress)
@@ -60,7 +60,7 @@ class OverlappingConfig(CollectiveConfig):
         return type(self.block_rule()) in (DiLoCo, MeanUpdate)
 
     def evaluates_global_weights(self) -> bool:
-        return not self._is_custom_option("evaluate") and self.evaluate == "global"
+        return self.evaluate == "global"
 
     def check_compression(self) -> None:
         """Raise `UserError` if the compressor does not suit what this method sends."""

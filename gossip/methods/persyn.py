@@ -66,10 +66,10 @@ class PerSynConfig(OverlappingConfig):
         return [_periodic_average(self.tau, self.rho, workers, self.exchange_delay(), self.streamed_blocks())]
 
     def exchange_delay(self) -> int:
-        return 0 if not self.overlap_steps or self._is_custom_option("overlap_steps") else self.overlap_steps
+        return self.overlap_steps
 
     def streamed_blocks(self) -> int:
-        return 1 if self.blocks == 1 or self._is_custom_option("blocks") else self.blocks
+        return self.blocks
 
     def block_rule(self) -> MeanUpdate | None:
         return MeanUpdate() if self.message_compression() else None

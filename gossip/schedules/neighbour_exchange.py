@@ -173,10 +173,6 @@ class NeighbourExchange:
             self.report(MixingTraffic.of(move, vector))
             self._pipeline.run(self._chunks(move, rows, bucket_size(len(vector)), None))
 
-    def mix_bucket(self, move: Mix, bucket: Tensor) -> None:
-        """Mix one bucket of this worker's weights. Unlike `mix`, this does not call the `on_transfer` callback."""
-        self._pipeline.run(self.bucket_chunks(move, bucket, None))
-
     def bucket_chunks(self, move: Mix, bucket: Tensor, store: StoreChunk | None) -> list[ChunkTransfer]:
         """Return the transfers that mix one bucket. They pass the result to `store`, or else overwrite the bucket."""
         return list(self._chunks(move, {self._rank + 1: bucket}, len(bucket), store))

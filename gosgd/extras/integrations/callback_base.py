@@ -60,11 +60,6 @@ class IndependentTraining:
         self.stop = stop or ("each" if current_process() is None else "total")
         self._changes = contextlib.ExitStack()
 
-    @property
-    def uses_consensus(self) -> bool:
-        """Whether evaluations and checkpoints use the averaged (consensus) weights. Always True."""
-        return True
-
     def _prepare(self) -> Trainings:
         """Enable gossip for all models that are wrapped in DDP from now on."""
         self.abandon()

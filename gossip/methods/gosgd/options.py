@@ -114,13 +114,13 @@ class GoSGDConfig(MethodConfig):
         return self
 
     def message_compression(self) -> Compression | None:
-        if self.compress in NO_COMPRESSION or self._is_custom_option("compress"):
+        if self.compress in NO_COMPRESSION:
             return None
         return Compression(self.compress)
 
     @property
     def has_rule(self) -> bool:
-        return self.rule is not None and not self._is_custom_option("rule")
+        return self.rule is not None
 
     def update_rule(self) -> UpdateRule | None:
         return create_rule(self.rule, "gosgd") if self.has_rule else None

@@ -41,7 +41,6 @@ from gosgd.gossip.schedules.agreement import MatrixConsistencyCheck
 from gosgd.gossip.schedules.block_mixing import PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange, communicates_via_cpu
 from gosgd.gossip.schedules.push_sum import PushSumWeights
-from gosgd.gossip.schedules.stochastic_matrices import validate_matrix as validate_matrix
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import ConfigError, UserError

@@ -164,7 +164,7 @@ class MatrixConfig(OverlappingConfig):
         )
 
     def _is_schedule_argument(self, key: str) -> bool:
-        if self._is_unset(key) or self._is_custom_option(key) or not sources.takes_option(self.schedule, key):
+        if self._is_unset(key) or not sources.takes_option(self.schedule, key):
             return False
         return key != "rule" or not is_rule_spec(self.rule)
 
@@ -172,26 +172,26 @@ class MatrixConfig(OverlappingConfig):
         return None if self._is_schedule_argument("compress") else super().message_compression()
 
     def local_patterns(self) -> list[str]:
-        if self._is_schedule_argument("local") or self._is_custom_option("local"):
+        if self._is_schedule_argument("local"):
             return []
         return MethodConfig.of(local=self.local).local_patterns()
 
     def exchange_delay(self) -> int:
-        if self._is_schedule_argument("overlap_steps") or self._is_custom_option("overlap_steps"):
+        if self._is_schedule_argument("overlap_steps"):
             return 0
         if type(self.overlap_steps) is not int or self.overlap_steps < 0:
             raise UserError(f"overlap_steps: got {describe(self.overlap_steps)}, expected an integer from 0 to tau")
         return self.overlap_steps
 
     def streamed_blocks(self) -> int:
-        if self._is_schedule_argument("blocks") or self._is_custom_option("blocks"):
+        if self._is_schedule_argument("blocks"):
             return 1
         if type(self.blocks) is not int or not 1 <= self.blocks <= MAX_BLOCKS:
             raise UserError(f"blocks: got {describe(self.blocks)}, expected an integer from 1 to {MAX_BLOCKS}")
         return self.blocks
 
     def collective_timeout(self) -> timedelta | None:
-        if self._is_schedule_argument("timeout_s") or self._is_custom_option("timeout_s"):
+        if self._is_schedule_argument("timeout_s"):
             return None
         return CollectiveConfig.of(timeout_s=self.timeout_s).collective_timeout()
 
@@ -201,7 +201,7 @@ class MatrixConfig(OverlappingConfig):
         return scratch_copies(dimension, self._blocks_per_round())
 
     def update_rule(self) -> UpdateRule | None:
-        if self.rule is None or self._is_schedule_argument("rule") or self._is_custom_option("rule"):
+        if self.rule is None or self._is_schedule_argument("rule"):
             return None
         rule = create_rule(self.rule)
         if not hasattr(rule, "tau"):  # a rule may define its own `tau` with another meaning, as FedAdam does

@@ -8,6 +8,7 @@ import torch
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
 from gosgd.gossip.compression.int8 import QUANT_GROUP_SIZE, Int8Layout, Int8Quantizer
 from gosgd.gossip.compression.loading import Compression
+from gosgd.gossip.compression.message_format import PackedTensors
 
 
 def received(weights, rounding=None):
@@ -70,7 +71,7 @@ def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monk
     weights[0] = weights[1, :40] = 0
     weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])
     layout = Int8Layout.of(range(weights.numel()), weights.numel(), dtype)
-    values, scales, _, _ = layout.split_message(torch.empty(layout.nbytes, dtype=torch.int8))
+    values, scales, _, _ = PackedTensors(layout.specs).views(torch.empty(layout.nbytes, dtype=torch.int8))
     compiled, messages = Int8Quantizer(weights.flatten(), 0, compile_after=0), 400
     exact = weights[2:-3].double()
     errors = []

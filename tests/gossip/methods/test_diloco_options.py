@@ -1,12 +1,8 @@
 """How the `diloco` method works with configuration overrides, the method registry and `explain`."""
 
-from typing import Literal
-
 import pytest
 
-import gosgd
 from gosgd.configs import load
-from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.launch.cli.main import main
 from gosgd.trainers.config import RunConfig
 
@@ -19,15 +15,6 @@ def test_a_switch_of_the_method_keeps_streaming_and_compression(tmp_path, old, n
     path.write_text(f"extends: digits\nexchange: {{method: {old}, {STREAMED}}}\n")
     options = load(path, [f"exchange.method={new}"], RunConfig).config.exchange
     assert (options.tau, options.blocks, options.overlap_steps, options.compress) == (8, 4, 2, "int4")
-
-
-def test_a_program_may_still_register_its_own_diloco(monkeypatch):
-    class Options(MethodConfig):
-        method: Literal["diloco"] = "diloco"
-
-    monkeypatch.setattr(gosgd.METHODS, "_entries", dict(gosgd.METHODS._entries))
-    gosgd.METHODS.register(Options)(gosgd.PerSyn)
-    assert gosgd.METHODS.config("diloco") is Options
 
 
 @pytest.mark.slow

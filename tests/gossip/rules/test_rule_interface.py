@@ -165,8 +165,8 @@ def test_a_schedule_function_is_called_once_for_each_round(rule):
     assert calls == [0, 1, 2, 3]
 
 
-def released_schedule(step, workers, rule="default", local="default"):
-    released_schedule.received = rule, local
+def clashing_schedule(step, workers, rule="default", local="default"):
+    clashing_schedule.received = rule, local
 
 
 @pytest.mark.parametrize(
@@ -180,19 +180,17 @@ def released_schedule(step, workers, rule="default", local="default"):
 )
 def test_schedule_function_receives_arguments_whose_names_clash_with_builtin_options(tmp_path, keys, received):
     given = load(
-        "digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], RunConfig
+        "digits", [f"exchange={{method: matrix, schedule: '{__name__}:clashing_schedule', {keys}}}"], RunConfig
     )
     (tmp_path / "stored.yaml").write_text(dump(given.config))
     options = get_method_options(load(tmp_path / "stored.yaml", [], RunConfig).config)
     options.matrix(0, 2)
-    assert released_schedule.received == received
+    assert clashing_schedule.received == received
     assert not options.local_patterns() and (options.update_rule() is not None) == ("FedProx" in keys)
 
 
-def test_custom_method_options_can_shadow_builtin_option_names():
+def test_a_custom_method_can_change_the_default_of_a_built_in_option():
     class Options(MatrixConfig):
-        rule: str = "mine"
-        local: int = 3
+        blocks: int = 3
 
-    options = Options(schedule="ring")
-    assert options.update_rule() is None and options.local_patterns() == []
+    assert Options(schedule="ring").streamed_blocks() == 3

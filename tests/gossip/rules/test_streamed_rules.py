@@ -198,8 +198,8 @@ def test_mistakes_in_a_rule_are_raised_in_the_training_thread(team, options, mes
         workers.ask("train", 5)
 
 
-class Released(gosgd.DiLoCo):
-    """A user's rule for an earlier release, which wraps `mix` and has its own attributes `alpha` and `apply`."""
+class Wrapping(gosgd.DiLoCo):
+    """A user's rule that wraps `mix` and has its own attributes `alpha` and `apply`."""
 
     alpha = 0.5
 
@@ -215,8 +215,8 @@ class Released(gosgd.DiLoCo):
 
 
 @pytest.mark.slow
-def test_a_released_subclass_keeps_its_behaviour(team):
-    options = {"schedule": "complete", "tau": 2, "rule": Released}
+def test_a_subclass_may_wrap_mix(team):
+    options = {"schedule": "complete", "tau": 2, "rule": Wrapping}
     history = team("matrix", 2, options, worker=StreamedWorker).ask("train", 4)
     np.testing.assert_allclose(history, expected_history(2, 4, 1, tau=2), atol=1e-12)
     with pytest.raises(ValueError, match="expected a rule whose class sets blockwise = True"):

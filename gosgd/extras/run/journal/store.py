@@ -172,11 +172,6 @@ class Archive:
             if not (self._folder / file).exists():
                 write_atomically(self._folder / file, functools.partial(Path.write_bytes, data=self._content_of(name)))
 
-    def remove_segments(self) -> None:
-        """Remove all segment files, because the run is starting over."""
-        for path in self._folder.glob("*.segment"):
-            path.unlink(missing_ok=True)
-
     def restore(self, journals: Mapping[str, Any], checkpoint: Path, rank: int) -> None:
         """Put the journal of `rank` on the board. `journals` is the result of `collect` stored in `checkpoint`.
 

@@ -9,7 +9,7 @@ from support.workers import make_model
 
 import gosgd
 from gosgd.gossip.communication.membership.shm_directory import root
-from gosgd.gossip.methods.matrix.exchange import validate_matrix
+from gosgd.gossip.schedules.stochastic_matrices import validate_matrix
 
 
 def test_worker_weights_match_product_of_mixing_matrices(team):

@@ -29,10 +29,6 @@ class MissingRows:
         self._fetch: Callable[[], list[tuple[int, Tensor]]] | None = fetch
         self._blocks: list[tuple[int, Tensor]] = []
 
-    @property
-    def is_fetched(self) -> bool:
-        return self._fetch is None
-
     def fetch(self) -> None:
         if self._fetch is not None:
             self._blocks, self._fetch = self._fetch(), None
