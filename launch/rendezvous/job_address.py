@@ -1,16 +1,22 @@
-"""Job discovery at a rendezvous address: publishes the job description and verifies that the job is alive."""
+"""Job discovery at a rendezvous address: publishes the job description and verifies that the job is alive.
+
+The records are encrypted, because they contain the job's configuration.
+"""
 
 from __future__ import annotations
 
+import base64
+import importlib.util
+import json
 import os
 import secrets
 import time
+from typing import Any
 
 from torch.distributed import Store
 
 from gosgd.gossip.communication.store.signed_records import SECRET_ENV, Records, job_key, secret_file
 from gosgd.launch.jobs.join_handshake import JobDescription, check_versions
-from gosgd.launch.rendezvous.encrypted_records import EncryptedRecords, check_cryptography_installed
 from gosgd.launch.rendezvous.host_status import HostStatus
 from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.relay import CHALLENGES_KEY, HOST_TABLE_KEY, host_status_key
@@ -22,6 +28,42 @@ _JOB_KEY = "job"
 _CHALLENGE_TIMEOUT_S = 10.0  # time for a job's hosts to prove that they are alive by echoing a nonce
 _MAX_CHALLENGES = 32
 _POLL_INTERVAL_S = 0.05
+_NONCE_BYTES = 12
+
+
+def check_cryptography_installed() -> None:
+    if importlib.util.find_spec("cryptography") is None:
+        raise UserError(
+            "--listen and --join HOST:PORT need the package cryptography; run pip install '.[cluster]' in a clone of"
+            " gosgd"
+        )
+
+
+class EncryptedRecords(Records):
+    """Stores JSON values in a `Store`, encrypted and authenticated with AES-256-GCM under a random nonce per write."""
+
+    def __init__(self, store: Store, key: bytes, prefix: str) -> None:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        super().__init__(store, key, prefix)
+        self._cipher = AESGCM(key)
+
+    def _seal(self, path: str, value: Any) -> str:
+        nonce = os.urandom(_NONCE_BYTES)
+        ciphertext = self._cipher.encrypt(nonce, json.dumps(value).encode(), path.encode())
+        return base64.b64encode(nonce + ciphertext).decode()
+
+    def _unseal(self, path: str, record: bytes) -> Any:
+        from cryptography.exceptions import InvalidTag
+
+        payload = base64.b64decode(record)
+        try:
+            return json.loads(self._cipher.decrypt(payload[:_NONCE_BYTES], payload[_NONCE_BYTES:], path.encode()))
+        except InvalidTag:
+            raise ValueError(
+                "the record in the rendezvous store cannot be decrypted: it was written with a different secret or"
+                " under a different name, or it was modified"
+            ) from None
 
 
 class NoJobError(UserError):

@@ -24,7 +24,7 @@ from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.rendezvous.torchrun_handshake import _accept_or_reject_job, _plan_as_rank_0
 from gosgd.launch.supervisor.progress import ProgressBar
-from gosgd.launch.supervisor.restart_policy import RestartPolicy
+from gosgd.launch.supervisor.supervised_process import RestartPolicy
 
 
 def test_no_leak_report_of_nanobind_follows_the_last_message():

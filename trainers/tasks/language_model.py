@@ -4,18 +4,51 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.nn.parallel import DistributedDataParallel
 
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import Batch, get_targets
+from gosgd.trainers.data.batch import IGNORE_INDEX, Batch, get_targets
 from gosgd.trainers.data.text.token_sequences import NextTokenData
-from gosgd.trainers.tasks.base import IGNORE_INDEX, TASKS, Task, TaskConfig, extract_logits
-from gosgd.trainers.tasks.router_loss import MoeOutputs, forward_with_router_loss, router_loss_coefficient
+from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, extract_logits
 from gosgd.utils.errors import UserError
+
+
+@dataclass
+class MoeOutputs:
+    """Outputs of a mixture-of-experts model. `router_loss` is already multiplied by its coefficient.
+
+    transformers models add this load-balancing loss only when they compute the loss themselves.
+    """
+
+    logits: Tensor
+    router_loss: Tensor
+
+
+def router_loss_coefficient(model: Any) -> float:
+    """Return the weight of the router loss if the model's configuration sets `output_router_logits`, else 0."""
+    model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
+    if isinstance(model, DistributedDataParallel):
+        model = model.module
+    config = getattr(model, "config", None)
+    config = getattr(config, "text_config", config)
+    if not getattr(config, "output_router_logits", False):
+        return 0.0
+    candidates = [(model, "router_aux_loss_coef"), (model, "aux_loss_coef"), (config, "router_aux_loss_coef")]
+    return next((float(getattr(*candidate)) for candidate in candidates if hasattr(*candidate)), 0.0)
+
+
+def forward_with_router_loss(model: nn.Module, inputs: Tensor, targets: Tensor, weight: float) -> Any:
+    """Call the model on token ids [N, T], masking trailing padding so that it does not count toward expert load."""
+    token_mask = (targets != IGNORE_INDEX).flip(1).cumsum(1).flip(1) > 0
+    outputs = model(inputs, attention_mask=token_mask.long())
+    loss = getattr(outputs, "aux_loss", None)  # None for models that balance their experts without an auxiliary loss
+    return MoeOutputs(outputs.logits, weight * loss) if isinstance(loss, Tensor) else outputs
 
 
 class LanguageModelConfig(TaskConfig):

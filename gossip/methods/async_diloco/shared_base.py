@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
+import statistics
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 
@@ -15,7 +18,6 @@ from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
 from gosgd.gossip.methods.async_diloco.delivery import Delivery, DeliveryLimits
-from gosgd.gossip.methods.async_diloco.growth_watch import UpdateGrowthMonitor
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.weights.divergence import AsyncRms
@@ -26,6 +28,31 @@ _log = logging.getLogger("gosgd")
 _SMALL_MODEL_LOG_BYTES, _SMALL_MODEL_LOG_PACKETS = 64 << 20, 1024
 """Updates kept for retransmission may use as much memory as the model. For small models, that limit is raised to
 64 MiB or 1024 updates, whichever is smaller."""
+_PACKETS_IN_WINDOW = 4
+_NUM_WINDOWS = 6
+_GROWTH_THRESHOLD = 1.5
+"""Training counts as unstable if the mean update magnitude keeps growing by this factor every four updates. A linear
+LR warm-up grows more slowly than that after its first twelve updates."""
+
+
+class UpdateGrowthMonitor:
+    """Detects exponential growth in the magnitude of outer updates, including their momentum and error feedback."""
+
+    def __init__(self) -> None:
+        self._window: list[float] = []
+        self._window_means: deque[float] = deque(maxlen=_NUM_WINDOWS)
+
+    def detect_growth(self, size: float) -> bool:
+        """Record an update's RMS magnitude, and return whether recent updates have grown exponentially."""
+        self._window.append(size)
+        if len(self._window) < _PACKETS_IN_WINDOW:
+            return False
+        self._window_means.append(statistics.fmean(self._window))
+        self._window.clear()
+        is_growing = all(
+            later > _GROWTH_THRESHOLD * earlier > 0 for earlier, later in itertools.pairwise(self._window_means)
+        )
+        return is_growing and len(self._window_means) == _NUM_WINDOWS
 
 
 class SharedBase:

@@ -9,15 +9,46 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from gosgd.launch.experiments.sweep.combinations import prefix_errors_with_run
+from gosgd.launch.experiments.report.local_models import LOCAL_PREFIX
+from gosgd.launch.experiments.sweep.combinations import Combination, prefix_errors_with_run
 from gosgd.launch.experiments.sweep.folder import SweepEntry
 from gosgd.launch.experiments.sweep.runs import SweepRun, config_key
-from gosgd.launch.experiments.sweep.target_check import TargetCheck
 from gosgd.launch.jobs.load_config import import_custom_components, stored_config
 from gosgd.launch.jobs.resources import Resources, guess_memory, required_cpus, required_memory
-from gosgd.launch.jobs.yaml_plan import build_components, check_settings, make_plan
+from gosgd.launch.jobs.yaml_plan import Components, build_components, check_settings, make_plan
+from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.data.batch import to_device
+from gosgd.trainers.local_step.train_step import reported_metrics
+from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
+
+
+class TargetCheck:
+    """Collects the metric names of a sweep's runs, until it finds that of the target."""
+
+    def __init__(self) -> None:
+        self._names = {"loss"}
+        self._accepted_names = {"loss"}
+        self._problem = ""
+
+    def add_result(self, run: SweepRun) -> None:
+        self._names.update(task_metrics(run.directory.stored_summary()))
+
+    def add_planned(self, combination: Combination, components: Components) -> None:
+        if combination.target is None:
+            return
+        metric = combination.target.metric
+        self._accepted_names = {metric, metric.removeprefix(LOCAL_PREFIX)}
+        self._problem = f"{combination.target_source}: got the metric {metric}"
+        if not self._names & self._accepted_names:
+            task = tasks.build(combination.loaded.config.task, components.data)
+            example = to_device(components.data.example(), components.flat.vector.device)
+            self._names.update(reported_metrics(task, components.model, example) or [metric])
+
+    def finish(self) -> None:
+        if not self._names & self._accepted_names:
+            raise UserError(f"{self._problem}, expected one of {', '.join(sorted(self._names))}")
 
 
 class CheckedRun(NamedTuple):

@@ -1,7 +1,11 @@
-"""Records the structure and shapes of batches, so that a replay does not have to load them."""
+"""Records the structure and shapes of batches, so that a replay does not have to load them.
+
+Each batch carries the RNG states of the DataLoader worker that loaded it, which a replay restores.
+"""
 
 from __future__ import annotations
 
+import functools
 import itertools
 import random
 import threading
@@ -10,24 +14,80 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from gosgd.extras.run.journal.frames import OPEN, Entry, Key
+from gosgd.extras.run.journal.generators import Generators
 from gosgd.extras.run.journal.layouts import MISSING, Layouts, without_values
-from gosgd.extras.run.journal.loader_processes import BatchRequest, LoadedBatch
 from gosgd.extras.run.journal.places import place_of_call
 from gosgd.extras.run.journal.recorder import JournalRecorder
 from gosgd.extras.run.journal.stand_ins import Origin
 from gosgd.extras.run.watched_pass import Batch, WatchedPass
+from gosgd.utils.patches import wrap
 
 _MAX_WAITING_BATCHES = 4096
 """Cap on the count of batches received but not yet trained on. A loop that exceeds it is an evaluation loop."""
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 _DEPTH, _MAX_LIST_ITEMS = 4, 32
+
+
+class BatchRequest(NamedTuple):
+    """The indices of a batch, as sent to a DataLoader worker.
+
+    Attributes:
+        name: the name of the batch's journal entry.
+        generators: in a replay, the RNG states with which the batch was originally loaded.
+    """
+
+    indices: Any
+    name: str
+    generators: Entry | None
+
+    def __reduce__(self) -> Any:
+        return _arrive, tuple(self)
+
+
+class LoadedBatch:
+    """A batch from a DataLoader worker, with the RNG states from before it was loaded.
+
+    It defines `pin_memory` because the `DataLoader` calls that method on custom batch types.
+    """
+
+    def __init__(self, batch: Any, name: str, generators: Entry) -> None:
+        self.batch = batch
+        self.name = name
+        self.generators = generators
+
+    def pin_memory(self) -> LoadedBatch:
+        from torch.utils.data._utils.pin_memory import pin_memory
+
+        self.batch = pin_memory(self.batch)  # type: ignore[no-untyped-call, unused-ignore]
+        return self
+
+
+def _arrive(*fields: Any) -> BatchRequest:
+    """Unpickle a request in a DataLoader worker, and patch torch's fetcher, as a spawned worker has no patches."""
+    _patch_fetcher()
+    return BatchRequest(*fields)
+
+
+@functools.cache
+def _patch_fetcher() -> None:
+    generators = Generators()
+
+    @wrap("torch", _MapDatasetFetcher, "fetch")
+    def fetch(original: Callable[..., Any], fetcher: Any, request: Any) -> Any:
+        if not isinstance(request, BatchRequest):
+            return original(fetcher, request)
+        if request.generators is not None:
+            generators.write(request.generators)
+        before = generators.read()
+        return LoadedBatch(original(fetcher, request.indices), request.name, before)
 
 
 class SkippingPass(WatchedPass):

@@ -17,7 +17,7 @@ from support.in_process import InProcess, Meeting
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.communication.clock import Clock
 from gosgd.gossip.communication.queue.mass import TOTAL_MASS
-from gosgd.gossip.communication.transports.remote.peer_clock import PeerClock
+from gosgd.gossip.communication.transports.remote.remote_member import PeerClock
 from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate
 from gosgd.gossip.methods.gosgd.block_stream import BlockStream
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
