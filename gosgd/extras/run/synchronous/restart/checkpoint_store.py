@@ -118,7 +118,9 @@ class ScriptCheckpointStore:
             check_finite(saved.state["weights"].values())
             tensors = [one for one in tree_leaves(saved.state) if isinstance(one, Tensor)]
             in_background = in_background and 2 * sum(one.nbytes for one in tensors) < free_memory()
-            file = self._to_tensor_file(saved, copies=in_background)
+            file = self._to_tensor_file(saved)
+            if in_background:
+                file.copy_tensors()
         except Exception as error:  # a failed checkpoint must not crash the script
             return self._warn_unwritten(error)
 
@@ -146,7 +148,7 @@ class ScriptCheckpointStore:
             self._writer.join()
             self._writer = None
 
-    def _to_tensor_file(self, saved: Saved, copies: bool = False) -> TensorFile:
+    def _to_tensor_file(self, saved: Saved) -> TensorFile:
         state = dict(saved.state)
         weights = state["weights"]
         trained = {name: one for name, one in weights.items() if one.requires_grad and one.is_floating_point()}
@@ -178,7 +180,7 @@ class ScriptCheckpointStore:
             "deviations": self._deviations.entries(),
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
-        return file_format.to_tensor_file(about, content, copy=copies)
+        return file_format.to_tensor_file(about, content)
 
     def read(self, verifies: bool = True) -> Saved | None:
         """Return the checkpoint, or None if there is none or it was not written by synchronous training.
