@@ -20,8 +20,10 @@ from gosgd.configs.quoted_numbers import unquote_numbers
 from gosgd.configs.references import References, escape_references
 from gosgd.configs.removed_keys import upgrade_stored
 from gosgd.configs.schema_base import Config
+from gosgd.configs.secret_store import conceal, reveal
 from gosgd.configs.yaml_document import MAX_BYTES, SCALAR_RESOLVERS, TAG_PREFIX, Document, parse
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
+from gosgd.utils.secret_options import remember_secrets
 
 Schema = TypeVar("Schema", bound=Config)
 
@@ -110,6 +112,7 @@ def read_document(
         actual = "an empty file" if document.data is None else describe(document.data, kind=True)
         keys = ", ".join(schema.model_fields)
         raise ConfigError(f"{document.place(())[1]}: got {actual}, expected a mapping with keys among {keys}")
+    document.data = reveal(document.data, path.parent)
     if path.name == RESOLVED_CONFIG_FILE or text.startswith(_RESOLVED_HEADER):
         document.data = escape_references(document.data)
     upgrade_stored(document.data)
@@ -142,6 +145,7 @@ def validate(
     references = References(document.data, schema, known or {})
     problems_by_path = {problem.path: problem for problem in references.problems}
     data = unquote_numbers(references.data, schema)
+    remember_secrets(data)
     try:
         # pydantic's JSON mode is still strict, but accepts lists for tuples and strings for paths, as YAML requires.
         config = schema.model_validate_json(json.dumps(data))
@@ -171,10 +175,29 @@ def _format_with_locations(document: Document, issues: Sequence[Problem]) -> lis
     return [f"{location}: {text}" for _, location, text in located_messages]
 
 
-def dump(config: Config) -> str:
-    """Serialize a configuration, including defaults, to YAML that round-trips through `load`."""
-    text = dump_settings(config.model_dump(mode="json"))
+def dump(config: Config, concealed: bool = False) -> str:
+    """Serialize a configuration, including defaults, to YAML that round-trips through `load`.
+
+    Args:
+        concealed: whether to put placeholders in place of secrets, for `write_config`.
+    """
+    settings = config.model_dump(mode="json")
+    text = dump_settings(conceal(settings) if concealed else settings)
     return _RESOLVED_HEADER + text if "${" in text else text
+
+
+def conceal_text(text: str) -> str:
+    """Put placeholders in place of the secrets in a YAML text, which loses its comments if it has any secrets."""
+    settings = parse(text, str).data
+    if (concealed := conceal(settings)) == settings:
+        return text
+    return _RESOLVED_HEADER * text.startswith(_RESOLVED_HEADER) + dump_settings(concealed)
+
+
+def holds_settings(path: Path, text: str) -> bool:
+    """Return whether a configuration file exists, and has the settings of the YAML `text`, with the same secrets."""
+    stored = parse(path.read_text("utf-8"), lambda line: f"{path}:{line}").data if path.is_file() else None
+    return bool(reveal(stored, path.parent) == parse(text, str).data)
 
 
 def dump_settings(settings: Mapping[str, Any], compact: bool = False) -> str:

@@ -10,6 +10,7 @@ from gosgd.configs.component_registry import Registry
 from gosgd.configs.error_messages import child_annotation
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.utils.errors import ConfigError, KeyPath, clip, describe, dotted
+from gosgd.utils.secret_options import mask_secrets
 
 
 def apply_override(document: Document, text: str, schema: type[BaseModel]) -> None:
@@ -25,7 +26,7 @@ def apply_override(document: Document, text: str, schema: type[BaseModel]) -> No
     Raises:
         ConfigError: `text` is not `key=value`, or does not match the structure of the document.
     """
-    location = f"override {clip(text, 80)!r}"
+    location = f"override {clip(mask_secrets(text), 80)!r}"
     key, separator, value = text.partition("=")
     key_parts = key.strip().split(".")
     if not separator or not all(key_parts):

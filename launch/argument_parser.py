@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from gosgd.configs import suggestion
 from gosgd.launch.errors import INVALID_INPUT
 from gosgd.utils.durations import parse_seconds
+from gosgd.utils.secret_options import mask_secrets
 
 NOT_RESUMED = "never"  # the value of --resume that starts a new run
 _INVALID_CHOICE_ERROR = re.compile(r"argument (\S+): invalid choice: '(.*)' \(choose from (.*)\)")
@@ -49,7 +50,7 @@ class Parser(argparse.ArgumentParser):
         """Exit with an error that lists the unrecognized arguments and suggests a similarly spelled option."""
         option_names = [name for name in self._option_string_actions if name.startswith("--")]
         hint = suggestion(words[0].partition("=")[0], option_names) if words[0].startswith("-") else ""
-        self.error(f"got {' '.join(words)}, which is unknown{hint}")
+        self.error(f"got {' '.join(mask_secrets(words))}, which is unknown{hint}")
 
 
 def add_config_arguments(parser: argparse.ArgumentParser, required: bool = True) -> None:

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from gosgd.utils.secret_options import mask_remembered
+
 KeyPath = tuple[str | int, ...]
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -58,6 +60,7 @@ def one_line(text: str) -> str:
 
 def clip(text: str, length: int) -> str:
     """Shorten `text` to `length` characters."""
+    text = mask_remembered(text)  # part of a secret could not be recognized later
     return text if len(text) <= length else f"{text[: length - 3]}..."
 
 

@@ -89,10 +89,10 @@ def run(args: Namespace) -> int:
         raise UserError(
             "got --join with SCRIPT or --resume, expected --join alone: the script comes from the running job"
         )
-    if args.join is not None and (args.steps or args.group_size or args.exchange):
+    if args.join is not None and (args.steps or args.group_size or args.exchange or args.allow):
         raise UserError(
-            "--join cannot be combined with --steps, --group-size or --exchange: these settings come from the running"
-            " job"
+            "--join cannot be combined with --steps, --group-size, --exchange or --allow: these settings come from the"
+            " running job"
         )
     if args.workers is not None and args.workers < 1:
         raise UserError(f"got --workers {args.workers}, expected 1 or more")
@@ -130,6 +130,7 @@ def _command_under_torchrun(args: Namespace) -> list[str]:
         ("--steps", args.steps),
         ("--group-size", args.group_size),
         *(("--exchange", setting) for setting in args.exchange or ()),
+        *(("--allow", name) for name in args.allow or ()),
         ("--restarts", args.restarts),
         ("--max-workers", args.max_workers),
         ("--grace", f"{args.grace:f}"),
@@ -142,13 +143,14 @@ def _command_under_torchrun(args: Namespace) -> list[str]:
 
 
 def _job_definition(args: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
+    from gosgd.configs.secret_store import reveal
     from gosgd.extras.run.config import Script
     from gosgd.extras.run.launcher.script_plan import script_choices
     from gosgd.extras.run.launcher.script_program import ScriptProgram
 
     script = None
     if args.script:
-        path, *arguments = args.script
+        path, *arguments = reveal(args.script)
         script = Script(path=path, is_module=args.is_module, arguments=tuple(arguments))
     return ScriptProgram(
         script=script,

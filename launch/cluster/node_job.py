@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import ClassVar
 
 from gosgd.configs import dump
+from gosgd.configs.loader import flatten
+from gosgd.configs.secret_store import check_revealed
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
@@ -103,8 +105,9 @@ class NodeJob(ABC):
         return directory
 
     def configuration(self, directory: str) -> str:
-        """Return the resolved configuration as YAML, with `run.dir` set to `directory`."""
-        return dump(with_run_dir(self.run, directory))
+        """Return the resolved configuration as YAML for `write_config`, with `run.dir` set to `directory`."""
+        check_revealed(flatten(self.run.model_dump(mode="json")))
+        return dump(with_run_dir(self.run, directory), concealed=True)
 
     @abstractmethod
     def command(self, file: str, directory: str) -> list[str]:

@@ -21,15 +21,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from gosgd.configs.loader import dump, holds_settings
+from gosgd.configs.secret_store import write_config
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
 from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.cluster.sbatch_options import check_sbatch_options, resource_template_values
 from gosgd.launch.errors import DONE, RunFailedError, print_message
+from gosgd.launch.jobs.job_definition import with_run_dir
 from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.output import fill_template
-from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
 SBATCH_SCRIPT_FILE, CONFIG_FILE = "slurm.sh", "launch.yaml"
@@ -51,8 +53,9 @@ def run(given: argparse.Namespace) -> int:
     _check_args(given, job)
     directory = job.prepare_directory()
     run_dir = directory.path.absolute()
-    config_text, config_path = job.configuration(str(run_dir)), run_dir / CONFIG_FILE
-    if not directory.resolved.is_file() and config_path.is_file() and config_path.read_text() != config_text:
+    config_path = run_dir / CONFIG_FILE
+    is_queued = config_path.is_file() and not directory.resolved.is_file()
+    if is_queued and not holds_settings(config_path, dump(with_run_dir(job.run, str(run_dir)))):
         raise UserError(
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIG_FILE} belongs to another job that has not"
             f" started; use another directory for this job, or remove {CONFIG_FILE} if the other job will not run"
@@ -71,11 +74,11 @@ def run(given: argparse.Namespace) -> int:
     if elastic is not None:
         scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **template_values)
         print_elastic_notice(job)
-    file_contents = {CONFIG_FILE: config_text, **scripts}
+    file_contents = {CONFIG_FILE: job.configuration(str(run_dir)), **scripts}
     if not directory.secret.exists():
         file_contents[directory.secret.name] = secrets.token_hex(32) + "\n"
     for name, text in file_contents.items():
-        write_atomically(run_dir / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
+        write_config(run_dir / name, text, None if name in scripts else "utf-8")  # scripts have paths of this locale
     for name in scripts:
         (run_dir / name).chmod(0o700)
         print(directory.path / name)

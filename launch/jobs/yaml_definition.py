@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from gosgd.configs import LoadedConfig, load
+from gosgd.configs.loader import holds_settings
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.runtime.job import Job
@@ -94,7 +95,7 @@ class YamlJobDefinition(JobDefinition):
         load_method_traits(loaded).check_network()
         proposal.check_settings(loaded.config, str(loaded.path))
         hash_user_files(loaded.config).warn_of_differences(proposal.files)
-        if directory.resolved.is_file() and directory.resolved.read_text("utf-8") == proposal.config:
+        if holds_settings(directory.resolved, proposal.config):
             directory.check_owner()
         else:
             directory.check(proposal.resume)

@@ -20,6 +20,7 @@ from gosgd.configs.user_code_location import format_user_error, is_user_error
 from gosgd.launch import process_setup
 from gosgd.launch.errors import RunFailedError, convert_path_errors
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
+from gosgd.utils.secret_options import mask_remembered
 
 if TYPE_CHECKING:
     from gosgd.launch.python_api.requested_run import RequestedRun
@@ -73,11 +74,11 @@ def _run_request(request: TrainRequest) -> TrainOutcome:
         with convert_path_errors():
             return TrainOutcome(directory=str(_train(request)))
     except RunFailedError as error:
-        return TrainOutcome(failure=str(error))
+        return TrainOutcome(failure=mask_remembered(str(error)))
     except Exception as error:
         if not is_user_error(error):
             raise
-        return TrainOutcome(user_error=format_user_error(error))
+        return TrainOutcome(user_error=mask_remembered(format_user_error(error)))
 
 
 def _train(request: TrainRequest) -> Path:

@@ -41,6 +41,7 @@ from gosgd.trainers.torch_settings.rng_state import seed_process
 from gosgd.trainers.worker.services import WorkerServices
 from gosgd.trainers.worker_assembly import WorkerAssembly, create_profiler
 from gosgd.utils.errors import UserError
+from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
 _LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
@@ -194,7 +195,7 @@ class AttachedLoop:
         assert run.loop is not None
         self.state.steps = progress.total_steps
         self.state.epoch_steps = None if run.train.epochs is None else progress.steps_per_epoch
-        self._optimizers.settings = repr((progress.total_steps, sorted(run.loop.options().items())))
+        self._optimizers.settings = repr((progress.total_steps, sorted(mask_secrets(run.loop.options()).items())))
         if self._optimizers.epoch_schedulers:
             self._optimizers.steps_per_epoch = progress.steps_per_epoch
             self._optimizers.settings += f" in epochs of {progress.steps_per_epoch}"

@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_leaves
 
 from gosgd.trainers.optim.optimizers import param_group_options, restore
 from gosgd.utils.errors import UserError
+from gosgd.utils.secret_options import mask_remembered
 
 _log = logging.getLogger("gosgd")
 
@@ -51,7 +52,8 @@ class LoopOptimizers:
         local_objects: regularizers and the values of `state`, whose state each worker keeps for itself.
 
     Attributes:
-        settings: whatever the schedules may depend on. Set it and `steps_per_epoch` before the first step.
+        settings: whatever the schedules may depend on, without secrets. Set it and `steps_per_epoch` before the first
+            step.
     """
 
     def __init__(
@@ -151,7 +153,8 @@ class LoopOptimizers:
         """Return whether all parameter groups matched. Schedulers are replayed, so a longer run gets a longer one."""
         self.advance(state["position"])
         replayed = copy.deepcopy([param_group_options(optimizer) for optimizer in self.all])
-        is_changed = state["settings"] != self.settings or state["given"] != self._initial_options
+        settings = mask_remembered(state["settings"])  # earlier releases stored the secrets
+        is_changed = settings != self.settings or state["given"] != self._initial_options
         results = []
         for optimizer, saved, given, current in zip(self.all, state["states"], state["given"], replayed, strict=True):
             results.append(restore(optimizer, saved, given, current if is_changed else given))

@@ -17,14 +17,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, Protocol
 
-import yaml
-
 from gosgd.configs.loader import flatten
 from gosgd.configs.user_components import check_call, import_callable
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_options import RunOptions
 from gosgd.utils.atomic_files import append, open_to_append, to_json
 from gosgd.utils.errors import UserError
+from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
 _MAX_QUEUED_RECORDS = 10_000
@@ -158,7 +157,7 @@ def build(run: LoggedConfig, directory: RunDirectory, series: str) -> dict[str, 
     names = ["tensorboard"] * run.run.tensorboard + run.run.loggers
     built_in = _LOGGERS
     if series == "consensus":  # log hyperparameters only once, so that TensorBoard shows one row per run
-        built_in = built_in | {"tensorboard": partial(tensorboard, config=run.model_dump(mode="json"))}
+        built_in = built_in | {"tensorboard": partial(tensorboard, config=mask_secrets(run.model_dump(mode="json")))}
     return {name: partial(built_in.get(name) or partial(_run_custom_logger, name), directory, series) for name in names}
 
 
@@ -211,9 +210,10 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
         name=series,
         id=f"{directory.identity}-{series}",
         resume="allow",
-        config=yaml.safe_load(directory.resolved.read_text("utf-8")),
+        config=mask_secrets(directory.read_config()),
         reinit="create_new",  # a process may log two W&B runs at once: training and evaluation metrics
-        settings=Settings(console="off", quiet=True),
+        # The metadata of W&B include the command line.
+        settings=Settings(console="off", quiet=True, x_disable_meta=mask_secrets(sys.argv) != sys.argv),
     ) as run:
         run.define_metric("*", step_metric="step")  # use a custom x-axis, since steps repeat after a restart
         for step, _, metrics in lines:
@@ -236,7 +236,7 @@ def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord])
     else:
         tags = {"series": series_id, "group": group}
         run_id = client.create_run(experiment_id, run_name=f"{group}/{series}", tags=tags).info.run_id
-        config = flatten(yaml.safe_load(directory.resolved.read_text("utf-8")))
+        config = flatten(mask_secrets(directory.read_config()))
         client.log_batch(
             run_id, params=[Param(sanitize_mlflow_key(name), str(value)) for name, value in config.items()]
         )

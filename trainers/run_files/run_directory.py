@@ -1,6 +1,7 @@
 """Layout of a run directory. Its files are readable only by their owner.
 
 config.yaml  config.resolved.yaml  env.json      configuration as given and with defaults; environment
+config.secrets.json                              the values of the secrets that both configurations mask
 objects/                                         functions, classes and arrays that were given to `gosgd.train`
 lock  job.json                                   lock and shared-memory directory of the running job
 secret                                           shared secret of a `gosgd launch slurm` job
@@ -44,8 +45,9 @@ import yaml
 
 from gosgd.configs import stored_objects
 from gosgd.configs.loader import RESOLVED_CONFIG_FILE as RESOLVED_CONFIG_FILE
-from gosgd.configs.loader import LoadedConfig, dump
+from gosgd.configs.loader import LoadedConfig, conceal_text, dump, flatten
 from gosgd.configs.removed_keys import upgrade_stored
+from gosgd.configs.secret_store import check_revealed, reveal, write_config
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
 from gosgd.utils import format_versions
@@ -54,6 +56,7 @@ from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import DISK_FULL, UserError
 from gosgd.utils.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.utils.installed_packages import installed_version
+from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
 _MAX_NOTICES = 100
@@ -112,8 +115,8 @@ class RunDirectory:
             os.fsencode(self.path.absolute()).decode("utf-8")
         except UnicodeDecodeError:  # safetensors could not read the checkpoints
             raise UserError(
-                f"run.dir: got {self.path.absolute()}, expected a path that is UTF-8 on disk; choose another one, or if"
-                " the locale is not UTF-8, set the environment variable PYTHONUTF8=1"
+                f"run.dir: got {str(self.path.absolute())!r}, expected a path that is UTF-8 on disk; choose another"
+                " one, or if the locale is not UTF-8, set the environment variable PYTHONUTF8=1"
             ) from None
         ancestor = self._nearest_existing_ancestor()
         if not ancestor.is_dir():
@@ -177,6 +180,7 @@ class RunDirectory:
         Raises:
             UserError: another job uses the directory, or the disk is full. A new directory is removed again.
         """
+        check_revealed(flatten(loaded.config.model_dump(mode="json")))
         self._created_directory = False  # reset, so that a failed restart never deletes existing checkpoints
         try:
             with self._wrap_disk_errors():
@@ -230,12 +234,9 @@ class RunDirectory:
         shutil.rmtree(self.traces, ignore_errors=True)  # a resumed run cannot append to the old message traces
         job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
         environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | describe_environment() | job_info
-        for name, text in (
-            (self.resolved.name, dump(loaded_config.config)),  # written first: this file marks the folder as a run
-            (self._original_config_file.name, loaded_config.text),
-            (self._environment_file.name, json.dumps(environment_info, indent=2) + "\n"),
-        ):
-            write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text, "utf-8"))  # type: ignore[misc]
+        write_config(self.resolved, dump(loaded_config.config, concealed=True))  # first: it marks the folder as a run
+        write_config(self._original_config_file, conceal_text(loaded_config.text))
+        self._write_environment(environment_info)
         stored_objects.copy_into(self.path, dump(loaded_config.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
             make_private_dir(folder)  # owner-only access also covers files that other libraries create inside
@@ -266,7 +267,7 @@ class RunDirectory:
         if not isinstance(config, dict):
             raise UserError(f"{self.resolved}: cannot be read: the file is empty or is not a YAML mapping")
         upgrade_stored(config)
-        return config
+        return dict(reveal(config, self.path))
 
     def read_worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
         """Return the metrics records by rank, omitting ranks that have none."""
@@ -282,9 +283,11 @@ class RunDirectory:
 
     def update_env_file(self, **entries: Any) -> None:
         """Add entries to `env.json`, unless the disk is full."""
-        text = json.dumps(self.read_environment() | entries, indent=2) + "\n"
         with contextlib.suppress(OSError):
-            write_atomically(self._environment_file, lambda temp_path: temp_path.write_text(text, "utf-8"))
+            self._write_environment(self.read_environment() | entries)
+
+    def _write_environment(self, entries: dict[str, Any]) -> None:
+        write_config(self._environment_file, json.dumps(mask_secrets(entries), indent=2) + "\n")
 
     def add_notice(self, text: str) -> None:
         """Record a message for the launcher to print. `env.json` keeps only the most recent messages."""

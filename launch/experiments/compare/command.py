@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.loader import LoadedConfig, with_values
+from gosgd.configs.secret_store import write_config
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.experiments.compare.probe import probe
 from gosgd.launch.experiments.compare.results import Result, find_winner, speedup_range
@@ -26,6 +27,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
 from gosgd.utils.atomic_files import to_json
 from gosgd.utils.durations import format_duration
+from gosgd.utils.secret_options import mask_secrets
 
 
 def compare(
@@ -74,7 +76,7 @@ def compare(
     behind = sorted((result for result in longer if result.cost > winner.cost), key=lambda result: result.cost)
     ahead = sorted((result for result in longer if result.cost <= winner.cost), key=lambda result: result.seconds or 0)
     study.run([str(run.variant) for result in (*results, *behind[:1], *ahead[:1]) for run in result.outcome.runs[:1]])
-    write_text(folder.path / "best.yaml", _best_job(folder, winner.outcome.entries[0], planner.job.config))
+    write_config(folder.path / "best.yaml", _best_job(folder, winner.outcome.entries[0], planner.job.config))
     low_and_high = speedup_range(winner, [*baselines, *longer]) if baselines and not winner.row.is_baseline else None
     verdict = {
         "best": winner.name,
@@ -88,7 +90,7 @@ def compare(
         "left_out": {result.name: result.outcome.problem for result in (*results, *longer) if result.score is None},
         "text": folder.verdict,
     }
-    write_text(folder.path / "verdict.json", to_json(verdict, indent=1) + "\n")
+    write_text(folder.path / "verdict.json", to_json(mask_secrets(verdict), indent=1) + "\n")
     print(format_rows([*results, *longer]), "", *folder.verdict, "", sep="\n", flush=True)
     update_comparison(folder.path)
     print(folder.path / "report.html")

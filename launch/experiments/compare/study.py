@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, dump_settings, with_values
+from gosgd.configs.secret_store import conceal, write_config
 from gosgd.configs.yaml_document import parse
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.experiments.report.run_reader import RunData
@@ -17,7 +18,7 @@ from gosgd.launch.experiments.sweep.checks import CheckedRun, check_runs
 from gosgd.launch.experiments.sweep.combinations import Combination, Settings, check_tuning_of_loop, combinations
 from gosgd.launch.experiments.sweep.comparison import read_runs
 from gosgd.launch.experiments.sweep.folder import SweepEntry, SweepFolder
-from gosgd.launch.experiments.sweep.runs import State, write_text
+from gosgd.launch.experiments.sweep.runs import State
 from gosgd.launch.experiments.sweep.scheduler import Scheduler
 from gosgd.launch.experiments.sweep.values import parse_axis
 from gosgd.launch.jobs.yaml_plan import check_settings
@@ -197,7 +198,7 @@ class Study:
             for name, settings in self.variants.items()
         }
         self.folder.create()
-        write_text(file := self.folder.path / "study.yaml", _HEADER + dump_settings(study, compact=True))
+        write_config(file := self.folder.path / "study.yaml", _HEADER + dump_settings(conceal(study), compact=True))
         return [combo for combo in combinations(str(file), []) if combo.variant in names]
 
     def _check(self, entries: Sequence[SweepEntry]) -> list[CheckedRun]:

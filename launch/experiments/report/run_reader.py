@@ -27,6 +27,7 @@ from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE, RunDire
 from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.trainers.run_files.worker_records import mean_training_metrics
 from gosgd.utils.errors import UserError
+from gosgd.utils.secret_options import mask_secrets
 
 MetricsLine = dict[str, Any]
 FINISHED = "finished"
@@ -274,9 +275,10 @@ def _unique_names(paths: Sequence[Path]) -> list[str]:
 def _read_run(path: Path, name: str) -> RunData:
     directory = RunDirectory(path)
     format_version = directory.check_version()
-    config = flatten(directory.read_config())
     workers = directory.read_worker_metrics()
-    environment = {"samples_per_step": 1} | directory.read_environment()
+    # Earlier releases stored the secrets in both files.
+    settings, environment = mask_secrets([directory.read_config(), directory.read_environment()])
+    config, environment = flatten(settings), {"samples_per_step": 1} | environment
     if environment.get("eval_every"):  # a loop with `train.epochs` evaluates once per epoch by default
         config["run.eval_every"] = environment["eval_every"]
     if format_version == 1:

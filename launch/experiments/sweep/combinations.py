@@ -33,6 +33,7 @@ from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import ConfigError, KeyPath, UserError, describe, dotted, suggestion
+from gosgd.utils.secret_options import mask_secrets
 
 Settings = dict[str, Any]
 _GridPoint = list[tuple[Axis, str]]
@@ -369,7 +370,7 @@ def _apply_override(document: Document, key: str, value: str, place: str | None)
 def _run_name(variant: str | None, settings: Settings) -> str:
     """Return a run name such as `persyn_lr-0.1_seed-0`. String values appear without their key."""
     parts = [_spell_symbols(variant)] if variant else []
-    for key, value in settings.items():
+    for key, value in mask_secrets(settings).items():
         leaf_values = list(flatten(value).values())
         if not isinstance(leaf_values[0], str):
             leaf_values.insert(0, key.rpartition(".")[2])

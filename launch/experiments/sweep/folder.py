@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gosgd.configs.loader import LoadedConfig, dump, dump_settings, with_values
+from gosgd.configs.secret_store import conceal, write_config
 from gosgd.launch.errors import print_message
 from gosgd.launch.experiments.report.run_reader import FIGURES_DIR_SUFFIX, Tuning
 from gosgd.launch.experiments.report.target import Target
@@ -35,6 +36,7 @@ from gosgd.utils import format_versions
 from gosgd.utils.atomic_files import make_private_dir, to_json
 from gosgd.utils.errors import ConfigError, UserError
 from gosgd.utils.format_versions import SWEEP
+from gosgd.utils.secret_options import mask_secrets
 
 _INDEX_FILE = "sweep.json"
 _TRIALS_DIR = "tuning"
@@ -195,9 +197,9 @@ class SweepFolder:
                 )
             launchable_dir = make_private_dir(self.path / LAUNCHABLE_DIR)
             for entry in entries:
-                write_text(launchable_dir / f"{entry.run.name}.yaml", self.launchable_job(entry, entry.run.name))
+                write_config(launchable_dir / f"{entry.run.name}.yaml", self.launchable_job(entry, entry.run.name))
                 if not entry.run.state().is_final:
-                    write_text(entry.run.job_file, dump(entry.loaded.config))
+                    write_config(entry.run.job_file, dump(entry.loaded.config, concealed=True))
             index = {
                 format_versions.KEY: SWEEP.version,
                 "target": self.target and str(self.target),
@@ -206,14 +208,15 @@ class SweepFolder:
                 "verdict": self.verdict,
                 "runs": list(map(_index_entry, entries)),
             }
-            write_text(self._index_path, to_json(index, indent=1) + "\n")
+            write_text(self._index_path, to_json(mask_secrets(index), indent=1) + "\n")
             yield
 
     def launchable_job(self, entry: SweepEntry, suffix: str) -> str:
-        """Return a run's settings as YAML, without simulated time, and with a new directory beside the sweep's."""
+        """Return a run as YAML for `write_config`, without simulated time, in a new directory beside the sweep's."""
         path = self.path.resolve() if self.path.name in ("", "..") else self.path
         settings = with_values(entry.combination.loaded, {"run.dir": f"{path}-{suffix}"}).document.data
-        return dump_settings({key: value for key, value in settings.items() if key != "simulate"}, compact=True)
+        real_job = {key: value for key, value in settings.items() if key != "simulate"}
+        return dump_settings(conceal(real_job), compact=True)
 
     def listed_runs(self) -> list[ListedRun]:
         """Return the runs of the most recent `gosgd sweep` command, as saved in sweep.json."""
@@ -225,7 +228,7 @@ class SweepFolder:
                 run["variant"],
                 Tuning(**run.get("tuning", {})),
             )
-            for run in read_json_object(self._index_path).get("runs", [])
+            for run in mask_secrets(read_json_object(self._index_path).get("runs", []))  # earlier releases did not mask
         ]
 
 

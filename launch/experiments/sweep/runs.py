@@ -17,6 +17,7 @@ from gosgd.launch.jobs.load_config import stored_config
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
 from gosgd.utils.atomic_files import open_to_append, to_json, write_atomically
+from gosgd.utils.secret_options import mask_remembered
 
 JOBS_DIR = "jobs"
 ANY_RUN_DIR = "<run.dir>"
@@ -112,6 +113,7 @@ class SweepRun:
         write_text(self._record_file, to_json(record | {"failure": None}, indent=2) + "\n")
 
     def record_failure(self, reason: str, diverged: bool = False) -> None:
+        reason = mask_remembered(reason)
         self._update_record(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:

@@ -8,6 +8,7 @@ from decimal import Decimal
 from typing import NamedTuple
 
 from gosgd.utils.errors import ConfigError, clip
+from gosgd.utils.secret_options import mask_secrets
 
 MAX_RUNS = 10_000
 _FUNCTION_PATTERN = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
@@ -31,7 +32,7 @@ def parse_axis(argument: str) -> Axis:
     Raises:
         ConfigError: the key or a value is missing, or a function is invalid.
     """
-    location = f"override {clip(argument, 80)!r}"
+    location = f"override {clip(mask_secrets(argument), 80)!r}"
     key, separator, text = argument.partition("=")
     key = key.strip().lstrip("+")  # accept Hydra's `+key=value` syntax for adding a key
     if not separator or not key:

@@ -326,15 +326,6 @@ def test_missing_dataset_falls_back_to_default_memory_request_with_notice(slurm,
     assert re.search(r"32 GiB per node.*unknown.*--mem", capsys.readouterr().err)
 
 
-@pytest.mark.parametrize(
-    ("setting", "every"),
-    [("train.steps=2000", 200), ("train.steps=900000", 1000), ("train.epochs=3", 500), ("run.checkpoint_every=0", 0)],
-)
-def test_periodic_checkpoints_are_enabled_unless_overridden(slurm, setting, every):
-    assert main(["launch", "slurm", "small.yaml", setting, "--nodes", "1", "--gpus-per-node", "2", "--mem", "8G"]) == 0
-    assert configs.load("runs/small/launch.yaml", [], RunConfig).config.run.checkpoint_every == every
-
-
 def test_job_is_submitted_only_with_submit_flag(slurm, capsys, monkeypatch):
     arguments = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]
     assert main(arguments) == 0

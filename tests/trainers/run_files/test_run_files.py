@@ -164,7 +164,7 @@ def test_failed_restart_on_full_disk_keeps_config_and_checkpoints(tmp_path, monk
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("gosgd.trainers.run_files.run_directory.write_atomically", fail)
+    monkeypatch.setattr("gosgd.trainers.run_files.run_directory.write_config", fail)
     with pytest.raises(ValueError, match="where nothing can be written"):
         directory.prepare(loaded, workers=1)
     assert directory.resolved.is_file()

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gosgd.configs.secret_store import conceal
 from gosgd.extras.run.config import Script, ScriptOptions, ScriptRun, SharedSettings
 from gosgd.extras.run.launcher.script_method import script_method_traits, with_method
 from gosgd.extras.run.launcher.script_plan import OPTIONS, check_script, stored_method
@@ -46,7 +47,7 @@ class ScriptJob(NodeJob):
         if script.is_module:
             words.append("-m")
         # Without "--", torchrun may reject a script argument such as --log as an abbreviation of its own options.
-        return [*words, "--", script.path, *script.arguments]
+        return [*words, "--", script.path, *conceal(script.arguments)]
 
     def joining_command(self) -> tuple[list[str], str]:
         """Return the arguments for a node that joins later. It gets the script and the shared settings from the job."""
@@ -55,7 +56,9 @@ class ScriptJob(NodeJob):
     def _options(self, without: Iterable[str] = ()) -> list[str]:
         changed = self.run.run.model_dump(exclude={"dir", "workers", *without}, exclude_defaults=True)
         exchange = [("exchange", f"{key}={json.dumps(value)}") for key, value in changed.pop("exchange", {}).items()]
-        return [word for field, value in (*changed.items(), *exchange) for word in (OPTIONS[field], str(value))]
+        allow = [("allow", name) for name in changed.pop("allow", [])]
+        settings = [*changed.items(), *exchange, *allow]
+        return [word for field, value in settings for word in (OPTIONS[field], str(value))]
 
 
 def check_script_job(
