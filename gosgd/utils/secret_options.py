@@ -11,7 +11,7 @@ import functools
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 MASK = "<secret>"
@@ -34,19 +34,17 @@ _RANDOM_TEXT = re.compile(r"(?=.*\d)(?=.*[a-zA-Z])[\w+/=%-]{16,}")
 
 _ARGUMENT = re.compile(r"[-+]{0,2}(?P<key>[\w.-]+)=(?P<value>.*)", re.DOTALL)
 _FLAG = re.compile(r"--?[a-zA-Z][\w.-]*")
-_VALUE = r"""["']?(?P<value>(?<=")[^"]+|(?<=')[^']+|(?:Bearer |Basic )?[^\s"'&;,{}]+)"""
-_IN_TEXT = [
-    re.compile(pattern)
-    for pattern in (
-        r"://[^\s/:@]{0,256}:(?!\d+/)(?P<value>[^\s@]{1,1024}(?:@[^\s@/]{1,256}){0,8})@",  # a password in a URL
-        r"://(?P<value>(?=[a-zA-Z_-]{0,256}\d)[\w-]{20,1024})(?=[:@][^\s/]{0,1024}(?<=@))",  # a token as its user
-        rf"(?<![\w.-])(?=(?P<key>[\w.-]{{1,80}})={_VALUE})",  # a query, or a connection string
-        rf"""(?:^|[{{,'"=]) ?(?=(?P<key>[\w.-]{{1,80}})["']?: ?{_VALUE})""",  # JSON, YAML, or an HTTP header
-        rf"(?<!\S)--(?=(?P<key>[\w.-]{{1,80}}) (?!-){_VALUE})",  # a command line
-        r"\b(?P<value>(?:hf_|gh[pousr]_|github_pat_|glpat-|sk-|xox[bp]-)(?=[a-z_-]{0,256}[A-Z\d])[\w-]{30,})",
-    )
-]
-"""Each finds a `value`, which is a secret if there is no `key`. Lookaheads also find a pair inside another's value."""
+_KEYS_IN_TEXT = (
+    re.compile(r"(?<![\w.-])([\w.-]{1,80})="),  # a query, or a connection string
+    re.compile(r"""(?:^|(?<=[{,'"=])) ?([\w.-]{1,80})["']?: ?"""),  # JSON, YAML, or an HTTP header
+    re.compile(r"(?<!\S)--([\w.-]{1,80}) (?!-)"),  # a command line
+)
+_VALUE_IN_TEXT = re.compile(r"""["']?((?<=")[^"]+|(?<=')[^']+|(?:Bearer |Basic )?[^\s"'&;,{}]{1,8192})""")
+_SECRETS_IN_TEXT = (
+    re.compile(r"://[^\s/:@]{0,256}:(?!\d+/)((?:(?!://)[^\s@])+(?:@[^\s@/]+)*)@"),  # a password in a URL
+    re.compile(r"://((?=[a-zA-Z_-]{0,256}\d)[\w-]{20,1024})(?::[^\s/@]{0,256})?@"),  # a token as its user
+    re.compile(r"\b((?:hf_|gh[pousr]_|github_pat_|glpat-|sk-)(?=[\w-]{0,32}?[a-zA-Z\d]{20})[\w-]{20,})"),
+)
 
 _MIN_LENGTH_IN_TEXT = 6  # a shorter secret would also match ordinary words and numbers
 _WHOLE_WORD_LENGTH = 12
@@ -114,18 +112,23 @@ def _replace(value: Any, key: str, mask: Callable[[Secret], str], known: frozens
         return value
     if (argument := _ARGUMENT.fullmatch(value)) and _is_secret(argument["key"], argument["value"]):
         return value[: argument.start("value")] + mask(argument["value"])
-    spans = sorted(
-        (match.start("value"), -match.end("value"))
-        for pattern in _IN_TEXT
-        for match in pattern.finditer(value)
-        if "key" not in pattern.groupindex or _is_secret(match["key"], match["value"])
-    )
     parts, position = [], 0
-    for start, negative_end in spans:
+    for start, end in sorted(_spans_of_secrets(value), key=lambda span: (span[0], -span[1])):
         if start >= position:
-            parts += [value[position:start], mask(value[start:-negative_end])]
-            position = -negative_end
+            parts += [value[position:start], mask(value[start:end])]
+            position = end
     return _replace_known("".join([*parts, value[position:]]), mask, known)
+
+
+def _spans_of_secrets(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and end of the secrets within a text. They may overlap."""
+    for pattern in _SECRETS_IN_TEXT:
+        yield from (match.span(1) for match in pattern.finditer(text))
+    for pattern in _KEYS_IN_TEXT:
+        for key in pattern.finditer(text):
+            may_be_secret = _is_secret(key[1], MASK)
+            if may_be_secret and (value := _VALUE_IN_TEXT.match(text, key.end())) and _is_secret(key[1], value[1]):
+                yield value.span(1)
 
 
 def _is_flag(word: Any) -> bool:

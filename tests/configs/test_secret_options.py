@@ -61,12 +61,20 @@ def test_short_numeric_and_nested_secrets_and_their_copies_are_masked():
     ]
 
 
+def test_the_token_of_a_known_service_is_masked_under_any_name():
+    assert mask_secrets({"login": f"hf_{VALUE}", "note": f"sk-proj-{VALUE}"}) == {
+        "login": "<secret>",
+        "note": "<secret>",
+    }
+
+
 def test_other_options_stay_readable():
     options = {
         **{"pad_token": "PAD_TOKEN_1", "eos_token": "</s>", "tool_token": "<|tool_call|>", "answer_token": "positive"},
         **{"max_tokens": 512, "tokenizer": "org/gpt2-v2", "pad_token_id": 0, "stop_tokens": ["END_OF_TEXT"]},
         **{"text_key": "content", "key": "input_ids", "token": True, "api_key": None, "password": "", "author": "Ada"},
         **{"token_file": "/home/me/token", "first_pass": 3, "prompt": "Predict the next token: Wonderful"},
+        "name": "hf_llama3_8B_instruct_finetune_2024_v2",
         "urls": ["https://example.org:8080/a@b", "hf://datasets/a/b@main", "ssh://git@example.org/a", "a:b"],
         "arguments": ["--use-auth-token", "--epochs", "3", "--pad-token", "PAD_TOKEN_1", "--max-tokens=512"],
     }

@@ -204,11 +204,11 @@ class SweepFolder:
                 format_versions.KEY: SWEEP.version,
                 "target": self.target and str(self.target),
                 "ignore_changed_files": self.ignore_changed_files,
-                "tuning_failures": self.tuning_failures,
-                "verdict": self.verdict,
-                "runs": list(map(_index_entry, entries)),
+                "tuning_failures": mask_secrets(self.tuning_failures),
+                "verdict": mask_secrets(self.verdict),
+                "runs": [_masked_entry(_index_entry(entry)) for entry in entries],
             }
-            write_text(self._index_path, to_json(mask_secrets(index), indent=1) + "\n")
+            write_text(self._index_path, to_json(index, indent=1) + "\n")
             yield
 
     def launchable_job(self, entry: SweepEntry, suffix: str) -> str:
@@ -228,7 +228,7 @@ class SweepFolder:
                 run["variant"],
                 Tuning(**run.get("tuning", {})),
             )
-            for run in mask_secrets(read_json_object(self._index_path).get("runs", []))  # earlier releases did not mask
+            for run in map(_masked_entry, read_json_object(self._index_path).get("runs", []))  # older ones have secrets
         ]
 
 
@@ -250,6 +250,11 @@ def _unique_name(name: str, used_names: set[str]) -> str:
 def _has_name_conflict(entry: SweepEntry) -> bool:
     """Return whether a concurrent sweep has claimed this run's name for a different configuration."""
     return entry.run.job_file.exists() and config_key(entry.run.config()) != config_key(entry.loaded.config)
+
+
+def _masked_entry(entry: Settings) -> Settings:
+    """Mask a run's settings, but not its name, which a password such as `postgres` could match."""
+    return {**mask_secrets(entry), "name": entry["name"]}
 
 
 def _index_entry(entry: SweepEntry) -> Settings:
