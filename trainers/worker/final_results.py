@@ -70,7 +70,7 @@ class FinalResults:
         self._evaluator.step = self._exchange.job_step
         with sharding.consensus_weights(source_index, None):
             self._final_metric_sums = sharding.sums(shard, None, self._try_metric_sums)
-            if self._monitor is not None and (max_samples := self._options.run.eval_samples):
+            if max_samples := self._options.run.eval_samples:
                 self._final_subset_sums = sharding.sums(shard, max_samples, self._try_metric_sums)
 
     def _try_metric_sums(self, batches: Iterator[Any]) -> MetricSums | None:
@@ -114,12 +114,13 @@ class FinalResults:
         self._evaluator.step = exchange.job_step
         sums = [] if interrupted else self._final_model_metric_sums()
         test_metrics = self._evaluator.metrics(sums) if sums else None
+        curve_metrics = test_metrics and self._metrics_for_curve(test_metrics)
         if self._monitor is not None:
-            if test_metrics and (subset_metrics := self._metrics_for_monitor(test_metrics)):
-                self._monitor.save_if_best(exchange.job_step, subset_metrics)
+            if curve_metrics:
+                self._monitor.save_if_best(exchange.job_step, curve_metrics)
             self._monitor.add_to_summary(summary, self._trainer.steps)
-        if test_metrics and consensus:
-            self._consensus_log.write(exchange.job_step, test_metrics, consensus, mass_audit)
+        if curve_metrics and consensus:
+            self._consensus_log.write(exchange.job_step, curve_metrics, consensus, mass_audit)
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         SimulatedTimeRecorder(exchange, self._directory).add_to_summary(summary)
@@ -140,7 +141,7 @@ class FinalResults:
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
 
-    def _metrics_for_monitor(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
+    def _metrics_for_curve(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
             return self._evaluator.metrics(self._final_subset_sums)

@@ -1,5 +1,6 @@
 """`train.monitor` with one worker: best-model selection, early stopping, resuming and invalid options."""
 
+import json
 import shutil
 import sys
 from pathlib import Path
@@ -59,6 +60,14 @@ def test_final_model_is_compared_with_best_on_same_evaluation_subset():
     assert (summary["best"]["step"], summary["stopped_early"]) == (5, False)
     assert summary["best"]["metrics"]["loss"] == pytest.approx((float(load_file(BEST)["weight"]) - 0.2) ** 2)
     assert summary["loss"] == pytest.approx(held_out_loss(load_file(BEST)))
+
+
+def test_the_last_point_of_a_curve_uses_the_same_subset_as_the_others():
+    summary = train("train.steps=5", "run.eval_every=2", "run.eval_samples=1", "train.monitor=null")
+    final = load_file("run/final/model.safetensors")
+    last_point = json.loads(Path("run/metrics.jsonl").read_text().splitlines()[-1])
+    assert (last_point["step"], last_point["test_loss"]) == (5, pytest.approx((float(final["weight"]) - 0.2) ** 2))
+    assert summary["loss"] == pytest.approx(held_out_loss(final))
 
 
 def test_equal_metric_does_not_count_as_improvement():
