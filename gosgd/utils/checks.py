@@ -20,6 +20,7 @@ from gosgd.utils.errors import UserError, describe, suggestion
 _log = logging.getLogger("gosgd")
 
 CHECKS = {
+    "different_held_out_data": "The workers hold different held-out sets, and the metrics would cover only one.",
     "public_address": "Weights would travel unencrypted to or from a public IP address.",
 }
 """The name of each check, and the situation in which it stops a job."""

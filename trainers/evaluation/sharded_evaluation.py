@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
@@ -19,6 +18,7 @@ from gosgd.trainers.data.batch import Batch, tensors_of
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
 from gosgd.trainers.evaluation.held_out_digest import tensor_crc32
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
+from gosgd.trainers.evaluation.same_held_out import HeldOutSet
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
 _log = logging.getLogger("gosgd")
@@ -27,14 +27,8 @@ _HEARTBEAT_INTERVAL_S = 5.0
 _STILL_EVALUATING = "busy"
 
 
-class _TestSet(Protocol):
+class _TestSet(HeldOutSet, Protocol):
     """The built-in trainer's `Data`, or the `eval_data` of a loop."""
-
-    device: torch.device
-
-    def test_size(self) -> int | None: ...
-
-    def example(self) -> Any: ...
 
     def test_batches(self, most: int | None, shard: EvaluationShard) -> Iterator[Any]: ...
 
@@ -50,9 +44,6 @@ class ShardedEvaluation:
 
     Args:
         processes: this worker's FSDP2 processes, which all evaluate the same samples.
-
-    Attributes:
-        data_differs: True if the workers were expected to load the same test set, but its size or checksums differ.
     """
 
     def __init__(
@@ -63,7 +54,6 @@ class ShardedEvaluation:
         self._data = data
         self._fsdp_shard = processes
         self._held_out_sets = test_sets
-        self.data_differs = False
         self._has_logged_fallback = False
 
     def assign(self) -> EvaluationShard | None:
@@ -84,8 +74,8 @@ class ShardedEvaluation:
 
     def _can_split_data(self) -> bool:
         signatures = self._exchange.gather_at_step(self._data_signature)
-        self.data_differs = any(other != self._data_signature for other in signatures or ())
-        return not self._fsdp_shard.any(signatures is None or self.data_differs) and self._data_signature is not None
+        data_differs = any(other != self._data_signature for other in signatures or ())
+        return not self._fsdp_shard.any(signatures is None or data_differs) and self._data_signature is not None
 
     def _matches_on_all_workers(self, signature: list[int] | None) -> bool:
         signatures = self._exchange.gather_at_step(signature)

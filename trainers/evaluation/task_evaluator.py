@@ -11,12 +11,14 @@ from gosgd.trainers.checkpoints.model_export import ModelExporter
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters
 from gosgd.trainers.config import RunConfig, evaluates_local_models
-from gosgd.trainers.data.base import Data, split_options
+from gosgd.trainers.data.base import CustomData, Data, split_options
 from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets
+from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, write_confusion_matrix
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics, metric_sums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.evaluation.monitor import job_criterion
+from gosgd.trainers.evaluation.same_held_out import check_same_held_out
 from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -38,7 +40,6 @@ class TaskEvaluator(Evaluator):
     ) -> None:
         self._run = run
         self._directory = directory
-        self._rank = exchange.me.rank
         self._trainer = local
         self._data = data
         self._held_out_sets = held_out_sets
@@ -47,6 +48,8 @@ class TaskEvaluator(Evaluator):
         self.sharding: ShardedEvaluation = ShardedEvaluation(
             exchange, local.bare_model, data, held_out_sets, writers.shard
         )
+        if isinstance(run.data, CustomData) and not isinstance(split_options(run.data).partition, OwnConfig):
+            check_same_held_out(exchange.job, data, "return the same on all, or pool them with data.partition.name=own")
         self.is_pretrained = is_pretrained(local.bare_model) or run.train.init_from is not None
         self.evaluates_local_models = evaluates_local_models(run)
         self.has_partition = split_options(run.data).partition is not None
@@ -77,11 +80,6 @@ class TaskEvaluator(Evaluator):
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
         if self._held_out_sets.differ_by_worker:
             summary["pooled_sets"] = self._held_out_sets.coverage()
-        if self.sharding.data_differs:
-            self._directory.add_notice(
-                f"warning: the workers have different held-out data, and only that of worker {self._rank} was"
-                " used for the consensus model; set data.partition.name=own to pool their sets"
-            )
         class_names = self._data.encoding().class_names_or_indices()
         matrix = confusion_matrix(sums, class_names, self.metrics(sums) if sums else {})
         write_confusion_matrix(self._directory.final, matrix)

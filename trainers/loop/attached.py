@@ -33,7 +33,7 @@ from gosgd.trainers.loop.checks import LoopChecks
 from gosgd.trainers.loop.collective_watch import CollectiveWatch
 from gosgd.trainers.loop.context import LoopContext
 from gosgd.trainers.loop.eval_data import EvalData
-from gosgd.trainers.loop.evaluator import LoopEvaluator, check_arguments
+from gosgd.trainers.loop.evaluator import DeriveMetrics, LoopEvaluator, check_arguments
 from gosgd.trainers.loop.gradient_sync import GradientSync
 from gosgd.trainers.loop.optimizers import LoopOptimizers, trained_ids
 from gosgd.trainers.loop.state import LoopTrainingState, ReplicatedLoopState
@@ -79,6 +79,7 @@ class AttachedLoop:
         objects: Mapping[str, Any],
         evaluate: Callable[..., Any] | None,
         eval_data: Any,
+        derived_metrics: DeriveMetrics | None,
     ) -> None:
         self._context = context
         run = context.run
@@ -87,7 +88,7 @@ class AttachedLoop:
         self.has_started = self.has_ended = False
         self._is_evaluating = self._has_own_collectives = False
         check_arguments(evaluate, eval_data is not None)
-        self._eval_data = eval_data
+        self._eval_data, self._derived_metrics = eval_data, derived_metrics
         self._evaluate = evaluate and partial(self._run_evaluation, partial(evaluate, modules))
         has_one_model = context.job.workers == 1 or get_method_options(run).averages_gradients
         self._local_modules = {
@@ -229,7 +230,14 @@ class AttachedLoop:
             batch_size = context.batches[0].batch_size // run.train.replicate if context.batches else 0
             eval_data = EvalData(self._eval_data, batch_size or None, context.device)
         evaluator = LoopEvaluator(
-            run, self.exchange, self.state.bare_model, self._modules, self._evaluate, eval_data, has_partition
+            run,
+            self.exchange,
+            self.state.bare_model,
+            self._modules,
+            self._evaluate,
+            eval_data,
+            has_partition,
+            self._derived_metrics,
         )
         if self.state.epoch_steps and self._evaluate and not run.run.eval_every:
             run = run.model_copy(update={"run": run.run.model_copy(update={"eval_every": self.state.epoch_steps})})

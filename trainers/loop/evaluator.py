@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import logging
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
@@ -16,6 +17,7 @@ from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.trainers.checkpoints.best_model import SelectionCriterion
 from gosgd.trainers.checkpoints.final_model import save_model
 from gosgd.trainers.config import RunConfig
+from gosgd.trainers.evaluation.same_held_out import check_same_held_out
 from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
 from gosgd.trainers.loop.eval_data import EvalData
 from gosgd.trainers.loop.state import as_scalar
@@ -23,6 +25,8 @@ from gosgd.trainers.run_files.run_summary import RunSummary
 from gosgd.trainers.torch_settings.rng_state import temporary_seed
 from gosgd.trainers.worker.evaluator import Evaluator, MetricSums
 from gosgd.utils.errors import UserError
+
+DeriveMetrics = Callable[[dict[str, float]], Mapping[str, Any]]
 
 
 def loop_criterion(run: RunConfig) -> SelectionCriterion:
@@ -44,14 +48,28 @@ def check_arguments(evaluate: Callable[..., Any] | None, has_data: bool) -> None
         ) from None
 
 
-def _check_names(metrics: Any, earlier: Mapping[str, Any]) -> None:
+def _check_names(metrics: Any, earlier: Mapping[str, Any], origin: str = "evaluate") -> None:
     if not isinstance(metrics, Mapping):
-        raise UserError(f'evaluate: got {type(metrics).__name__}, expected a dict of numbers; return {{"loss": ...}}')
+        raise UserError(f'{origin}: got {type(metrics).__name__}, expected a dict of numbers; return {{"loss": ...}}')
     for name in metrics:
         if not isinstance(name, str) or name in RunSummary.__annotations__:
-            raise UserError(f"evaluate: got {name!r}, expected a name that the summary does not use; rename it")
+            raise UserError(f"{origin}: got {name!r}, expected a name that the summary does not use; rename it")
     if metrics.keys() != earlier.keys():
         raise UserError(f"evaluate: got {list(metrics)}, expected {list(earlier)}; return the same for every batch")
+
+
+def _total_and_count(name: str, value: Any, batch_size: int) -> tuple[Tensor | float, Tensor | float]:
+    """Convert a batch's mean, or a pair of a mean and what it averages over, to a sum and a count."""
+    mean, count = value if isinstance(value, tuple) and len(value) == 2 else (value, batch_size)
+    mean, count = as_scalar("evaluate", name, mean), as_scalar("evaluate", name, count)
+    # The mean over a batch of only padding is NaN, and must not spoil the sum.
+    if isinstance(count, Tensor):
+        return torch.where(count != 0, mean * count, 0.0), count
+    return mean * count if count else 0.0, count
+
+
+def _as_floats(values: Mapping[str, Any]) -> dict[str, float]:
+    return {name: float(value) for name, value in values.items()}
 
 
 class LoopEvaluator(Evaluator):
@@ -59,6 +77,7 @@ class LoopEvaluator(Evaluator):
 
     Args:
         evaluate: takes the evaluated step, and then the batch if there is `data`.
+        derive: computes additional metrics from the means over all batches.
     """
 
     def __init__(
@@ -70,14 +89,16 @@ class LoopEvaluator(Evaluator):
         evaluate: Callable[..., Any] | None,
         data: EvalData | None,
         has_partition: bool,
+        derive: DeriveMetrics | None,
     ) -> None:
         self._run, self._model, self._modules, self._data = run, model, modules, data
         self._evaluate = evaluate or (lambda *_: {})
         self.has_partition = has_partition
         self._device = exchange.flat.vector.device
-        self._has_warned = False
+        self._derive = derive
         self.sharding: ShardedEvaluation | None = None
         if data is not None:
+            check_same_held_out(exchange.job, data, "pass all held-out samples as eval_data, because gosgd splits them")
             self.sharding = ShardedEvaluation(exchange, model, data, data, Shard())
         if evaluate is not None:
             self.is_pretrained = run.train.init_from is not None
@@ -93,30 +114,33 @@ class LoopEvaluator(Evaluator):
 
     def measure(self, batches: Iterator[tuple[Any, int]]) -> MetricSums:
         totals: dict[str, Any] = {}  # on the device, so that no batch waits for the previous one
+        counts: dict[str, Any] = {}
         samples = 0
         # Scores are comparable only on the same random samples, whichever worker evaluates, and whenever.
         with eval_mode(self._modules), temporary_seed(0, self._device):
             for batch, size in batches:
                 means = self._evaluate(self.step) if self._data is None else self._evaluate(self.step, batch)
                 _check_names(means, totals if samples else means)
-                for name, mean in means.items():
-                    totals[name] = totals.get(name, 0.0) + size * as_scalar("evaluate", name, mean)
+                for name, value in means.items():
+                    total, count = _total_and_count(name, value, size)
+                    totals[name], counts[name] = totals.get(name, 0.0) + total, counts.get(name, 0.0) + count
                 samples += size
-        return MetricSums({name: float(total) for name, total in totals.items()}, samples)
+        return MetricSums(_as_floats(totals), samples, counts=_as_floats(counts))
 
     def metrics(self, sums: Sequence[MetricSums]) -> dict[str, float]:
-        if self.sharding is not None and self.sharding.data_differs and not self._has_warned:
-            self._has_warned = True
-            logging.getLogger("gosgd").warning(
-                "the workers have different eval_data, and only that of one is used for the consensus model; pass all"
-                " held-out samples on each, because gosgd splits them"
-            )
         if not (parts := [part for part in sums if part.terms]):
             raise UserError("eval_data: got no batches, expected some in each pass; check its length and drop_last")
         for part in parts:
             _check_names(part.totals, parts[0].totals)
-        samples = sum(part.terms for part in parts)
-        return {name: sum(part.totals[name] for part in parts) / samples for name in parts[0].totals}
+        means = {}
+        for name in parts[0].totals:
+            count = sum(part.counts[name] for part in parts if part.counts)
+            means[name] = sum(part.totals[name] for part in parts) / count if count else math.nan
+        if self._derive is None:
+            return means
+        derived = self._derive(dict(means))
+        _check_names(derived, derived, "derived_metrics")
+        return means | {name: float(as_scalar("derived_metrics", name, value)) for name, value in derived.items()}
 
     def criterion(self) -> SelectionCriterion:
         return loop_criterion(self._run)

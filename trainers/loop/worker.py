@@ -140,6 +140,7 @@ class Worker:
         *,
         evaluate: Callable[..., Mapping[str, Any]] | None = None,
         eval_data: Any = None,
+        derived_metrics: Callable[[dict[str, float]], Mapping[str, Any]] | None = None,
         schedulers: Sequence[LRScheduler] = (),
         epoch_schedulers: Sequence[LRScheduler] = (),
         state: Mapping[str, Any] | None = None,
@@ -151,6 +152,8 @@ class Worker:
             optimizer: one optimizer or a list.
             evaluate: gets `model` with the consensus weights, in evaluation mode, and returns a dict of numbers.
             eval_data: a `DataLoader` or `Dataset`. With it, `evaluate(model, batch)` returns the means of one batch.
+                A value may be a pair of a mean and its count, such as `(loss, tokens)`.
+            derived_metrics: gets the means over all batches, and returns additional metrics, such as a perplexity.
             schedulers: `steps` advances them in every step, so the loop must not.
             epoch_schedulers: `steps` advances them once per epoch.
             state: what else to checkpoint, by name: dicts and lists, which are restored in place, random generators,
@@ -162,7 +165,7 @@ class Worker:
             raise UserError(f'worker.attach: got a {type(state).__name__} as state, expected {{"name": object}}')
         objects = {name: as_stateful(name, value, self.device) for name, value in (state or {}).items()}
         self._loop = AttachedLoop(
-            self._context, model, optimizer, schedulers, epoch_schedulers, objects, evaluate, eval_data
+            self._context, model, optimizer, schedulers, epoch_schedulers, objects, evaluate, eval_data, derived_metrics
         )
         return cast(Modules, self._loop.wrapped)
 

@@ -20,6 +20,7 @@ class MetricSums(NamedTuple):
     totals: dict[str, float]  # sums by metric name
     terms: float  # number of samples or tokens that were summed
     confusion: Sequence[Sequence[int]] = ()  # sparse confusion matrix: rows of [true class, predicted class, count]
+    counts: dict[str, float] | None = None  # for a loop, what each of the totals is divided by
 
 
 class Sharding(Protocol):
