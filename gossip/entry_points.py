@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any, overload
 
@@ -78,9 +77,6 @@ __all__ = [
     "consensus_error",
     "consensus_of",
 ]
-
-
-_log = logging.getLogger("gosgd")
 
 
 @overload
@@ -176,13 +172,6 @@ def attach(
     for optim in outer_optimizers:
         exchange.watch(optim)
     exchange.step_after(optimizers[-1])
-    num_unexchanged_params = len(optimizer_param_ids - model_param_ids)
-    if num_unexchanged_params and not exchange.exchanges_further_tensors:
-        _log.warning(
-            "%d optimizer parameters are outside the exchanged modules, so each worker keeps its own; to exchange"
-            " them, pass attach([model, other], optimizer)",
-            num_unexchanged_params,
-        )
     return exchange
 
 

@@ -120,6 +120,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     """Called whenever this worker has finished training and has served the peers that have not."""
     watches_loads = True
     """If only the optimizer changes the weights, all workers can clear this before `start`, which saves a little."""
+    keeps_loads = True
+    """Whether weights that all workers load during training stay loaded."""
     _load_watch: LoadWatch | None = None
 
     # ---- Abstract methods
@@ -160,6 +162,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._start_hook.remove()
         self.flat.write_back()
         self.tracer.place(self.steps)
+        if (self.traits.collective or self.traits.rejoins) and not self.options.averages_gradients:
+            self._runtime.weight_checks.expect_steps()
         if self._load_watch is not None:
             self._load_watch.close()
         if self.watches_loads and self._remembers_weights():
@@ -261,10 +265,26 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             return
         loads = watch.take(is_last)
         adopted = [] if self.tracer.on else self._adopt_loads(loads, is_last)  # a replay knows only updates
-        if any(loads[index] for index in loads.keys() - adopted):
+        unkept = [index for index in loads.keys() - adopted if loads[index]]
+        rejects_loads = self.tracer.on or not self.keeps_loads
+        if rejects_loads and watch.find_single_load(unkept, ends_step):
+            self._reject_load(f"weights were loaded around step {self.steps}")
+        elif unkept and (is_last or not rejects_loads):
             watch.warn(f"weights were loaded at step {self.steps}")
         if ends_step:
             watch.end_step(is_last)
+
+    def _warn_about_load(self, event: str) -> None:
+        if self._load_watch is not None:
+            self._load_watch.warn(event)
+
+    def _reject_load(self, event: str) -> None:
+        cause = "with exchange.trace, the exchange" if self.tracer.on else f"the method {self.options.method}"
+        self.job.checks.fail(
+            "loaded_weights",
+            f"{event}, but {cause} takes that for a local update, and would undo or amplify it; load weights before the"
+            " first step or after the end of training, or use gosgd or a synchronous method without a trace",
+        )
 
     def _record_move(self, do: str, **fields: Any) -> None:
         """After changing `flat.vector`, update the model's tensors and log the operation `do` for `gosgd replay`."""
@@ -466,6 +486,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
         self.continue_at(self.listener.begins_at(steps))
+        if self.steps == 0 and (problem := self.options.find_separation(self.job.directory.founders, self.seed)):
+            self.job.checks.fail("separate_models", problem)
         # Restarted and late-joining workers skip this, or the job's total would count the checkpoint's steps twice.
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())

@@ -23,6 +23,7 @@ from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
+from gosgd.gossip.runtime.load_count import LoadCount
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
@@ -240,8 +241,21 @@ class EASGDAsync(EASGD, ServerBased):
 
     options: EASGDConfig
 
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._load_count = LoadCount(self._warn_about_load)
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        """Through the central weights, a worker that has yet to load would pull back those that have."""
+        if self._joined and (spans := [self.flat.spans[index] for index in sorted(loads) if loads[index]]):
+            self._load_count.add(spans, self.steps)
+            self.client.load_tag = self._load_count.tag
+        return super()._adopt_loads(loads, is_last)
+
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh)
+        if fresh:
+            self._load_count.tag = self.client.load_tag = self.client.newest_load
         if self._pre_step_trace_fields:  # refresh the pre-step copy, which may still hold diverged weights
             self._elastic_input.copy_(self.flat.vector)
 
@@ -251,6 +265,8 @@ class EASGDAsync(EASGD, ServerBased):
         version = self.client.elastic(self._elastic_input, self.alpha)
         if version is None:  # interrupted while the server was down, so no weights have changed
             return
+        self._load_count.observe(self.client.newest_load, self.steps)
+        self.client.load_tag = self._load_count.tag
         self.flat.vector.sub_(self.client.buffer.to(self.flat.vector.device), alpha=self.alpha)
         self._record_move("elastic", alpha=self.alpha, at=version, **self._pre_step_trace_fields)
 

@@ -76,23 +76,23 @@ class ExchangeRuntime:
         self.tracer = Tracer(self.transport.me, flat, job.workers)
         self.guard = WeightGuard(job, flat, replace_weights, is_training, abandon)  # recovers from NaN or huge weights
         self.added = AddedTensorSearch(job, AddedTensorFinder(flat, modules))  # finds e.g. newly unfrozen parameters
-        self._weight_checks = WeightChecks(flat, self.transport.me.rank)
+        self.weight_checks = WeightChecks(flat, self.transport.me.rank, job.checks)
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
         self.status.set_steps(steps, process_steps)
         if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
-            self._weight_checks.check_all_exchanged()
+            self.weight_checks.check_all_exchanged()
         self.tracer.update(steps)
         self.guard.after_step(steps, process_steps)
         self.added.after_step(process_steps)
 
     def finish_training(self, steps: int, exchanges_added: bool) -> None:
-        """Warn about weights that were never exchanged, and tell the peers that this worker has finished."""
+        """Report weights that were never exchanged, and tell the peers that this worker has finished."""
         if steps == 0 and self._job.workers > 1:  # resuming a finished job does not warn, since `steps` is restored
-            self._weight_checks.warn_about_no_steps()
+            self.weight_checks.report_no_steps()
         self.added.update(compare_values=True)
         if not exchanges_added:
-            self._weight_checks.warn_if_incomplete()
+            self.weight_checks.warn_if_incomplete()
         self.status.set_stop_reason(StopReason.ALL_STEPS_DONE)
 
     def release(self, last: bool, close_transport: Callable[[], None]) -> None:

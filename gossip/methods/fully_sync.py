@@ -23,7 +23,7 @@ from gosgd.gossip.methods.method_config import CollectiveConfig
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
-from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED
+from gosgd.gossip.weights.added_tensors import OPTIMIZER_COPY, REASON_MODIFIED, REASON_OUTSIDE_MODEL
 from gosgd.gossip.weights.sharded_replicas import average_gradients
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
@@ -121,6 +121,7 @@ class FullySync(Collective):
             REASON_MODIFIED,
             OPTIMIZER_COPY,
         }  # do not warn that such tensors are not averaged, because all workers change them identically
+        self._runtime.added.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # master weights get averaged gradients
         if self.job.shard is not None:
             self.options.check_unsharded()
             self._is_ddp_wrapped = True

@@ -212,6 +212,14 @@ class MethodConfig(Config):
         """Return warnings about options that are valid for this number of workers, but probably a mistake."""
         return []
 
+    def find_separation(self, workers: int, seed: int, steps: int | None = None) -> str | None:
+        """Return why the workers are certain to train separate models although they exchange, if they are.
+
+        Args:
+            steps: the training duration. Without it, a topology function is not called, because it may be stateful.
+        """
+        return None
+
     def check(self, workers: int) -> None:
         """Override this no-op to validate the options for a number of workers before a job starts.
 

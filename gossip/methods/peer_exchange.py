@@ -17,7 +17,12 @@ from gosgd.gossip.communication.transports.remote.final_samples import FinalSamp
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.transfer_progress import TransferTimeout, show_progress
 from gosgd.gossip.methods.base import Exchange, log
-from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
+from gosgd.gossip.runtime.lifecycle.startup import (
+    broadcast_initial_weights,
+    check_reachable,
+    polling_period,
+    wait_for_initial_workers,
+)
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import digest
@@ -42,6 +47,7 @@ class PeerExchange(Exchange):
     """
 
     traits = GossipTraits(shards=True)
+    keeps_loads = False
     options: Any
     queue: Peers[Any]
     _final_model_sharing: FinalModelSharing | None = None
@@ -94,6 +100,8 @@ class PeerExchange(Exchange):
             self.status.become_joining()
             self.transport.appear()
         wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s)
+        if is_initial_worker and deadline.has_expired():
+            check_reachable(self.job, self.view, timeout_s, interrupted)
         with show_progress("a peer's weights", self.flat.vector.nbytes, enabled=self.job.hosts is not None):
             received_weights = not is_initial_worker and self._join(interrupted)
         if self.status.state == State.JOINING:
@@ -210,7 +218,7 @@ class PeerExchange(Exchange):
         return self.transport.capacity > 1
 
     def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
-        """Keep what was loaded after the last step. Before that, asynchronous workers have no step in common."""
+        """Keep what was loaded after the last step. Before that, the workers have no step in common."""
         if not (is_last and loads):
             return []
         self.flat.check()
@@ -230,8 +238,10 @@ class PeerExchange(Exchange):
             for span, values in self._last_loads:
                 self.flat.vector[span] = values
             self.flat.reshard()
-        elif any(notice & 1 for notice in notices):
-            self._load_watch.warn("weights were loaded before close(), but not the same on all workers")
+        elif any(notice & 1 for notice in notices) and not all(notices):
+            self._load_watch.warn("weights were loaded before close(), but not on all workers")
+        elif any(notice & 1 for notice in notices) and not self.keeps_loads:
+            self._reject_load("the workers loaded different weights after their last step")
         self._last_loads = ()
 
     def _stay(self, timeout_s: float) -> None:

@@ -7,32 +7,45 @@ import logging
 from torch import Tensor
 
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensorFinder
+from gosgd.gossip.weights.added_tensors import REASON_OUTSIDE_MODEL, REASON_UNFROZEN, AddedTensor, AddedTensorFinder
+from gosgd.gossip.weights.sharded_replicas import local_part
+from gosgd.gossip.weights.tensor_pieces import checksum
 
 _log = logging.getLogger("gosgd")
 _SEARCH_INTERVAL_STEPS = 20
 _FROZEN_CHECK_INTERVAL_STEPS = 100
 """Steps between checks that frozen parameters are unchanged. They are also checked after steps 1, 2, 4, 8 and 16."""
+_FIXES = {
+    REASON_UNFROZEN: "add or unfreeze parameters before you attach the model",
+    REASON_OUTSIDE_MODEL: "attach its module too, as in attach([model, other], optimizer)",
+}
+_ADOPTION_NOTE = (
+    "Such a tensor is exchanged only if the job uses the method gosgd on one host, with one process per worker and"
+    " exchange.trace off, and if the tensor is on the same device as the weights and has a dtype of 16 bits or more"
+)
 
 
 class AddedTensorSearch:
-    """Warns about tensors that change during training but are not exchanged between the workers.
+    """Reports tensors that change during training but are not exchanged between the workers.
 
     Attributes:
         harmless_reasons: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all
             workers.
+        stopping_reasons: those that stop the job. For the others, the copies may well be equal, or meant to differ.
     """
 
     exchanges_added_tensors = False
 
     def __init__(self, job: Job, tensors: AddedTensorFinder) -> None:
         self._job = job
-        self._warned_reasons: set[str] = set()
+        self._reported_reasons: set[str] = set()
+        self._first_checksums: dict[str, int] = {}
         self.tensors = tensors
         self.harmless_reasons: set[str] = set()
+        self.stopping_reasons = set(_FIXES)
 
     def values_by_name(self) -> dict[str, Tensor]:
-        """Return the separately exchanged tensors to checkpoint. This base class only warns, so it has none."""
+        """Return the separately exchanged tensors to checkpoint. This base class has none."""
         return {}
 
     def load_by_name(self, values: dict[str, Tensor]) -> None:
@@ -55,17 +68,22 @@ class AddedTensorSearch:
     def _handle_added_tensors(self, current: dict[str, AddedTensor]) -> None:
         for added_tensor in current.values():
             if added_tensor.reason:
-                self._warn_not_exchanged(added_tensor)
+                self._report_not_exchanged(added_tensor)
 
-    def _warn_not_exchanged(self, added_tensor: AddedTensor) -> None:
-        if added_tensor.reason not in self._warned_reasons and added_tensor.reason not in self.harmless_reasons:
-            self._warned_reasons.add(added_tensor.reason)
-            _log.warning(
-                "worker %d: the tensor %r %s. It is not exchanged, so each worker keeps its own copy. Such a tensor is"
-                " exchanged only if the job uses the method gosgd on one host, with one process per worker and"
-                " exchange.trace off, and if the tensor is on the same device as the weights and has a dtype of 16"
-                " bits or more",
-                self._job.rank,
-                added_tensor.name,
-                added_tensor.reason,
-            )
+    def _report_not_exchanged(self, added: AddedTensor) -> None:
+        if added.reason in self._reported_reasons or added.reason in self.harmless_reasons:
+            return
+        problem = f"the tensor {added.name!r} {added.reason}. It is not exchanged, so each worker keeps its own copy"
+        if added.reason not in self.stopping_reasons:
+            self._reported_reasons.add(added.reason)
+            _log.warning("worker %d: %s. %s", self._job.rank, problem, _ADOPTION_NOTE)
+        elif self._has_changed(added):
+            self._reported_reasons.add(added.reason)
+            self._job.checks.fail("unexchanged_tensors", f"{problem}; {_FIXES[added.reason]}")
+
+    def _has_changed(self, added: AddedTensor) -> bool:
+        """A parameter may require gradients and never get any."""
+        tensor = added.find()
+        assert tensor is not None
+        current = int(checksum(local_part(tensor)))
+        return self._first_checksums.setdefault(added.name, current) != current

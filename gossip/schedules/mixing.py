@@ -18,6 +18,8 @@ _EPSILON = 1e-10
 """Norms and spectral gaps below this threshold are treated as zero."""
 _EXACT_CONSENSUS_TEST_ROUNDS = 32
 """Matrices to multiply when testing whether a topology averages exactly, which can take several of its periods."""
+_MIN_EXCHANGES_PER_WORKER = 10
+"""A shorter job may end before a sound topology, such as random pairs, has connected all workers."""
 _MAX_LISTED_NAMES = 4
 
 
@@ -120,32 +122,65 @@ def _rms_contraction(matrices: Sequence[Matrix]) -> float:
     return math.sqrt(max(0.0, float(np.mean(eigenvalue_estimates))))
 
 
-def convergence_warnings(exchanges: ExchangeSequence[Mix]) -> list[str]:
-    """Return a warning message for each reason why the workers would not converge to their mean."""
+def describe_groups(ops: Sequence[Mix], scope: str = "") -> str | None:
+    """Describe the groups of workers between which these operations have no edge, if there are several."""
+    groups = _connected_components(ops)
+    if len(groups) == 1:
+        return None
+    names = _join_names([f"({_join_names([f'w{row}' for row in group])})" for group in groups])
+    return (
+        f"the graph is disconnected{scope}: the {len(groups)} groups {names} train separate models; add edges between"
+        " them"
+    )
+
+
+def find_separation(exchanges: ExchangeSequence[Mix]) -> str | None:
+    """Return why these exchanges never bring all workers together, or None if they do."""
     ops = exchanges.moves
     scope = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
     if not ops:
-        return [f"the graph is disconnected: there is no exchange{scope}, so each worker trains a model of its own"]
-    messages = []
-    groups = _connected_components(ops)
+        return f"the graph is disconnected: there is no exchange{scope}, so each worker trains a model of its own"
+    if problem := describe_groups(ops, scope):
+        return problem
     reachable = _transitive_closure(_adjacency_matrix(ops))[1:, 1:]
-    if len(groups) > 1:
-        names = _join_names([f"({_join_names([f'w{row}' for row in group])})" for group in groups])
-        messages.append(
-            f"the graph is disconnected{scope}: the {len(groups)} groups {names} train separate models; add edges"
-            " between them"
-        )
-    elif not reachable.all():
+    if not reachable.all():
         target, source = np.argwhere(~reachable)[0] + 1
-        messages.append(
+        return (
             f"the graph is not strongly connected{scope}: the weights of w{source} never reach w{target}; add a path"
             " in this direction"
         )
-    elif exchanges.is_periodic and mixing_rate(exchanges).factor == 1:
-        messages.append(
+    if exchanges.is_periodic and mixing_rate(exchanges).factor == 1:
+        return (
             "the graph is connected, but the workers pass their weights around and never agree; give the matrices"
             " positive diagonals"
         )
+    return None
+
+
+class UsedEdges:
+    """The union of a job's graphs. A topology function may connect the workers at any step, up to the last."""
+
+    def __init__(self, workers: int) -> None:
+        self._edges = np.eye(workers + 1, dtype=bool)
+        self._ops: list[Mix] = []  # those that have added an edge
+        self._count = 0
+
+    def add(self, op: Mix) -> None:
+        self._count += 1
+        if op.matrix[~self._edges].any():
+            self._edges |= op.matrix != 0
+            self._ops.append(op)
+
+    def find_separation(self, steps: int) -> str | None:
+        if self._count < _MIN_EXCHANGES_PER_WORKER * (len(self._edges) - 1):
+            return None
+        return find_separation(ExchangeSequence(self._ops, (), steps, is_periodic=False, searched=steps))
+
+
+def convergence_warnings(exchanges: ExchangeSequence[Mix]) -> list[str]:
+    """Return a warning message for each reason why the workers would not converge to their mean."""
+    ops, separation = exchanges.moves, find_separation(exchanges)
+    messages = [] if separation is None else [separation]
     biased_op = next((op for op in ops if not op.preserves_mean and not op.uses_center), None)
     if biased_op is not None:
         sums = biased_op.matrix.sum(0)

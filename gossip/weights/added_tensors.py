@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.sharded_replicas import local_part
 from gosgd.gossip.weights.tensor_pieces import as_integers, iter_chunks
 
 REASON_UNFROZEN = "was frozen or did not exist at the start"
@@ -70,7 +71,11 @@ class AddedTensorFinder:
         for index, optimizer in enumerate(self.optimizers):
             optimizer_params = [tensor for group in optimizer.param_groups for tensor in group["params"]]
             for position, tensor in enumerate(optimizer_params):
-                if id(tensor) not in names_by_id and id(tensor) not in local_ids and _is_dense_float(tensor):
+                if (
+                    id(tensor) not in names_by_id
+                    and id(tensor) not in local_ids
+                    and _is_dense_float(local_part(tensor))
+                ):
                     names_by_id[id(tensor)] = f"tensor {position} of optimizer {index}"
                     added_tensors.append(
                         AddedTensor(names_by_id[id(tensor)], partial(_identity, tensor), REASON_OUTSIDE_MODEL)

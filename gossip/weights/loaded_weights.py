@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -35,6 +35,7 @@ class LoadWatch:
     Attributes:
         loads: for each loaded tensor, by its index in `flat.tensors`, whether its values have changed.
         saved_loads: replaces `loads` if the script has also loaded the exchange's state, which matches the weights.
+        added_tensors: returns the exchanged tensors outside `flat`, by name.
     """
 
     def __init__(self, flat: FlatParameters, rank: int) -> None:
@@ -42,12 +43,16 @@ class LoadWatch:
         self._jumps = JumpDetector(flat)
         self.loads: dict[int, bool] = {}
         self.saved_loads: dict[int, bool] | None = None
+        self.added_tensors: Callable[[], Mapping[str, Tensor]] = dict
+        self._added_checksums: dict[str, int] = {}  # before the first load
+        self._added_loads: set[str] = set()
         self._has_warned = False
         self._checksums: dict[int, int | None] = {}  # before the first load; None after a write in place
         self._buffer_checksums: dict[int, Tensor] = {}  # as loaded, since the next forward pass changes buffers
         self._disturbed: set[int] = set()  # tensors whose samples the script had changed before it loaded them
         self._streaks: Counter[int] = Counter()
         self._loaded_in_step: set[int] = set()
+        self._possible_habits: set[int] = set()
         self._update_hook: RemovableHandle | None = None
         keys: dict[int, dict[str, int]] = {}
         for index, tensor in enumerate(flat.tensors):
@@ -55,7 +60,8 @@ class LoadWatch:
                 keys.setdefault(id(store), {})[key] = index
         self._hooks = []
         for module in flat.model.modules():
-            if indices := keys.get(id(module._parameters), {}) | keys.get(id(module._buffers), {}):
+            if module._parameters or module._buffers or module is flat.model:
+                indices = keys.get(id(module._parameters), {}) | keys.get(id(module._buffers), {})
                 hook = _UncopiedHook(self._before_module_load, indices)
                 self._hooks.append(module.register_load_state_dict_pre_hook(hook))  # type: ignore[no-untyped-call]
         flat.before_write, flat.after_write = self.observe, self.skip
@@ -70,6 +76,7 @@ class LoadWatch:
         if self._flat.is_replaced:
             return
         self._jumps.observe()
+        self._added_checksums = self._added_checksums or self._checksum_added_tensors()
         for index, value in values.items():
             if index >= len(self._flat.parameters) and isinstance(value, Tensor):
                 self._buffer_checksums[index] = checksum(value.to(self._flat.vector.dtype))
@@ -89,6 +96,9 @@ class LoadWatch:
     def _checksum(self, index: int) -> int:
         return int(checksum(local_part(self._flat.tensors[index].whole)))
 
+    def _checksum_added_tensors(self) -> dict[str, int]:
+        return {name: int(checksum(tensor)) for name, tensor in self.added_tensors().items()}
+
     def _has_moved(self, index: int) -> bool:
         return index < len(self._jumps.change) and bool(self._jumps.change[index].any())
 
@@ -99,12 +109,24 @@ class LoadWatch:
             after = int(self._buffer_checksums[index]) if index in self._buffer_checksums else self._checksum(index)
             has_changed = self._has_moved(index) or (index not in self._disturbed and before != after)
             self.loads[index] = has_changed or self.loads.get(index, False)
-        self._checksums, self._disturbed = {}, set()
+        if self._added_checksums:
+            changed = self._added_checksums.items() - self._checksum_added_tensors().items()
+            self._added_loads.update(name for name, _ in changed)
+        self._checksums, self._added_checksums, self._disturbed = {}, {}, set()
 
     def skip(self) -> None:
         """Call this after the optimizer or the exchange has changed the weights."""
         self._jumps.skip()
         self._versions = [tensor.whole._version for tensor in self._flat.tensors[: len(self._flat.parameters)]]
+
+    @property
+    def has_new_loads(self) -> bool:
+        return bool(self.loads or self._checksums or self._added_loads or self._added_checksums)
+
+    def take_added_loads(self) -> set[str]:
+        """Return the names of the `added_tensors` that loads have changed since the last call."""
+        names, self._added_loads = self._added_loads, set()
+        return names
 
     def take(self, is_last: bool) -> dict[int, bool]:
         """Return and clear `loads`."""
@@ -115,6 +137,17 @@ class LoadWatch:
         self._jumps.forget(loads)
         saved_loads, self.saved_loads = self.saved_loads, None
         return loads if saved_loads is None else saved_loads
+
+    def find_single_load(self, changed: Iterable[int], ends_step: bool) -> bool:
+        """Given the tensors that each step has loaded, return True once it is clear that a load began no habit."""
+        self._possible_habits.update(changed)
+        if not ends_step:
+            return False
+        habits = {index for index in self._loaded_in_step if self._streaks[index] >= _MAX_CONSECUTIVE_LOADS}
+        self._possible_habits -= habits
+        single_loads = self._possible_habits - self._loaded_in_step
+        self._possible_habits -= single_loads
+        return bool(single_loads)
 
     def end_step(self, is_last: bool) -> None:
         self._streaks = Counter({index: self._streaks[index] + 1 for index in self._loaded_in_step})
@@ -128,8 +161,7 @@ class LoadWatch:
             self._has_warned = True
             _log.warning(
                 "worker %d: %s. The exchange takes that for a local update, and may undo or amplify it; set weights"
-                " before the first step or after close(), or with a synchronous method, call load_state_dict on all"
-                " workers at the same step",
+                " before the first step or after close(), or call load_state_dict on all workers at the same step",
                 self._rank,
                 event,
             )

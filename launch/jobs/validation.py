@@ -14,6 +14,7 @@ from gosgd.launch.jobs.yaml_plan import (
     check_settings,
     print_component_notices,
     print_config_warnings,
+    run_checks,
     visible_gpu_count,
 )
 from gosgd.regularizers import Regularizer
@@ -30,7 +31,9 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
     """
     run = loaded.config
     if run.loop is not None:
-        print_config_warnings(loaded, check_settings(loaded)[1])
+        _, exchange = check_settings(loaded)
+        run_checks(loaded, exchange, None, run.train.steps)
+        print_config_warnings(loaded, exchange)
         print_message(f"the options match the signature of {run.loop.path}, which has not been called")
         return
     skip_reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
@@ -42,12 +45,14 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
                 raise
             skip_reason = error.__cause__.search_details
         else:
+            run_checks(loaded, components.exchange, components.model, components.steps)
             print_component_notices(run, components)
             print_config_warnings(loaded, components.exchange)
             for line in format_regularized_layers(run, components.regularizers):
                 print(line)
             return
     _, exchange = check_settings(loaded)
+    run_checks(loaded, exchange, None, run.train.steps)
     print_config_warnings(loaded, exchange)
     print_message(f"warning: the data and the model were not checked ({skip_reason})")
 

@@ -84,6 +84,7 @@ from gosgd.trainers.local_step.train_step import (
     step_count,
     training_batches,
 )
+from gosgd.trainers.local_step.weight_precision import check_weight_precision
 from gosgd.trainers.loop.evaluator import loop_criterion
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.fine_tuning_advice import fine_tuning_warnings
@@ -93,6 +94,7 @@ from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import check_one_host, check_simulation, sized_options
 from gosgd.trainers.torch_settings.precision import Precision
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, one_line
 from gosgd.utils.usable_memory import allocated_memory
 
@@ -315,6 +317,20 @@ def visible_gpu_count(run: RunConfig) -> int:
     return torch.accelerator.device_count() if run.run.device != "cpu" else 0
 
 
+def run_checks(
+    loaded: LoadedConfig[RunConfig], exchange: MethodConfig, model: nn.Module | None, steps: int | None
+) -> None:
+    """Run the named checks that need no worker. For `steps`, see `MethodConfig.find_separation`."""
+    run = loaded.config
+    checks = Checks(run.run.allow)
+    with locate_errors(loaded, "exchange"):
+        if problem := exchange.find_separation(run.run.workers, run.seed, steps):
+            checks.fail("separate_models", problem)
+    if model is not None:
+        with locate_errors(loaded, "model"):
+            check_weight_precision(run, model, checks)
+
+
 def print_config_warnings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
     """Print configuration warnings, including those of the exchange method unless `exchange` is None."""
     run = loaded.config
@@ -436,6 +452,8 @@ def make_plan(
     )
     if not plan.is_finished():
         directory.check_room(_final_model_bytes(run, model, flat), "run.dir")
+    if not _continues_training(plan):
+        run_checks(loaded, exchange, model, steps if job is None else None)
     _print_changed_settings(plan)
     print_component_notices(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
     # Under torchrun this process goes on to train, so skip the topology warnings: computing them calls the user's
@@ -478,11 +496,20 @@ def _plan_loop(
         held_out="held-out",
         accelerators=uses_gpus,
     )
+    if not _continues_training(plan):
+        run_checks(loaded, exchange, None, run.train.steps if job is None else None)
     _print_changed_settings(plan)
     for warning in monitor_warnings(run, plan.steps):
         print_message(f"warning: {warning}")
     print_config_warnings(loaded, exchange if job is None else None)
     return plan
+
+
+def _continues_training(plan: YamlPlan) -> bool:
+    """A run resumes as it began, even if a check that its release lacked would now keep it from starting."""
+    stored = stored_config(plan.directory) if plan.resume else None
+    is_unchanged = stored is not None and (stored.exchange, stored.model) == (plan.run.exchange, plan.run.model)
+    return is_unchanged and any(plan.directory.checkpoints.glob("worker-*/step-*"))
 
 
 def _print_changed_settings(plan: YamlPlan) -> None:

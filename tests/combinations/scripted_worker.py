@@ -18,11 +18,13 @@ def values(seed):
 
 
 class ScriptedWorker:
-    def __init__(self, method, rank, options, device="cpu", dtype=torch.float32):
+    def __init__(self, method, rank, options, device="cpu", dtype=torch.float32, frozen=()):
         self.rank = rank
         self.model = nn.ModuleDict({"body": nn.RMSNorm(SIZE), "head": nn.RMSNorm(SIZE)})
         self.model.register_buffer("statistic", torch.zeros(SIZE))
         self.model.to(device, dtype).load_state_dict(values(0))
+        for name in frozen:
+            self.model[name].requires_grad_(False)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1 / 64)
         self.log = logging.handlers.BufferingHandler(1000)
         logging.getLogger("gosgd").addHandler(self.log)
@@ -33,12 +35,16 @@ class ScriptedWorker:
         for _ in range(steps):
             gradients = values(1000 * (1 + self.rank) + self.exchange.steps)
             for name, parameter in self.model.named_parameters():
-                parameter.grad = (scale * (1 + gradients[name])).to(parameter)
+                if parameter.requires_grad:
+                    parameter.grad = (scale * (1 + gradients[name])).to(parameter)
             self.model.statistic += (scale * gradients["statistic"]).to(self.model.statistic)
             self.optimizer.step()
             if habit:
                 getattr(self, habit)()
         return self.weights()
+
+    def unfreeze(self):
+        self.model.requires_grad_(True)
 
     def weights(self):
         return {name: tensor.cpu().float().numpy().copy() for name, tensor in self.model.state_dict().items()}

@@ -8,7 +8,10 @@ import pytest
 import torch
 from probed_methods import VARIANTS
 from scripted_worker import ScriptedWorker, values
+from support.remote_objects import RemoteError
 from support.workers import Team
+
+from gosgd.gossip.runtime.load_count import GRACE_STEPS
 
 DILOCO = {"method": "diloco", "tau": 4, "blocks": 3, "overlap_steps": 3}
 EXCHANGES = {name: variant.exchange for name, variant in VARIANTS.items()} | {
@@ -21,7 +24,7 @@ EXCHANGES = {name: variant.exchange for name, variant in VARIANTS.items()} | {
     "central_variable": {"method": "matrix", "schedule": "test_loaded_weights:elastic"},
 }
 del EXCHANGES["fully_sync"], EXCHANGES["balanced_sync"]  # they exchange only gradients
-WITHOUT_COMMON_STEPS = ("gosgd", "p2p", "async_diloco")
+REJECT_LOADS = ("p2p", "async_diloco")
 IN_CI = ("streaming_diloco", "streamed_persyn", "scaffold", "easgd", "downpour", "gosgd", "async_diloco")
 
 
@@ -61,13 +64,11 @@ def test_loaded_weights_stay_loaded(start, subtests, name, load, workers):
         return {key: value for key, value in values(seed).items() if load != "load_head" or "head" in key}
 
     team = start(EXCHANGES[name], workers)
-    team.ask("train", 12)
-    team.ask(load, 1)
-    models = [model for _ in range(12) for model in team.ask("train", 1, 0.0)]
-    with subtests.test("during training"):
-        if EXCHANGES[name]["method"] in WITHOUT_COMMON_STEPS:
-            assert all(team.ask("warnings"))
-        else:
+    if EXCHANGES[name]["method"] not in REJECT_LOADS:
+        team.ask("train", 12)
+        team.ask(load, 1)
+        models = [model for _ in range(12) for model in team.ask("train", 1, 0.0)]
+        with subtests.test("during training"):
             # A compressor spreads the quantization error of the other tensors' updates, about 0.1, over the whole
             # block.
             shares_noise = load == "load_head" and any(word in str(EXCHANGES[name]) for word in ("compress", "Choco"))
@@ -126,6 +127,115 @@ def test_a_load_on_one_worker_gets_a_warning_and_the_workers_still_agree(start):
     first, second = team.ask("train", 5)
     assert distance([first], second) < 1e-5
     assert [len(lines) for lines in team.ask("warnings")] == [0, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", REJECT_LOADS)
+@pytest.mark.in_ci("async_diloco")
+def test_a_method_that_cannot_keep_a_load_stops_but_not_for_clipping(start, method):
+    team = start({"method": method})
+    team.ask("train", 5, 1.0, "clip_by_loading")
+    team.ask("train", 5, 1.0, "evaluate_other_weights")
+    team.ask("train", 2)
+    team.ask("load_state_dict", 1)
+    for worker in team.workers:
+        with pytest.raises(RemoteError, match=f"(?s)the method {method} takes that for a local update.*loaded_weights"):
+            worker.ask("train", 2)
+
+
+def take_turns(team, rounds, scale=0.0):
+    """Step one worker at a time, which leaves messages unread, and return the last weights."""
+    return [worker.ask("train", 1, scale) for _ in range(rounds) for worker in team.workers][-len(team.workers) :]
+
+
+GOSSIP = {"method": "gosgd", "rho": 1}
+ASYNCHRONOUS = {
+    "gosgd": GOSSIP,
+    "blocks": GOSSIP | {"blocks": 3},
+    "uniform": GOSSIP | {"peers": "uniform"},
+    "downpour": {"method": "downpour", "n_push": 2, "n_fetch": 2},
+    "easgd": {"method": "easgd", "mode": "async", "tau": 1},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ASYNCHRONOUS)
+@pytest.mark.in_ci("blocks", "easgd")
+def test_weights_stay_loaded_if_the_workers_load_them_at_different_times(start, name):
+    team = start(ASYNCHRONOUS[name], 3)
+    for seed in (1, 2):
+        take_turns(team, 4, 1.0)
+        for worker in team.workers:
+            worker.ask("load_state_dict", seed)
+            take_turns(team, 2)
+        assert distance(take_turns(team, 2), values(seed)) < 1e-5
+    assert distance(team.ask("close"), values(2)) < 1e-5
+    assert not any(team.ask("warnings"))
+
+
+@pytest.mark.slow
+def test_gossip_averages_the_other_tensors_as_if_nothing_had_been_loaded(start):
+    results = []
+    for loads in (False, True):
+        team = start(GOSSIP, 3)
+        take_turns(team, 4, 1.0)
+        for worker in team.workers:
+            if loads:
+                worker.ask("load_head", 1)
+            take_turns(team, 1, 1.0 if worker is not team.workers[-1] else 0.0)
+        results.append(take_turns(team, 2))
+    for plain, loaded in zip(*results, strict=True):
+        assert distance([loaded], {key: plain[key] for key in ("body.weight", "statistic")}) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps_after", [0, 30])
+@pytest.mark.in_ci("0")
+def test_gossip_ends_between_the_different_weights_that_the_workers_load(start, steps_after):
+    team = start(GOSSIP)
+    take_turns(team, 5, 50.0)
+    for seed, worker in enumerate(team.workers, 1):
+        worker.ask("load_state_dict", seed)
+    take_turns(team, steps_after)
+    (final,) = filter(None, team.ask("close"))
+    first, second, result = (np.concatenate([one[key] for key in final]) for one in (values(1), values(2), final))
+    share = np.dot(result - first, second - first) / np.dot(second - first, second - first)
+    assert 0 < share < 1 and np.abs(first + share * (second - first) - result).max() < 1e-5
+    assert not any(team.ask("warnings"))
+
+
+@pytest.mark.slow
+def test_gossip_keeps_loaded_tensors_that_were_unfrozen_during_training(start):
+    team = start(GOSSIP, frozen=["head"])
+    team.ask("unfreeze")
+    for seed, load in enumerate(["load_state_dict", "load_head"], 1):
+        take_turns(team, 8, 1.0)
+        team.ask(load, seed)
+        assert distance(take_turns(team, 4), {"head.weight": values(seed)["head.weight"]}) < 1e-5
+    assert not any(team.ask("warnings"))
+
+
+@pytest.mark.slow
+def test_a_load_on_one_gossip_worker_is_averaged_in_and_a_later_one_on_all_is_kept(start):
+    team = start(GOSSIP)
+    take_turns(team, 3)
+    team.workers[1].ask("load_state_dict", 1)
+    first, second = take_turns(team, GRACE_STEPS + 20)
+    assert distance([first], second) < 1e-4
+    assert min(distance([first], values(seed)) for seed in (0, 1)) > 0.5
+    assert [len(lines) for lines in team.ask("warnings")] == [1, 0]
+    team.ask("load_state_dict", 2)
+    assert distance(take_turns(team, 3), values(2)) < 1e-5
+
+
+@pytest.mark.slow
+def test_gossip_workers_that_load_all_the_time_still_average(start):
+    team = start(GOSSIP)
+    for seed in range(6):
+        team.workers[1].ask("load_head", seed)
+        first, second = take_turns(team, 4)
+    assert distance([first], second) < 0.1
+    assert all(team.ask("warnings"))
 
 
 @pytest.mark.slow

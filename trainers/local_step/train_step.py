@@ -348,12 +348,6 @@ def build_initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.
         import_object(run.model.path)
     seed_all(run.seed)
     model = build_model(run, data).to(device)
-    trainable_dtypes = {parameter.dtype for parameter in model.parameters() if parameter.requires_grad}
-    if half_dtypes := trainable_dtypes & {torch.bfloat16, torch.float16}:
-        dtype_names = ", ".join(map(str, half_dtypes))
-        _log.warning(
-            "the trained weights are %s, so small updates are lost to rounding; load them as float32", dtype_names
-        )
     # Run a trial forward pass. Skip it if the model is on the CPU awaiting FSDP2 sharding, where it could take minutes.
     if needs_forward_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
         example = map_tensors(lambda tensor: tensor.to(device), data.example())

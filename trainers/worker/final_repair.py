@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gosgd.gossip.communication.membership.member import StopReason
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.checkpoints.consensus import CheckpointConsensus
@@ -38,4 +39,12 @@ def repair_final_model(exchange: Exchange, directory: RunDirectory, summary: Run
     if shard.index == 0 and lost:
         directory.add_notice(
             f"warning: the final model lacks the last weights of workers {lost}; no checkpoint here has them"
+        )
+    # The job survives a worker that fails during its training, however late.
+    if finished := [rank for rank in lost if rank in statuses and statuses[rank].finish == StopReason.ALL_STEPS_DONE]:
+        exchange.job.checks.fail(
+            "incomplete_final_model",
+            f"workers {finished} have finished training, but their last weights have not arrived, so the model in"
+            " final/ lacks them; bring the checkpoints of all workers into one run directory, delete final/, and"
+            " repeat the command with --resume auto",
         )

@@ -170,7 +170,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             if tensor is not None and self._can_average(tensor):
                 layout.append((added.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
             else:
-                self._warn_not_exchanged(added)
+                self._report_not_exchanged(added)
         if layout:
             proposal = json.dumps({"announcer": self._worker_id, "layout": layout})
             write_shm_text(self._next_announcement_path(), proposal, replace=False)
@@ -208,14 +208,11 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
                 f" them on each worker, set the option {opt_out_option}"
             )
 
-    def warn_about_unbound(self) -> None:
-        """Warn if other workers have trained tensors that this worker's script has never created."""
-        names = [name for group in self.groups for name in group.unbound_names()]
-        if names:
-            _log.warning(
-                "worker %d: this worker lacks %r and %d more tensors that other workers have trained; create these"
-                " tensors on every worker",
-                self._worker_id.rank,
-                names[0],
-                len(names) - 1,
+    def check_all_bound(self) -> None:
+        """Stop if other workers have trained tensors that this worker, which holds the final model, never created."""
+        if names := [name for group in self.groups for name in group.unbound_names()]:
+            self._job.checks.fail(
+                "unexchanged_tensors",
+                f"the final model lacks {names[0]!r} and {len(names) - 1} more tensors that other workers have trained;"
+                " create these tensors on every worker",
             )

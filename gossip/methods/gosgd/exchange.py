@@ -40,6 +40,8 @@ _STEPS_TO_WARN = 100
 class GoSGD(VectorGossip):
     """Asynchronous push-sum (sum-weight) gossip. `step()` never waits for another worker."""
 
+    keeps_loads = True
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         rule = self.options.update_rule()
@@ -154,6 +156,26 @@ class GoSGD(VectorGossip):
                     1 / lr_factor,
                 )
 
+    # ---- weights that the script loads
+
+    def _weights_ready(self) -> None:
+        super()._weights_ready()
+        if self._load_watch is not None:
+            self._load_watch.added_tensors = self._tensor_groups.values_by_name
+
+    def _adopt_loads(self, loads: dict[int, bool], is_last: bool) -> list[int]:
+        assert self._load_watch is not None
+        if spans := [self.flat.spans[index] for index in sorted(loads) if loads[index]]:
+            self.load_filter.add(spans, self.steps)
+        if names := self._load_watch.take_added_loads():
+            for group in self._tensor_groups.exchanges:
+                parts = zip(group.flat.tensors, group.flat.spans, strict=True)
+                if spans := [span for tensor, span in parts if tensor.name in names]:
+                    group.load_filter.add(spans, self.steps)
+        if is_last:
+            super()._adopt_loads(loads, is_last)
+        return list(loads)
+
     # ---- an update rule, which can change gradients and merges, but not push-sum weights
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
@@ -264,9 +286,8 @@ class GoSGD(VectorGossip):
         is_last = self._leave_and_share_final_model(super()._leave, timeout_s)
         for group in self._tensor_groups.exchanges:
             group.leave_after_main_exchange(is_last, timeout_s)
-        self._tensor_groups.warn_about_unbound()
-        if self._load_watch is not None and self._last_loads and self._tensor_groups.groups:
-            self._load_watch.warn("weights were loaded into a model with tensors that were added or unfrozen later")
+        if is_last:
+            self._tensor_groups.check_all_bound()
         return is_last
 
     def release(self, last: bool) -> None:

@@ -27,7 +27,7 @@ class GroupGossip(VectorGossip):
         announced: whether this worker detected the tensors first, and therefore starts with all the push-sum weight.
     """
 
-    watches_loads = False  # the script does not know this module
+    watches_loads = False  # the script does not know this module, so the main exchange watches for it
 
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
         self._main_exchange = leader
@@ -52,6 +52,12 @@ class GroupGossip(VectorGossip):
     def has_had_weights(self) -> bool:
         """Whether this worker has ever had valid values for these tensors, even if they have since diverged."""
         return self._has_weights or self._runtime.guard.recovery.pending
+
+    def _settle_new_loads(self) -> None:
+        self._main_exchange._settle_new_loads()
+
+    def _warn_about_load(self, event: str) -> None:
+        self._main_exchange._warn_about_load(event)
 
     def _initial_mass(self) -> int:
         return TOTAL_MASS if self._created_group else 0

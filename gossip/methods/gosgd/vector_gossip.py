@@ -26,6 +26,7 @@ from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate, assum
 from gosgd.gossip.methods.gosgd.compensation import Compensation
 from gosgd.gossip.methods.gosgd.compression_monitors import create_monitor
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
+from gosgd.gossip.methods.gosgd.load_filter import LoadFilter
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -94,6 +95,7 @@ class VectorGossip(PeerExchange):
         )
         self.queue.decoding_needs_weights = self._codec is not None and self._codec.needs_own_weights
         self._compression_monitor = create_monitor(self._codec, self.queue)
+        self.load_filter = LoadFilter(self.transport, self._warn_about_load)
         self._has_compressor_state = False
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
@@ -274,9 +276,15 @@ class VectorGossip(PeerExchange):
             span = self.transport.spec.part(message_id.block)
             self._record_move(do, message=message_name(message_id), part=[span.start, span.stop], **fields)
 
+    def _settle_new_loads(self) -> None:
+        """A merge can come between a load and the end of its step."""
+        if self._load_watch is not None and self._load_watch.has_new_loads:
+            self._settle_loads(ends_step=False)
+
     def _write(self, slot: Tensor | None, message_id: MessageId) -> Event | None:
         block = message_id.block
         event = None
+        self.load_filter.tag(message_id)
         self._compression_monitor.before_write(block, message_id.receiver)
         if slot is not None and self._copier.can_measure_magnitude:
             self._newest_copies[block] = _BlockCopy(self._copier.write_and_measure(slot, block), slot.nbytes)
@@ -305,8 +313,13 @@ class VectorGossip(PeerExchange):
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         staleness = max(0, self.view.status(message_id.sender).step - step)
+        self._settle_new_loads()
+        kept_parts = self.load_filter.parts_to_keep(message_id, self.steps)
+        kept_values = [self.flat.vector[part].clone() for part in kept_parts]
         self._compression_monitor.before_merge(message_id.block)
         event = self._merge_weights(slot, weight, staleness, message_id)
+        for part, values in zip(kept_parts, kept_values, strict=True):
+            self.flat.vector[part] = values
         self._compression_monitor.after_merge(message_id.block, weight, is_exact=slot.dtype == self.flat.vector.dtype)
         if self.status.is_missing_block(message_id.block):
             self._compression_monitor.weights_replaced(message_id.block)

@@ -81,6 +81,7 @@ class MatrixExchange(Overlapping):
         self._check_same_matrix: Callable[[], None] | None = None
         self._connected_edges: set[tuple[int, ...]] = set()
         self._initial_ops: dict[int, Mix] | None = None  # early mixing matrices by step, for the convergence check
+        self._used_edges: mixing.UsedEdges | None = None
         self._exchange_count = self._sent_bytes = 0
         self._sent_messages: float = 0
 
@@ -149,6 +150,8 @@ class MatrixExchange(Overlapping):
         self._set_published_mass()
         if self.job.workers > 1:
             self._compare_schedules()
+            if self._has_schedule_function and self.steps == 0:
+                self._used_edges = mixing.UsedEdges(self.job.workers)
             if self.job.rank == 0 and not self.job.supervised:  # otherwise the launcher has validated the schedule
                 self._check_schedule()
         if self.job.rank == 0 and isinstance(self.options, MatrixConfig):
@@ -269,6 +272,8 @@ class MatrixExchange(Overlapping):
 
     def _end_round(self, mixing_op: Mix) -> None:
         self._exchange_count += 1
+        if self._used_edges is not None:
+            self._used_edges.add(mixing_op)
         if self._initial_ops is not None:
             self._initial_ops[self.steps - 1] = mixing_op
             if len(self._initial_ops) == NUM_CHECKED_OPS:
@@ -384,6 +389,8 @@ class MatrixExchange(Overlapping):
         for runner in runners:
             runner.wait_for_end()
         self._check_initial_ops()
+        if self._used_edges is not None and (problem := self._used_edges.find_separation(self.steps)):
+            self.job.checks.fail("separate_models", f"schedule: {problem}")
         if self._center_was_updated:
             final_matrix = np.eye(self.job.workers + 1)
             final_matrix[1] = final_matrix[0]  # copy the central weights into worker 0's model

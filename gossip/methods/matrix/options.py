@@ -47,6 +47,7 @@ from gosgd.gossip.schedules.streaming import MAX_BLOCKS
 from gosgd.utils.errors import UserError, describe
 
 NUM_CHECKED_OPS = 200
+_MAX_SEARCHED_OPS = 100_000
 """Number of initial mixing matrices that are analyzed to check that the workers' models converge to their mean."""
 _NUM_PRECHECKED_EXCHANGES = 8
 _MAX_DELAYED_MOMENTUM = 0.5
@@ -324,6 +325,20 @@ class MatrixConfig(OverlappingConfig):
             f"the rule's outer_momentum={momentum} amplifies the updates that compress={compression.name} delays, so"
             " training may converge poorly; set outer_momentum: 0 and outer_lr: 1, as method: diloco does by default"
         ]
+
+    def find_separation(self, workers: int, seed: int, steps: int | None = None) -> str | None:
+        if self.is_built_in or workers == 1:
+            return None
+        rule = self._build_sync_mixing(self.with_seed(seed)._load_matrix_source(workers))
+        problem = None
+        if rule.period is not None:
+            problem = mixing.find_separation(rule.search(NUM_CHECKED_OPS))
+        elif steps:
+            with contextlib.suppress(UserError):  # the job may end before an invalid matrix
+                if mixing.find_separation(rule.search(NUM_CHECKED_OPS)):
+                    exchanges = rule.search(max(MAX_MIXING_OPS, min(steps, _MAX_SEARCHED_OPS)))
+                    problem = mixing.find_separation(exchanges) if (exchanges.searched or 0) >= steps else None
+        return problem and f"{sources.schedule_name(self.schedule)}: {problem}"
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
         """Validate the first few mixing matrices, so that errors appear before the workers are launched."""

@@ -14,7 +14,8 @@ from gosgd.gossip.communication_matrices import Average, PeerMixing, Schedule
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules import PeerRule
 from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, create_rule
-from gosgd.gossip.schedules import sources
+from gosgd.gossip.schedules import mixing, sources
+from gosgd.gossip.schedules.graphs import GRAPH_NAMES
 from gosgd.utils.errors import UserError
 
 MESSAGE_BUFFERS = 8
@@ -96,6 +97,15 @@ class PeerToPeerConfig(MethodConfig):
         self.neighbours(0, workers, seed=0)
         if self.trace != "off":
             raise UserError(NO_TRACE_MESSAGE)
+
+    def find_separation(self, workers: int, seed: int, steps: int | None = None) -> str | None:
+        if workers == 1 or (isinstance(self.schedule, str) and self.schedule in GRAPH_NAMES):
+            return None
+        graph = sources.load_topology(self.schedule, {}, workers, seed)(0)
+        assert graph is not None
+        # Only the edges count, in either direction, because a rule can reply to any message.
+        problem = mixing.describe_groups([graph])
+        return problem and f"{sources.schedule_name(self.schedule)}: {problem}"
 
     def exchanges(self, workers: int) -> Schedule:
         """Describe AD-PSGD on the complete graph without delays. What a rule really sends can only be measured."""

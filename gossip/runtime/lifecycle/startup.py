@@ -5,6 +5,7 @@ This one-time barrier keeps the first process from training alone for several se
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from gosgd.utils.usable_processors import usable_processors
 _log = logging.getLogger("gosgd")
 _POLL_S_PER_WORKER = 3e-4
 _MIN_POLL_S, _MAX_POLL_S = 0.001, 4.0
+_REPORT_POLL_S = 0.2
 
 
 def polling_period(job: Job) -> float:
@@ -139,6 +141,35 @@ def wait_for_initial_workers(
             )
             return
         time.sleep(poll_s)
+
+
+def check_reachable(job: Job, view: JobView, timeout_s: float, interrupted: Callable[[], bool]) -> None:
+    """After the wait for the initial workers has timed out, stop if some of them are about to train without this one.
+
+    A silent worker may have failed, which the job survives. If it reports through the store that it has given up
+    waiting too, it is alive. The two can then still exchange weights through a worker that both have heard from.
+    """
+    hosts, missing_ranks = job.hosts, view.awaited_founders()
+    if hosts is None or not missing_ranks:
+        return
+    heard_from = {rank for rank in range(job.directory.founders) if view.has_joined(rank)}
+    deadline = time.monotonic() + timeout_s  # by then, the wait of any worker that has started is over
+    with contextlib.suppress(RuntimeError):  # the store may have failed with its host
+        hosts.put(f"heard_from/{job.rank}", sorted(heard_from))
+        pending = {rank for rank in missing_ranks if hosts.has(f"member/{rank}")}
+        while pending and time.monotonic() < deadline and not interrupted():
+            pending = {rank for rank in pending if not view.has_joined(rank)}
+            for rank in [rank for rank in pending if hosts.has(f"heard_from/{rank}")]:
+                pending.remove(rank)
+                if heard_from.isdisjoint(hosts.get(f"heard_from/{rank}", timeout_s)):
+                    job.checks.fail(
+                        "unreachable_workers",
+                        f"worker {rank} runs on another host, but has not reached worker {job.rank} in {timeout_s:g} s,"
+                        " so they would train separate models; set UCX_NET_DEVICES to a network interface that connects"
+                        " both hosts, and open the ports of UCX_TCP_PORT_RANGE in the firewall",
+                    )
+                    return
+            time.sleep(_REPORT_POLL_S)
 
 
 def check_models(transport: Transport) -> None:

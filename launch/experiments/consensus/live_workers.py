@@ -46,6 +46,7 @@ class LiveWorker:
         """Create a zero-initialized model, and start the communication method that `case` describes."""
         settings = self._settings
         job = Job(self._rank, settings.workers, self._rank, directory, supervised=True)
+        job.checks.allow(["separate_models"])  # a disconnected graph is a fair object of study
         options = case.config.model_dump(exclude={"method"}, exclude_none=True) | (case.config.model_extra or {})
         self._model = RandomModel(settings.dimension)
         assert case.live is not None

@@ -14,10 +14,12 @@ from support.workers import make_model
 from torch import nn
 
 import gosgd
+from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step
 from gosgd.gossip.runtime.lifecycle.skipped_steps import SkippedStepWarning
+from gosgd.utils.checks import FailedCheckError
 
 SCRIPT = """
 import os, sys, time
@@ -229,15 +231,51 @@ def test_accelerate_wrapped_optimizer_triggers_exchange_steps(alone):
     assert exchange.steps == 3
 
 
-def test_warns_about_trained_parameters_that_are_not_exchanged(alone, caplog):
-    model, head = make_model("mlp"), nn.Linear(3, 3)
+@pytest.fixture
+def first_of_two():
+    """A job whose second worker has been given up, so that an asynchronous method trains on."""
+    directory = ShmDirectory.create(2, 2)
+    directory.abandon_rank(1)
+    yield Job(0, 2, 0, directory, supervised=True)
+    directory.remove()
+
+
+def train_with_head(job, trained, **options):
+    """Train for three steps, with a head outside the attached model and a first layer that is unfrozen late."""
+    model, head = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3)), nn.Linear(3, 3)
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.01)
-    with gosgd.attach(model, optimizer, method="persyn", tau=2):
-        assert "2 optimizer parameters are outside the exchanged modules" in caplog.text
-        model[0].requires_grad_(True)
-        step(model, optimizer)
-    assert "parameter '0.weight' is trained but not exchanged" in caplog.text
+    with gosgd.attach(model, optimizer, job=job, **options):
+        model[0].requires_grad_(trained == "unfrozen")
+        for _ in range(3):
+            outputs = model(torch.randn(4, 3))
+            (head(outputs) if trained == "head" else outputs).square().sum().backward()
+            optimizer.step()
+        model.requires_grad_(True)
+
+
+@pytest.mark.parametrize(
+    ("trained", "problem"), [("head", "outside the exchanged modules"), ("unfrozen", "'0.weight' was frozen")]
+)
+def test_a_trained_parameter_that_is_not_exchanged_stops_the_job(first_of_two, trained, problem):
+    with pytest.raises(FailedCheckError, match=f"(?s){problem}.*unexchanged_tensors"):
+        train_with_head(first_of_two, trained, method="async_diloco")
+
+
+@pytest.mark.parametrize(
+    ("trained", "options"),
+    [
+        ("model", {"method": "async_diloco"}),
+        ("head", {"method": "async_diloco", "allow": ["unexchanged_tensors"]}),
+        ("head", {"method": "none"}),
+        ("head", {"method": "gosgd"}),
+        ("head", {"method": "gosgd", "adopt": False}),
+        ("unfrozen", {"method": "async_diloco", "local": ["0.*"]}),
+    ],
+)
+def test_parameters_that_are_untrained_adopted_or_meant_to_be_local_do_not(first_of_two, trained, options):
+    train_with_head(first_of_two, trained, **options)
+    assert JobView.open(first_of_two.directory).total_steps() == 3
 
 
 SILENT = """
@@ -255,11 +293,12 @@ with gosgd.attach(model, torch.optim.SGD(model.parameters(), 0.1)):
 """
 
 
-def test_warns_if_optimizer_never_steps(script):
+def test_stops_if_the_model_is_trained_by_another_optimizer(script):
     script.write_text(SILENT)
     with Command(Path.cwd(), ["--standalone", "--nproc-per-node=2", str(script)], environment(), torchrun) as job:
         _, error = job.communicate()
-    assert error.count("has taken no step, so it has exchanged nothing") == 2, error
+    assert job.returncode != 0
+    assert "FailedCheckError: the model has been updated, but the exchange has taken no step" in error, error
 
 
 def test_resuming_completed_run_does_not_warn_about_zero_steps(caplog):

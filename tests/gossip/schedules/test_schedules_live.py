@@ -151,3 +151,23 @@ def test_final_model_is_worker_mean_even_if_one_takes_extra_steps_after_last_syn
     job.workers[1].ask("descend", 3)
     mean = job.vectors().mean(0)
     assert_equal(job.last(job.ask("close")).ask("vector"), mean)
+
+
+def nobody_listens_to_the_last(step, workers):
+    matrix = np.eye(workers)
+    matrix[-1] = 1 / workers
+    return matrix
+
+
+@pytest.mark.slow
+def test_a_script_stops_at_its_start_if_fixed_matrices_keep_the_workers_apart(team):
+    with pytest.raises(RemoteError, match=r"(?s)w2 never reach w1.*separate_models"):
+        team("matrix", 2, {"schedule": nobody_listens_to_the_last(0, 2)}, worker=Descending).ask("descend", 1)
+
+
+@pytest.mark.slow
+def test_a_script_stops_at_its_end_if_a_function_has_kept_the_workers_apart(team):
+    workers = team("matrix", 2, {"schedule": nobody_listens_to_the_last}, worker=Descending)
+    workers.ask("descend", 20)
+    with pytest.raises(RemoteError, match=r"(?s)in the first 20 steps: the weights of w2 never.*separate_models"):
+        workers.ask("close")

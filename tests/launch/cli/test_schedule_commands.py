@@ -48,13 +48,31 @@ def test_push_sum_consensus_error_of_real_workers_matches_theory(job, capsys):
     assert found["live"][0]["effective_workers"] == pytest.approx(found["runs"][0]["effective_workers"])
 
 
-def test_disconnected_graph_warns_once(job, capsys):
+def test_a_disconnected_graph_that_is_allowed_or_studied_warns_once(job, capsys):
     np.save("k.npy", schedules.halves(0, 4))
-    job_words = [*of("k.npy"), "--workers", "4"]
+    job_words = [*of("k.npy"), "run.allow=separate_models", "--workers", "4"]
     simulation = ["consensus", "--methods", "k.npy", "--workers", "4", "--steps", "2"]
     for command in (["validate", *job_words], ["train", *job_words, "--dry-run"], simulation):
         assert main(command) == 0
         assert capsys.readouterr().err.count("warning: k.npy: the graph is disconnected") == 1
+
+
+@pytest.mark.parametrize("method", ["matrix", "p2p"])
+@pytest.mark.parametrize("schedule", ["k.npy", "support.schedules:halves"])
+def test_a_disconnected_graph_is_rejected(job, capsys, method, schedule):
+    np.save("k.npy", schedules.halves(0, 4))
+    for command in ("validate", "train"):
+        assert main([command, *of(schedule), f"exchange.method={method}", "run.dir=run", "--workers", "4"]) == 2
+        error = capsys.readouterr().err
+        assert "(w1, w2), (w3, w4) train separate models" in error and "add separate_models to run.allow" in error
+    assert not (job / "run").exists()
+
+
+@pytest.mark.slow
+def test_a_function_that_connects_the_workers_after_the_searched_steps_is_accepted(job, capsys):
+    late = [*of("support.schedules:average_every"), "exchange.period=1500000", "train.steps=2000000"]
+    assert main(["validate", *late]) == 0
+    assert "no exchange in the first 100,000 steps" in capsys.readouterr().err
 
 
 @pytest.mark.slow

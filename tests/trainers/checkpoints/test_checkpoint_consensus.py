@@ -48,7 +48,10 @@ def train_workers(*overrides):
 @pytest.mark.parametrize(
     "overrides",
     [
-        pytest.param([SIMULATED, "model.dtype=bfloat16", "train.channels_last=true"], id="bf16"),
+        pytest.param(
+            [SIMULATED, "model.dtype=bfloat16", "run.allow=low_precision_weights", "train.channels_last=true"],
+            id="bf16",
+        ),
         pytest.param([SIMULATED, "model.head_dtype=float64", "train.channels_last=true"], id="mixed"),
         pytest.param([SIMULATED, "regularizers=[{name: reve}]"], id="regularizer"),
         pytest.param(["train.shard=2", "run.workers=2"], id="sharded"),
@@ -223,3 +226,36 @@ def test_a_final_model_without_a_worker_is_repaired_or_marked(unreadable):
     assert json.loads(Path("run/final/summary.json").read_text())[key] == [2]
     note = "lacks the last weights of workers [2]" if 2 in unreadable else "workers [2] from their checkpoints"
     assert note in render_html(read_all([Path("run")]), [])
+
+
+UNHEARD = """\
+import os, signal, time
+from pathlib import Path
+from observed_saves import Network as Observed
+from gosgd.gossip.methods.gosgd import GoSGD
+
+def die(self, timeout_s):
+    Path("run/checkpoints/worker-2").rename("other_host")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+def Network():
+    if os.environ.get("RANK") == "2" and not Path("other_host").exists():
+        GoSGD._leave = die
+    return Observed()
+"""
+
+
+@pytest.mark.slow
+def test_a_final_model_without_a_finished_worker_fails_the_job_and_a_resume_completes_it(capfd):
+    Path("unheard.py").write_text(UNHEARD)
+    job = ["train", "digits", "model={name: 'unheard:Network'}", "exchange={method: gosgd, rho: 0}"]
+    job += ["train={steps: 14, stop: each}", "run={workers: 3, dir: run, tensorboard: false}"]
+    assert main(job) == 2
+    assert "workers [2] have finished training, but their last weights have not arrived" in capfd.readouterr().err
+    assert json.loads(Path("run/final/summary.json").read_text())["missing_workers"] == [2]
+
+    expected = torch.stack([torch.load(f"seen-{rank}.pt")["weights"]["head.weight"] for rank in range(3)]).mean(0)
+    shutil.copytree("other_host", "run/checkpoints/worker-2", dirs_exist_ok=True)
+    shutil.rmtree("run/final")
+    assert main([*job, "--resume", "auto"]) == 0
+    torch.testing.assert_close(load_file("run/final/model.safetensors")["head.weight"], expected)

@@ -342,9 +342,8 @@ def sixteen_bits(shape, classes):
     return nn.Sequential(nn.Embedding(classes, 8), nn.Linear(8, classes)).bfloat16()
 
 
-def test_trainable_half_precision_weights_trigger_warning(caplog):
+def test_half_precision_weights_train_under_autocast():
     trained(f"model={{name: '{HERE}:sixteen_bits'}}", "train.precision=bf16", steps=1)
-    assert "the trained weights are torch.bfloat16, so small updates are lost" in caplog.text
 
 
 class OnlySixteenBits(nn.Module):

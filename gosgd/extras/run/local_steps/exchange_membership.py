@@ -12,6 +12,7 @@ from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.gossip.weights.added_tensors import REASON_OUTSIDE_MODEL
 
 
 class ExchangeState(Enum):
@@ -47,6 +48,7 @@ class ExchangeMembership:
         exchange.defer_start()
         if self.member is not None:  # `ConsensusMeeting` swaps weights and handles the script's loads itself
             self.member.watches_loads = False
+            self.member.further_groups.stopping_reasons.discard(REASON_OUTSIDE_MODEL)  # DDP does not average them
 
     def join(self, is_too_late: Callable[[], bool]) -> None:
         """Start the exchange, and wait until this worker has the job's current weights.
