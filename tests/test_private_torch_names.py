@@ -95,6 +95,8 @@ EXTRAS = {
         torch.distributed.Work _source_rank
         torch._C._distributed_c10d AllgatherOptions
         torch.distributed.distributed_c10d _new_process_group_helper _world.pg_map _get_object_coll_device""",
+    "objects are signed between pickling and sending": """
+        torch.distributed.distributed_c10d _object_to_tensor _tensor_to_object""",
     "distributed checkpoints are repeated after a failure": """
         torch.distributed.checkpoint.state_dict_saver _save_state_dict
         torch.distributed.checkpoint.state_dict_loader _load_state_dict

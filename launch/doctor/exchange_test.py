@@ -34,7 +34,7 @@ from gosgd.utils.installed_packages import NEWEST_TESTED_TORCH, install_command
 _TORCH_ADVICE = f"it uses private parts of torch; try pip install 'torch=={NEWEST_TESTED_TORCH}.*'"
 FAILURE_ADVICE = {
     "gossip": "see shared memory above; are processes killed, or file locks forbidden there?",
-    "collective": "GLOO_SOCKET_IFNAME=lo (NCCL_SOCKET_IFNAME=lo) selects the local network interface",
+    "collective": "it needs the loopback interface; unset GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME if they are set",
     "balanced_sync": _TORCH_ADVICE,
     "nixl": "only collective methods and servers will work between hosts; UCX_LOG_LEVEL=info UCX_TLS=tcp show more",
     "regularizer": _TORCH_ADVICE,

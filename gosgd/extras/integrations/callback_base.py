@@ -20,6 +20,7 @@ from gosgd.extras.run.without_launcher import gossip_in_place_of_ddp
 from gosgd.gossip.methods import Exchange
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.replicated_exchange import ReplicatedExchange
+from gosgd.utils.checks import check_names
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import installed_version
 
@@ -43,6 +44,7 @@ class IndependentTraining:
     Args:
         stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
             same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
+        allow: the names of checks that should not stop this job, as in `run.allow`.
         options: the options of the method `gosgd`, such as `rho`.
 
     Attributes:
@@ -52,7 +54,10 @@ class IndependentTraining:
     exchange: Exchange | ReplicatedExchange | None = None
     _trainings: Trainings | None = None
 
-    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
+    def __init__(
+        self, *, stop: Literal["total", "each"] | None = None, allow: Sequence[str] = (), **options: Any
+    ) -> None:
+        self._allowed = check_names(allow)
         GoSGDConfig.of(**options)
         if stop not in (None, "total", "each"):
             raise UserError(f"got stop={stop!r}, expected 'total' or 'each'")
@@ -69,6 +74,8 @@ class IndependentTraining:
         if strategy is None or not strategy.replaces_ddp:
             strategy = self._changes.enter_context(gossip_in_place_of_ddp())
         self._trainings = trainings = strategy.trainings
+        trainings.process.job.checks.allow(self._allowed)
+        trainings.process.job.check_addresses()  # DDP broadcasts the weights before the exchange is built
         self._changes.callback(setattr, trainings, "choices", trainings.choices)
         self._choose(trainings)
         return trainings

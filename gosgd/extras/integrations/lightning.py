@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from gosgd.extras.integrations.callback_base import IndependentTraining, job_size
@@ -26,11 +27,14 @@ class GossipCallback(IndependentTraining, Callback):
     Args:
         stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
             same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
+        allow: the names of checks that should not stop this job, as in `run.allow`.
         options: the options of the method `gosgd`, such as `rho`.
     """
 
-    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
-        super().__init__(stop=stop, **options)
+    def __init__(
+        self, *, stop: Literal["total", "each"] | None = None, allow: Sequence[str] = (), **options: Any
+    ) -> None:
+        super().__init__(stop=stop, allow=allow, **options)
         patch_lightning()
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

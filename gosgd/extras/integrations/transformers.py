@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 from gosgd.extras.integrations.callback_base import IndependentTraining, job_size, require
@@ -28,13 +28,16 @@ class GossipCallback(IndependentTraining, TrainerCallback, ExportableState):
     Args:
         stop: with `total`, fast workers take more steps if that is known to be safe. With `each`, all workers take the
             same number of steps. The default is `total` under `gosgd run`, and otherwise `each`.
+        allow: the names of checks that should not stop this job, as in `run.allow`.
         options: the options of the method `gosgd`, such as `rho`.
     """
 
     _trainer: Trainer | None = None
 
-    def __init__(self, *, stop: Literal["total", "each"] | None = None, **options: Any) -> None:
-        super().__init__(stop=stop, **options)
+    def __init__(
+        self, *, stop: Literal["total", "each"] | None = None, allow: Sequence[str] = (), **options: Any
+    ) -> None:
+        super().__init__(stop=stop, allow=allow, **options)
         patch_transformers()
 
     def on_init_end(
