@@ -15,6 +15,7 @@ import gosgd
 from gosgd.trainers.run_files.run_directory import read_lines
 
 pytestmark = pytest.mark.slow
+ALLOW_DIFFERENT = "run.allow=different_held_out_data"
 SYNCHRONOUS = {
     "fully_sync": "{method: fully_sync}",
     "persyn": "{method: persyn, tau: 7}",
@@ -96,7 +97,12 @@ def test_early_stopping_survives_worker_kill_during_evaluation(job, method, rank
 @pytest.mark.in_ci("model.*")
 @pytest.mark.parametrize("override", ["model.personal=true", "data.differs=true"])
 def test_evaluation_is_not_sharded_if_worker_models_or_data_differ(override):
-    assert {line["test_rank"] for line in train("persyn", override).metrics} == {0}
+    assert {line["test_rank"] for line in train("persyn", override, ALLOW_DIFFERENT).metrics} == {0}
+
+
+def test_a_job_with_different_test_sets_is_stopped(job, capfd):
+    assert main(["train", "job.yaml", "data.differs=true", "run.dir=run"]) == 2
+    assert "or pool them with data.partition.name=own" in capfd.readouterr().err
 
 
 @pytest.mark.nightly
