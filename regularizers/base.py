@@ -10,7 +10,7 @@ import contextlib
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Annotated, Any, ClassVar, Literal, cast
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -93,9 +93,9 @@ def default_arguments(example_inputs: Any, at: RegularizedTensor) -> Iterator[No
 
 
 class Regularizer(nn.Module):
-    """A loss on the activations of a model's last forward pass: `loss = criterion(model(x), y) + regularizer(y)`.
+    """A loss on the activations of a model's forward pass: `loss = criterion(model(x), y) + regularizer(y)`.
 
-    Passes without gradients are ignored. To count several passes, run them inside `average_passes`.
+    If the model has run several times, the loss is the mean over the passes whose outputs can still be part of a loss.
 
     Args:
         model: the model to regularize. It gets forward hooks, and may be compiled before or afterwards.
@@ -230,12 +230,16 @@ class Regularizer(nn.Module):
     # ---- Recording activations and computing losses
 
     def average_passes(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which all training passes with gradients count, instead of only the last one.
+        """Return a context in which all training passes with gradients count, also if their output is discarded.
 
         The next call of the regularizer, inside the context or after it, returns the mean of their penalties and
         updates the moving averages once. Passes from before the context are discarded.
         """
         return self._recorder.keep_passes()
+
+    def count_only_last_pass(self) -> None:
+        """Leave out the earlier passes, except inside `average_passes`, as runs of gosgd 0.12 and earlier did."""
+        self._recorder.only_last_pass = True
 
     def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:
         """Set the padding mask for the next forward pass. Not needed if the model is called with an `attention_mask`.
@@ -341,15 +345,15 @@ class Regularizer(nn.Module):
     def end_passes(self) -> None:
         """Hook called on every worker between gradient accumulation and the optimizer step, even if it had no data."""
 
-    def forward(self, targets: Tensor | Sequence[Tensor | None]) -> Tensor:
+    def forward(self, targets: Tensor | Sequence[Tensor | None] | None) -> Tensor:
         """Return the weighted loss of the recorded forward passes and release their activations.
 
         If the model has run only in evaluation mode or without gradients, the loss is 0, and moving averages are not
         updated.
 
         Args:
-            targets: labels, shape [batch], or a list with the labels of each pass in `average_passes`. An entry of
-                None marks an unlabelled pass, which regularizers that use labels leave out.
+            targets: labels, shape [batch], or a list with the labels of each pass. An entry of None marks an
+                unlabelled pass, which regularizers that use labels leave out. The others also accept None itself.
 
         Raises:
             UserError: the model has not run since the last call, or the labels do not match the passes.
@@ -357,9 +361,7 @@ class Regularizer(nn.Module):
         passes = self._recorder.collect()
         length_scale, self._relative_length = self._relative_length, None
         model = self._recorder.model
-        device = (
-            device_and_dtype(model, model)[0] if isinstance(targets, (list, tuple)) else cast(Tensor, targets).device
-        )
+        device = targets.device if isinstance(targets, Tensor) else device_and_dtype(model, model)[0]
         labelled_passes = self._pair_with_targets(passes, targets, device) if passes else []
         if not any(record.seen for record, _ in labelled_passes):
             return torch.zeros((), device=device)
@@ -387,11 +389,18 @@ class Regularizer(nn.Module):
         if is_per_pass and len(targets) != len(passes):
             raise UserError(
                 f"got labels for {len(targets)} forward passes, expected {len(passes)}; give one entry for each"
-                " training pass with gradients, and in a custom loop run them inside regularizer.average_passes()"
+                " training pass with gradients whose output is in use"
             )
         pairs = list(zip(passes, targets if is_per_pass else [targets] * len(passes), strict=True))
         if not self._uses_labels:
             return [(record, torch.empty(0, device=device) if labels is None else labels) for record, labels in pairs]
+        if targets is None:
+            raise UserError(f"{type(self).__name__} got None as targets, expected the class of each sample")
+        if len(passes) > 1 and not is_per_pass and not passes[0].is_declared:
+            raise UserError(
+                f"{type(self).__name__} got one tensor of labels for {len(passes)} forward passes, expected to be told"
+                f" which passes they belong to; {_PASS_LABELS_HINT}"
+            )
         pairs = [(record, labels) for record, labels in pairs if labels is not None]
         if self._is_built_in or len(passes) > 1:  # a custom regularizer may have its own layout for a single pass
             for record, labels in pairs:

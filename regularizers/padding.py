@@ -9,7 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gosgd.regularizers.module_hooks import ModuleHook
+from gosgd.regularizers.data_flow import tracing
+from gosgd.regularizers.module_hooks import ModuleHook, assume_constant_result
+from gosgd.regularizers.sequence_layout import time_first_layers
 
 MASK_ARGUMENT = "attention_mask"
 
@@ -23,6 +25,8 @@ class PaddingMaskTracker:
     def __init__(self, model: nn.Module) -> None:
         self.given: Tensor | None = None  # fallback mask [batch, seq] for forward passes without an `attention_mask`
         self.has_seen_mask = False
+        self.model = model
+        self.time_first: set[str] | None = None  # modules that return [seq, batch, ...]; None until a mask is square
         self.handles: list[ModuleHook] = []
         self._argument: Tensor | None = None  # the most recent `attention_mask` argument
         self._is_passed = False  # whether this forward pass has received an `attention_mask`
@@ -49,6 +53,17 @@ class PaddingMaskTracker:
         elif isinstance(mask, Tensor) and mask.dim() == 2:  # skip 4D masks that the model derives from the 2D one
             self._argument = mask != 0
             self._is_passed = self.has_seen_mask = True
+        is_pass = is_root and torch.is_grad_enabled() and not tracing.is_active
+        if is_pass and (mask := self.mask) is not None and 1 < len(mask) == mask.shape[-1] and _lacks_layouts(self):
+            state = self._argument, self._is_passed  # the additional pass overwrites them
+            _find_layouts(self, mask, *args, **kwargs)
+            self._argument, self._is_passed = state
+
+    def is_time_first(self, layer: str, output: Tensor, mask: Tensor) -> bool:
+        """Return whether the output of a layer is [seq, batch, ...]."""
+        if output.dim() < 3 or output.shape[:2] != mask.shape[::-1]:
+            return False
+        return output.shape[:2] != mask.shape or layer in (self.time_first or ())
 
     @property
     def mask(self) -> Tensor | None:
@@ -64,6 +79,18 @@ class PaddingMaskTracker:
     def reset(self) -> None:
         self.given = self._argument = self._indexed = None
         self._is_passed = False
+
+
+@assume_constant_result
+def _lacks_layouts(tracker: PaddingMaskTracker) -> bool:
+    return tracker.time_first is None
+
+
+@assume_constant_result
+def _find_layouts(tracker: PaddingMaskTracker, mask: Tensor, /, *args: Any, **kwargs: Any) -> bool:
+    find = torch.compiler.disable(time_first_layers)  # type: ignore[no-untyped-call, unused-ignore]
+    tracker.time_first = find(tracker.model, args, kwargs, len(mask))
+    return True  # Dynamo expects a constant return value
 
 
 def _has_python_forward(module: nn.Module) -> bool:

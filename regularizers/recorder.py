@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gosgd.regularizers.data_flow import tracing
 from gosgd.regularizers.forward_pass import ForwardPass
@@ -41,16 +44,18 @@ class Recorder:
     Attributes:
         before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
         current: the record that hooks write to.
+        only_last_pass: whether each pass outside `keep_passes` replaces the earlier ones.
     """
 
     def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
         self.model = model
         self.padding = PaddingMaskTracker(model)
         self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
+        self.only_last_pass = False
         self._observe = observe
         self._includes_frozen = False  # whether to also record layers that are in eval mode
         self._hooks = LayerHooks(model, {}, {}, self._wants, self._receive)
-        self._keeps_passes = False  # whether a new pass adds to the record instead of replacing it
+        self._keeps_passes = False  # whether new passes count even if their output is discarded
         self._unused: list[str] = []  # selected layers that have never been recorded
         self._batches = 0  # training batches so far, counted only while there are unused layers
         self._ignored_backward: int | None = None
@@ -60,12 +65,17 @@ class Recorder:
             ModuleHook(model, self._end, always_call=True),
         ]
         self._clear()
+        _recorders().add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         """Give a copy an empty record, because tensors with an autograd graph cannot be copied."""
         empty = ForwardPass()
         record = {"current": empty, "_latest": empty, "_direct_calls": ForwardPass()}
         return vars(self) | record | {"_has_run": False, "_keeps_passes": False}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        _recorders().add(self)
 
     def watch(self, layers: Layers, places: HookPointsByLayer, untraced: Layers, includes_frozen: bool) -> None:
         """Install hooks on `layers`, replacing the previous layer hooks.
@@ -93,6 +103,7 @@ class Recorder:
 
     def _clear(self) -> None:
         self._latest = ForwardPass()  # the last pass with gradients
+        self._latest.is_outdated = True  # direct calls of submodules count only until the model itself is called
         self._direct_calls = ForwardPass()  # within `keep_passes`, all calls of submodules from outside the model
         self._has_run = False
         self._has_gradients = True  # whether the last call of the model had gradients
@@ -116,7 +127,10 @@ class Recorder:
         if not self._has_gradients:
             self.current = ForwardPass()  # discarded when the pass ends
             return
-        self.current = self._latest = ForwardPass(self._latest if self._keeps_passes else None, self.model.training)
+        previous = self._latest if self._keeps_passes or not self.only_last_pass else None
+        self.current = self._latest = ForwardPass(previous, self.model.training, self._keeps_passes)
+        if not torch.compiler.is_compiling():
+            self._latest.drop_finished_passes()
         if not self._keeps_passes:
             self._direct_calls = ForwardPass()
         if self._hooks.functions_of_model is not None:
@@ -127,7 +141,7 @@ class Recorder:
             return
         if self._hooks.functions_of_model is not None:
             self._hooks.functions_of_model.stop()
-        if self._keeps_passes and not torch.compiler.is_compiling():
+        if not torch.compiler.is_compiling():
             self.current.watch_backward(output)
         self._hooks.mark_unfinished()
         self._leave_model()
@@ -176,7 +190,12 @@ class Recorder:
             record.seen.setdefault(call.name, []).append(self._observe(observation))
 
     def _align_mask(self, observation: Observation) -> Observation:
-        layer, _, output, has_units_last, mask = observation
+        layer, inputs, output, has_units_last, mask = observation
+        if mask is not None and has_units_last and self.padding.is_time_first(layer, output, mask):
+            inputs = tuple(
+                x.transpose(0, 1) if isinstance(x, Tensor) and x.shape[:2] == output.shape[:2] else x for x in inputs
+            )
+            return observation._replace(inputs=inputs, output=output.transpose(0, 1))
         if mask is None or (has_units_last and output.dim() > 2 and output.shape[:2] == mask.shape):
             return observation
         if output.dim() == 2 and len(output) == len(mask):  # pooled to one row per sequence, so there is no padding
@@ -210,21 +229,25 @@ class Recorder:
         return passes
 
     def _finish_passes(self) -> list[ForwardPass]:
+        self._latest.drop_finished_passes()
         passes = [self._latest, self._direct_calls]
         while passes[0].previous is not None:
             passes.insert(0, passes[0].previous)
         passes = [record for record in passes if record.is_training or record.seen or record.has_deferred]
-        if len(passes) > 1 and not torch.compiler.is_compiling() and any(map(ForwardPass.is_graph_freed, passes)):
+        if len(passes) > 1 and not torch.compiler.is_compiling():
             passes = [record for record in passes if not record.is_graph_freed()]
-            self.warn_once(
-                "a forward pass is not regularized, because a backward pass has already freed its graph; pass"
-                " retain_graph=True to include it"
-            )
         for record in passes:
             captures = record.pop_deferred()
             while captures:  # release each tensor as soon as it is processed
                 self._record(record, *captures.pop())
         return passes
+
+    def after_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
+        """Forget the passes of earlier weights. Compiled code cannot do so itself, and would keep them in memory."""
+        if self._has_run and not self._keeps_passes:
+            updated = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+            if any(id(parameter) in updated for parameter in self.model.parameters()):
+                self._latest.previous, self._latest.is_outdated = None, True
 
     def _warn_of_missed_layers(self, passes: list[ForwardPass]) -> None:
         self._hooks.mark_unfinished()
@@ -281,6 +304,20 @@ class Recorder:
             handle.remove()
         self._hooks.remove()
         self._clear()
+
+
+@functools.cache
+def _recorders() -> weakref.WeakSet[Recorder]:
+    """Return the recorders that hear of each optimizer step in this process."""
+    recorders: weakref.WeakSet[Recorder] = weakref.WeakSet()
+
+    def after_step(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        if not torch.compiler.is_compiling():
+            for recorder in recorders:
+                recorder.after_optimizer_step(optimizer)
+
+    register_optimizer_step_post_hook(after_step)
+    return recorders
 
 
 def _reject_reentrant_checkpointing(layer: WatchedLayer) -> None:

@@ -1,6 +1,7 @@
 """Losses that call the model several times, in the trainer and in custom loops."""
 
 import itertools
+import weakref
 
 import pytest
 import torch
@@ -119,7 +120,7 @@ def test_a_validation_step_leaves_the_record_of_a_training_pass():
 
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch.compile hides it unless warnings are errors
 @pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_pass_that_crafts_an_adversarial_example_is_left_out_with_a_warning(compiled, caplog):
+def test_a_pass_that_crafts_an_adversarial_example_is_left_out(compiled):
     model, x = small_classifier(), X.clone().requires_grad_()
     shade = Shade(model, weight=1.0, example_inputs=X)
     called = torch.compile(model, backend="aot_eager") if compiled else model
@@ -129,4 +130,49 @@ def test_a_pass_that_crafts_an_adversarial_example_is_left_out_with_a_warning(co
     penalty = shade(Y)
     penalty.backward()
     torch.testing.assert_close(penalty, shade_formula(small_classifier()[:3](X + gradient.sign())))
-    assert "retain_graph=True" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:The .grad attribute")
+@pytest.mark.parametrize("compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_loop_averages_the_passes_of_the_current_loss(compiled):
+    model, plain = small_classifier(), small_classifier()
+    square = MeanSquare(model, weight=1.0, example_inputs=X)
+    optimizer, other_optimizer = (torch.optim.SGD(one.parameters(), lr=0.0) for one in (model, plain))
+    called = torch.compile(model, backend="aot_eager", fullgraph=True) if compiled else model
+    _before_the_update = called(3 * X)
+    optimizer.step()
+    called(5 * X).sum().backward()  # a micro-batch without the regularizer
+    left, right = called(X), called(2 * X)
+    other_optimizer.step()
+    penalty = square(None)
+    (functional.mse_loss(left, right) + penalty).backward()
+    torch.testing.assert_close(penalty, sum(plain[:3](x).square().mean() for x in (X, 2 * X)) / 2)
+
+
+def test_a_loop_that_does_not_call_the_regularizer_keeps_no_old_activations():
+    class Watching(MeanSquare):
+        def observe(self, layer, inputs, output):
+            recorded.append(weakref.ref(output))
+            return output
+
+    model, recorded = small_classifier(), []
+    Watching(model, example_inputs=X)
+    for _ in range(5):
+        model(X).sum().backward()
+        model(X)
+    assert sum(reference() is not None for reference in recorded) == 1
+
+
+def test_a_loop_says_which_of_its_passes_the_labels_belong_to():
+    model = small_classifier()
+    reve = Reve(model, variance=0.0)
+    _outputs = model(X), model(-X)
+    with pytest.raises(ValueError, match=r"got one tensor of labels for 2 forward passes.*\[y, None\]"):
+        reve(Y)
+    _outputs = model(X), model(-X)
+    first_only = reve([Y, None])
+    model(X)
+    assert first_only == reve(Y)
+    model(X)
+    with pytest.raises(ValueError, match="Reve got None as targets, expected the class of each sample"):
+        reve(None)

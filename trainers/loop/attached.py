@@ -44,6 +44,8 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
+_AVERAGES_PASSES_SINCE = 13
+"""The first version of the run directory whose loops regularize more than the last forward pass."""
 _LOADING_ADVICE = "raise loader_workers of worker.batches, or num_workers of its DataLoader"
 
 
@@ -96,6 +98,9 @@ class AttachedLoop:
         }
         model = _combine(modules, context.device)
         regularizers = [module for module in tree_leaves(modules) if isinstance(module, Regularizer)]
+        if context.directory.first_version() < _AVERAGES_PASSES_SINCE:
+            for regularizer in regularizers:
+                regularizer.count_only_last_pass()
         self._modules = nn.ModuleList([model, *regularizers])
         if run.train.init_from is not None:
             warm_start = WarmStart(run, model, rebuild_from_checkpoints)

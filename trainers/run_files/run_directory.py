@@ -60,6 +60,7 @@ from gosgd.utils.secret_options import mask_secrets
 
 _log = logging.getLogger("gosgd")
 _MAX_NOTICES = 100
+_FIRST_VERSION_KEY = "first_format_version"
 
 _UNWRITABLE_ERRNOS = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
 """errno values for a full disk, or for a path where no directory can be created."""
@@ -174,6 +175,13 @@ class RunDirectory:
         inferred_version = 1 if "packages" in env_info and "id" not in env_info else 2
         return RUN_DIRECTORY.check_object(self._environment_file, env_info) or inferred_version
 
+    def first_version(self) -> int:
+        """Return the format version that the run began with. A resumed run keeps the behaviour of that time."""
+        if not self._environment_file.is_file():
+            return RUN_DIRECTORY.version
+        first_version = self.read_environment().get(_FIRST_VERSION_KEY)
+        return first_version if isinstance(first_version, int) else self.check_version()
+
     def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
 
@@ -233,7 +241,8 @@ class RunDirectory:
             stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
         shutil.rmtree(self.traces, ignore_errors=True)  # a resumed run cannot append to the old message traces
         job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
-        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | describe_environment() | job_info
+        versions = {format_versions.KEY: RUN_DIRECTORY.version, _FIRST_VERSION_KEY: self.first_version()}
+        environment_info = versions | describe_environment() | job_info
         write_config(self.resolved, dump(loaded_config.config, concealed=True))  # first: it marks the folder as a run
         write_config(self._original_config_file, conceal_text(loaded_config.text))
         self._write_environment(environment_info)
