@@ -27,7 +27,9 @@ class _Link:
 class ForwardPass:
     """What a regularizer has recorded during one call of the model, or during direct calls of its submodules."""
 
-    def __init__(self, previous: ForwardPass | None = None, is_training: bool = False, is_declared: bool = False) -> None:
+    def __init__(
+        self, previous: ForwardPass | None = None, is_training: bool = False, is_declared: bool = False
+    ) -> None:
         self.previous = previous  # the preceding pass, if it counts too
         self.is_training = is_training  # if so, the pass counts even if it skips all selected layers
         self.is_declared = is_declared  # whether it ran inside `average_passes`

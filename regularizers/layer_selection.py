@@ -18,6 +18,7 @@ from torch.nn.modules.linear import NonDynamicallyQuantizableLinear
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import without_compile_wrappers
 
 Layers = dict[str, nn.Module]
 Result = TypeVar("Result")
@@ -85,8 +86,7 @@ def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] 
 
 def matches_pattern(name: str, pattern: str) -> bool:
     """Match a module's name against a glob, with or without the `_orig_mod` that `torch.compile` inserts into it."""
-    plain_name = ".".join(part for part in name.split(".") if part != "_orig_mod")
-    return fnmatchcase(name, pattern) or fnmatchcase(plain_name, pattern)
+    return fnmatchcase(name, pattern) or fnmatchcase(without_compile_wrappers(name), pattern)
 
 
 def named_layers(

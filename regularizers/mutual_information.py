@@ -19,6 +19,7 @@ from gosgd.regularizers.module_hooks import ModuleHook
 from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, split_joint_marginal
 from gosgd.regularizers.padding import broadcastable_mask
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import rename_for
 
 MAX_INPUT_RESOLUTION = 32
 """Input images are average-pooled to at most this height and width before mutual information is estimated."""
@@ -189,5 +190,6 @@ class MutualInformation(Regularizer):
         return {name: trainer.state_dict() for name, trainer in self._trainers.items()}
 
     def set_extra_state(self, state: dict[str, Any]) -> None:
+        state = rename_for(self._trainers, state)
         for name, trainer in self._trainers.items():
             trainer.load_state_dict(state[name])

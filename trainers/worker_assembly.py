@@ -15,6 +15,7 @@ from torch import nn
 
 from gosgd import gossip
 from gosgd.gossip.communication.membership.member import WorkerId
+from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
@@ -85,6 +86,7 @@ class WorkerAssembly:
 
     def _prepare_exchange(self, run: RunConfig, exchange: gossip.Exchange) -> None:
         directory, job = self._directory, exchange.job
+        snapshots.replace_fingerprint(directory.snapshots, exchange.flat.earlier_fingerprint, exchange.flat.fingerprint)
         if not exchange.store_center_in(directory.snapshots) and job.rank == 0:
             backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"
             with contextlib.suppress(OSError):  # set aside old parameter server checkpoints, so none is resumed

@@ -27,6 +27,7 @@ from gosgd.gossip.weights.local_tensors import layer_patterns, local_tensors
 from gosgd.gossip.weights.sharded_replicas import ShardedTensorSlices, TensorSlice
 from gosgd.gossip.weights.tensor_pieces import all_finite, checksum, iter_chunks, largest_magnitude
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import without_compile_wrappers
 
 _log = logging.getLogger("gosgd")
 _ALIGNMENT_BYTES = 64  # bytes; every view begins at a cache line, so that vectorised kernels read aligned data
@@ -117,6 +118,7 @@ class FlatParameters:
         parameter_starts: offset of each parameter in the vector.
         parameter_shapes: shapes by name, in vector order. A shard's shape includes FSDP2's padding.
         fingerprint: 63-bit hash of names, shapes, dtype and layout. It matches iff two vectors can be averaged.
+        earlier_fingerprint: the one in files up to gosgd 0.12, whose names include those of `torch.compile` wrappers.
         tensors, spans: the exchanged parameters and then the buffers, and their elements of the vector.
         untrained: the spans of the parameters that no optimizer trains, such as an EMA, by name. The training loop
             fills it in, and outer optimizers only average these.
@@ -223,8 +225,13 @@ class FlatParameters:
         self._frozen += [
             (entry.whole, _frozen_checksum(entry)) for entry in all_parameters if not _is_float_or_complex(entry.tensor)
         ]
-        fingerprint_text = repr([_tensor_metadata(entry) for entry in entries] + frozen_specs)
-        self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
+        specs = [_tensor_metadata(entry) for entry in entries] + frozen_specs
+        self.fingerprint = _hash([(without_compile_wrappers(str(name)), *rest) for name, *rest in specs])
+        self.earlier_fingerprint = _hash(specs)
+
+    def has_fingerprint(self, stored: int) -> bool:
+        """Return whether the fingerprint in a checkpoint is that of this model."""
+        return stored in (self.fingerprint, self.earlier_fingerprint)
 
     def local_tensors(self) -> dict[str, Tensor]:
         """Return, by name, the tensors that the user's `local` glob patterns keep private to this worker."""
@@ -580,6 +587,10 @@ def _tensor_metadata(entry: _TensorInfo) -> tuple[object, ...]:
     tensor = entry.tensor
     metadata = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
     return metadata if tensor.layout != torch.strided or tensor.is_contiguous() else (*metadata, "channels_last")
+
+
+def _hash(specs: list[tuple[object, ...]]) -> int:
+    return int.from_bytes(hashlib.sha256(repr(specs).encode()).digest()[:8], "big") >> 1
 
 
 def _frozen_checksum(tensor_info: _TensorInfo) -> int:

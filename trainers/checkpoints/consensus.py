@@ -15,11 +15,12 @@ from torch import Tensor, nn
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.weights.tensor_pieces import iter_chunks
 from gosgd.trainers.checkpoints.final_model import weights_file
-from gosgd.trainers.checkpoints.model_state import load_extra_state, rename_for
+from gosgd.trainers.checkpoints.model_state import load_extra_state
 from gosgd.trainers.checkpoints.selection import Checkpoint, last_saved_job, load_for_consensus
 from gosgd.trainers.checkpoints.vector_layout import Layout
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError, clip, one_line
+from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
 

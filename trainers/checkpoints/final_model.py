@@ -12,14 +12,13 @@ from torch import nn
 from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
 from gosgd.trainers.checkpoints.model_state import (
     load_extra_state,
-    rename_for,
     save_extra_state,
     split_state_dict,
-    without_compile_wrappers,
 )
 from gosgd.trainers.checkpoints.tensor_file import ShardWriters, TensorFile
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import rename_for, without_compile_wrappers
 
 WEIGHTS_FILE, EXTRA_STATE_FILE = "model.safetensors", "extra_state.pt"
 

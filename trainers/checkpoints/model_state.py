@@ -11,7 +11,6 @@ import logging
 import pickle
 import re
 import tempfile
-from collections.abc import Mapping
 from pydoc import locate
 from typing import IO, Any
 
@@ -24,6 +23,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import local_part, shard_like
 from gosgd.trainers.checkpoints.tensor_file import DTYPE_CODES
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
 
@@ -51,8 +51,9 @@ def load_unexchanged_state(model: nn.Module, state: dict[str, Any]) -> None:
         extra_state = {}
     try:
         current_state = model.state_dict()
-        tensors = {name: shard_like(current_state.get(name), tensor) for name, tensor in state["tensors"].items()}
-        model.load_state_dict(tensors | extra_state, strict=False)
+        saved = rename_for(current_state, state["tensors"])
+        tensors = {name: shard_like(current_state.get(name), tensor) for name, tensor in saved.items()}
+        model.load_state_dict(tensors | rename_for(current_state, extra_state), strict=False)
     except RuntimeError as error:  # torch raises this after it has loaded all matching entries
         _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
 
@@ -60,9 +61,11 @@ def load_unexchanged_state(model: nn.Module, state: dict[str, Any]) -> None:
 def load_unfrozen_parameters(model: nn.Module, flat: FlatParameters, state: dict[str, Any]) -> None:
     """Restore the part of another worker's `unexchanged_state` that all share: layers that were unfrozen later."""
     local_ids = flat.local_ids()
-    for name, parameter in model.named_parameters():
-        if name in state["tensors"] and id(parameter) not in local_ids:
-            parameter.detach().copy_(shard_like(parameter, state["tensors"][name]))
+    parameters = dict(model.named_parameters())
+    saved = rename_for(parameters, state["tensors"])
+    for name, parameter in parameters.items():
+        if name in saved and id(parameter) not in local_ids:
+            parameter.detach().copy_(shard_like(parameter, saved[name]))
 
 
 def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -80,17 +83,6 @@ def split_state_dict(model: nn.Module, any_dtype: bool = False) -> tuple[dict[st
         is_storable = is_storable and not hasattr(local_part(value), "__tensor_flatten__")
         (tensors if is_storable else extra_state)[name] = value
     return tensors, extra_state
-
-
-def without_compile_wrappers(name: str) -> str:
-    """Return the name that a state dict entry would have without `torch.compile`."""
-    return ".".join(part for part in name.split(".") if part != "_orig_mod")
-
-
-def rename_for(model_state: Mapping[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
-    """Give the entries of `state` their names in `model_state`, whichever modules of either are compiled."""
-    names = {without_compile_wrappers(name): name for name in model_state}
-    return {names.get(without_compile_wrappers(name), name): value for name, value in state.items()}
 
 
 def save_extra_state(others: dict[str, Any], file: IO[bytes]) -> None:

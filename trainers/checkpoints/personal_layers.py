@@ -15,6 +15,7 @@ from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import rename_for
 
 
 def personal_tensors(model: nn.Module, flat: FlatParameters) -> dict[str, Tensor]:
@@ -42,8 +43,10 @@ class PersonalLayers:
             )
             return
         _, state = own_checkpoint
-        for name, tensor in personal_tensors(self._model, self._flat).items():
-            tensor.copy_(state["model"]["tensors"][name])
+        tensors = personal_tensors(self._model, self._flat)
+        saved = rename_for(tensors, state["model"]["tensors"])
+        for name, tensor in tensors.items():
+            tensor.copy_(saved[name])
 
     def save_final(self) -> None:
         """Save this worker's personalized layers.
@@ -90,7 +93,8 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
                 f"{path}: these personalized layers are outdated, from before the last resume; choose a worker that"
                 " has finished since then"
             )
-        unexpected_keys = model.load_state_dict(load_file(path), strict=False).unexpected_keys
+        state = rename_for(model.state_dict(), load_file(path))
+        unexpected_keys = model.load_state_dict(state, strict=False).unexpected_keys
     except (SafetensorError, OSError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be loaded: {' '.join(str(error).split())[:300]}") from error
     if unexpected_keys:

@@ -18,13 +18,14 @@ from gosgd.trainers.checkpoints.adapters import ADAPTER_FILE, adapter_state, has
 from gosgd.trainers.checkpoints.consensus import CheckpointConsensus, checkpoints_replace_final_model
 from gosgd.trainers.checkpoints.final_model import EXTRA_STATE_FILE, WEIGHTS_FILE, weights_file
 from gosgd.trainers.checkpoints.model_inputs import read_model_inputs, stored_encoding
-from gosgd.trainers.checkpoints.model_state import load_extra_state, rename_for
+from gosgd.trainers.checkpoints.model_state import load_extra_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.hub.weight_conversion import convert_state_dict
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError, clip, one_line
+from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
 _STATE_DICT_KEYS = ("state_dict", "model_state_dict", "model")

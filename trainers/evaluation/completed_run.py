@@ -132,7 +132,7 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
         except ValueError:
             continue
         step = state["exchange"].get("job_step", metadata.step)
-        if metadata.fingerprint == flat.fingerprint and 0 < step < completed.steps:
+        if flat.has_fingerprint(metadata.fingerprint) and 0 < step < completed.steps:
             flat.vector.copy_(state["vector"])
             if flat.local_ids():
                 load_unexchanged_state(model, state["model"])

@@ -53,6 +53,7 @@ from gosgd.trainers.torch_settings.rng_state import (
 from gosgd.trainers.worker.training_state import TrainingState
 from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
+from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
 _MAX_SKIPPED_BATCHES = 1000
@@ -371,8 +372,9 @@ def rebuild_from_checkpoints(consensus: CheckpointConsensus, worker: int | None 
         flat = regularizer_setup.flatten_exchanged_weights(run, model, regularizers)
         for regularizer in regularizers:
             regularizer.remove()
-        if flat.fingerprint == consensus.checkpoints[0][0].fingerprint:  # it covers the values of frozen weights
-            model.load_state_dict(consensus.state_dict(model, worker, describe_layout(model, flat)), strict=False)
+        if flat.has_fingerprint(consensus.checkpoints[0][0].fingerprint):  # it covers the values of frozen weights
+            state = consensus.state_dict(model, worker, describe_layout(model, flat))
+            model.load_state_dict(rename_for(model.state_dict(), state), strict=False)
             return model
     raise UserError(
         f"{directory.checkpoints}: got checkpoints of another model, expected the one in {directory.resolved.name};"

@@ -25,6 +25,7 @@ from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption, fine_tunin
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions, assign_groups
 from gosgd.utils.errors import InvalidKeyError, UserError, suggestion
+from gosgd.utils.module_names import without_compile_wrappers
 from gosgd.utils.patches import patch
 
 ParamGroup = dict[str, Any]
@@ -348,7 +349,10 @@ def _param_group_layout(state: dict[str, Any]) -> list[Any]:
 
     Names are included because two different groupings with the same group sizes have the same indices.
     """
-    return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
+    return [
+        (group["params"], [*map(without_compile_wrappers, group.get("selected") or ())])
+        for group in state.get("param_groups", [])
+    ]
 
 
 def _copy_state(optimizer: Optimizer, saved_state: dict[str, Any]) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers.optim import optimizers
 from gosgd.trainers.optim.optimizers import OptimizerConfig
+from gosgd.utils.module_names import rename_for
 
 _NAMES = "unfrozen"
 """The key under which an added group lists its parameters, so that the optimizer's state dict is self-contained."""
@@ -51,11 +52,13 @@ class UnfrozenLayers:
         while len(self.group_options) > self._initial_group_count:
             self.group_options.pop()
             group = self._optimizer.param_groups.pop()
-            for name, parameter in zip(group[_NAMES], group["params"], strict=True):
-                self._absent[name] = parameter
+            current_names = {parameter: name for name, parameter in self._model.named_parameters()}
+            for parameter in group["params"]:
+                self._absent[current_names[parameter]] = parameter
                 self._optimizer.state.pop(parameter, None)
         for group in state.get("param_groups", []):
-            if names := [name for name in group.get(_NAMES, []) if name in self._absent]:
+            saved_names = rename_for(self._absent, dict.fromkeys(group.get(_NAMES, [])))
+            if names := [name for name in saved_names if name in self._absent]:
                 self._add(names)
         for parameter in self._absent.values():  # `zero_grad` no longer reaches them
             parameter.grad = None

@@ -178,7 +178,7 @@ class WorkerCheckpoints:
                 self._restore_after_restart()
             return 0
         metadata, state = checkpoint
-        if metadata.fingerprint != exchange.flat.fingerprint:
+        if not exchange.flat.has_fingerprint(metadata.fingerprint):
             raise UserError(
                 f"{self._directory.checkpoints}: got checkpoints of another model, expected ones that match this run's"
                 " model, regularizer parameters and train.channels_last; restore the original settings, or set another"

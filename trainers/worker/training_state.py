@@ -20,6 +20,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.torch_settings.profiling import StepProfiler
 from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
+from gosgd.utils.module_names import rename_for
 
 _log = logging.getLogger("gosgd")
 
@@ -120,7 +121,7 @@ class TrainingState(ABC):
         for index, regularizer in enumerate(self.regularizers):
             backup = copy.deepcopy(regularizer.state_dict())
             try:
-                regularizer.load_state_dict(saved_states[index])
+                regularizer.load_state_dict(rename_for(backup, saved_states[index]))
             except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
                 regularizer.load_state_dict(backup)  # roll back a partial load
                 _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)

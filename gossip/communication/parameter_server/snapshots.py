@@ -6,10 +6,12 @@ two are kept. The legacy format 1, which is still readable, splits the weights a
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import re
 import zlib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +48,15 @@ def write(folder: Path, snapshot: Snapshot) -> None:
     older_paths = [other for _, other in _list_snapshots(folder) if other != path]
     for old_path in sorted(older_paths, key=lambda other: other.stat().st_mtime_ns)[: 1 - MAX_SNAPSHOTS]:
         old_path.unlink(missing_ok=True)
+
+
+def replace_fingerprint(folder: Path, earlier: int, current: int) -> None:
+    """Give the snapshots with the fingerprint of an earlier release the current one. Workers may do so concurrently."""
+    for _, path in _list_snapshots(folder) if earlier != current else ():
+        with contextlib.suppress(OSError, SafetensorError), safe_open(path, framework="pt") as file:
+            if (metadata := file.metadata() or {}).get("fingerprint") == str(earlier):
+                save = partial(save_file, {"vector": file.get_tensor("vector")})
+                write_atomically(path, partial(save, metadata=metadata | {"fingerprint": str(current)}))
 
 
 def check_versions(folder: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from support import changing_loops
-from support.loop_jobs import column, train
+from support.loop_jobs import assert_same_weights, column, train
 
 pytestmark = pytest.mark.slow
 
@@ -26,3 +26,18 @@ def test_a_run_of_an_earlier_release_still_regularizes_only_its_last_pass():
     Path("old/env.json").write_text(json.dumps(environment))
     assert train_siamese("old")[first_steps] != train_siamese("new")[first_steps]
     assert json.loads(Path("old/env.json").read_text())["first_format_version"] == 12
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "exchange"),
+    [
+        ([1], [0], "{method: persyn, tau: 2, local: ['1.*']}"),
+        pytest.param([], [0, 1], "{method: easgd}", marks=pytest.mark.nightly),
+    ],
+)
+def test_other_blocks_may_be_compiled_after_a_resume(before, after, exchange, capfd):
+    assert len(train_siamese("run", f"exchange={exchange}", compiled=before, stop_at=5)) < 14
+    resumed = train_siamese("run", f"exchange={exchange}", compiled=after)
+    assert resumed == train_siamese("whole", f"exchange={exchange}")
+    assert_same_weights("run", "whole")
+    assert "warning" not in capfd.readouterr().err

@@ -108,7 +108,7 @@ class ConsensusCheckpoint:
     def read(self, exchange: Exchange) -> SavedConsensus:
         """Read the checkpoint. Raise a `UserError` if the file is damaged or belongs to another model."""
         about, state = file_format.read(self.path)
-        if about.fingerprint != exchange.flat.fingerprint:
+        if not exchange.flat.has_fingerprint(about.fingerprint):
             raise UserError(
                 f"got a model with {exchange.flat.dimension:,} trained weights, expected the model saved in"
                 f" {self.path}, which has {about.dimension:,} (the parameters do not match); start a new run without"
