@@ -13,12 +13,16 @@ REMOVED_EXCHANGE_KEYS = {
 _KEYS_OF_EVERY_DUMP = {"max_workers", "restarts", "grace_s", "log_every"}
 
 
+def is_dump(config: dict[str, Any]) -> bool:
+    """Return whether gosgd has written a configuration, which the defaults in its section `run` show."""
+    return isinstance(run := config.get("run"), dict) and run.keys() >= _KEYS_OF_EVERY_DUMP
+
+
 def upgrade_stored(config: dict[str, Any]) -> None:
-    """Convert a configuration in place if gosgd has written it, which the defaults in its section `run` show."""
-    run = config.get("run")
-    if not isinstance(run, dict) or not run.keys() >= _KEYS_OF_EVERY_DUMP:
+    """Convert a configuration in place if gosgd has written it."""
+    if not is_dump(config):
         return
-    exchange = run.get("exchange") if "script" in config else config.get("exchange")
+    exchange = config["run"].get("exchange") if "script" in config else config.get("exchange")
     if not isinstance(exchange, dict):
         return
     method = exchange.get("method", "gosgd")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from pydantic import BaseModel, ValidationError
@@ -17,8 +17,7 @@ from gosgd.configs.references import escape_references
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions
-from gosgd.trainers.run_files.run_directory import RESOLVED_CONFIG_FILE
-from gosgd.utils.errors import KeyPath, clip, dotted
+from gosgd.utils.errors import KeyPath, dotted
 
 _RUN_DIR_KEY = "run.dir"  # never restored on resume, because the run may have been moved or copied
 
@@ -27,14 +26,22 @@ def format_override(key: str, value: Any) -> str:
     return f"{key}={_to_json(escape_references(value))}"
 
 
-def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> LoadedConfig[RunConfig]:
+def with_stored_settings(
+    given: LoadedConfig[RunConfig], stored: RunConfig, file_keys: Collection[str] = ()
+) -> LoadedConfig[RunConfig]:
     """When resuming, give every config key that the user has not set its value from the saved run, not the default.
+
+    Args:
+        file_keys: the keys that the user's file had before. If one is unset now, the user has deleted it, and it gets
+            its default.
 
     Raises:
         ConfigError: a stored value conflicts with a value that the user has set.
     """
     raw_config = copy.deepcopy(given.data)
-    for (*parents, name), value in _unset_options(given.config, stored, ()):
+    for (*parents, name), stored_path, value in _unset_options(given.config, stored, (), ()):
+        if dotted(stored_path) in file_keys:
+            continue
         section: Any = raw_config
         options: Any = given.config
         for parent in parents:
@@ -49,25 +56,13 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
     except ValidationError as error:
         source = f"{given.path} with the stored settings of the run"
         raise ConfigError(*(f"{source}: {problem.text}" for problem in collect_problems(error, RunConfig))) from None
-    # No warning is needed if the user passed the run's own saved config, which omits only newly introduced keys.
-    notices = [] if given.path.name == RESOLVED_CONFIG_FILE else _kept_settings_warnings(given.config, config)
-    return dataclasses.replace(given, config=config, data=raw_config, warnings=[*given.warnings, *notices])
+    return dataclasses.replace(given, config=config, data=raw_config)
 
 
-def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[str]:
-    """Warn that keys omitted on resume keep their saved values, since the user may expect them to reset to defaults.
-
-    The `run` section is excluded, because users rarely repeat `--workers` or logging intervals when resuming.
-    """
-    new, restored = (flatten(config.model_dump(mode="json", exclude={"run"})) for config in (requested, resumed))
-    differences = [f"{key}={_to_json(value)}" for key, value in restored.items() if value != new.get(key)]
-    if not differences:
-        return []
-    return [f"the run keeps its stored {clip(', '.join(differences), 300)}; to change a setting, give it a value"]
-
-
-def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
-    """Yield (key path, stored value) for each option in a section that the user has not set."""
+def _unset_options(
+    requested: BaseModel, stored: BaseModel, path: KeyPath, stored_path: KeyPath
+) -> Iterator[tuple[KeyPath, KeyPath, Any]]:
+    """Yield (key path, stored key path, stored value) for each option in a section that the user has not set."""
     explicit_keys = set(requested.model_fields_set)
     alternatives = getattr(requested, "alternatives", ())
     if any(name in explicit_keys and getattr(requested, name) is not None for name in alternatives):
@@ -76,10 +71,10 @@ def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> It
     for name in _shared_options(requested, stored):
         value, stored_value = getattr(requested, name, None), getattr(stored, name)
         if name in explicit_keys or _is_same_component(value, stored_value):
-            for key, section, stored_section in _pair_sections(name, value, stored_value):
-                yield from _unset_options(section, stored_section, (*path, *key))
+            for key, stored_key, section, stored_section in _pair_sections(name, value, stored_value):
+                yield from _unset_options(section, stored_section, (*path, *key), (*stored_path, *stored_key))
         else:
-            yield (*path, name), stored_values[name]
+            yield (*path, name), (*stored_path, name), stored_values[name]
 
 
 def _shared_options(requested: BaseModel, stored: BaseModel) -> list[str]:
@@ -100,17 +95,16 @@ def _is_same_component(requested: Any, stored: Any) -> bool:
     return isinstance(requested, BaseModel) and type(requested) is type(stored)
 
 
-def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
-    """Yield (key path, new section, saved section). List entries, e.g. regularizers, are paired by type, not index."""
+def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, KeyPath, BaseModel, BaseModel]]:
+    """Yield the new and saved key paths and sections. List entries, e.g. regularizers, are paired by type."""
     if isinstance(requested, BaseModel) and isinstance(stored, BaseModel):
-        yield (name,), requested, stored
+        yield (name,), (name,), requested, stored
     elif isinstance(requested, list) and isinstance(stored, list):
-        stored_entries = list(stored)
+        unpaired = dict(enumerate(stored))
         for index, entry in enumerate(requested):
-            stored_entry = next((other for other in stored_entries if _is_same_component(entry, other)), None)
-            if stored_entry is not None:
-                stored_entries.remove(stored_entry)
-                yield (name, index), entry, stored_entry
+            stored_index = next((key for key, other in unpaired.items() if _is_same_component(entry, other)), None)
+            if stored_index is not None:
+                yield (name, index), (name, stored_index), entry, unpaired.pop(stored_index)
 
 
 def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list[str]:

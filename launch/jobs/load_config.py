@@ -60,7 +60,7 @@ def read_run_config(
         overrides: `key=value` strings.
         workers: replaces `run.workers`.
         resume: `never`, `auto`, or the directory of an earlier run. If there is a run to resume, each key that the user
-            has not set keeps its stored value.
+            has not set keeps its stored value, unless the user has deleted it from the file.
 
     Raises:
         UserError: the configuration is invalid, a user-defined class cannot be imported, there are more workers than
@@ -195,7 +195,7 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
             overrides = [*method_switch_overrides(stored, overrides), *overrides, dir_override]
             loaded_config = _load_config(directory.resolved, overrides, workers, resume)
             requested = dataclasses.replace(loaded_config, text=original_yaml or requested.text)
-    return requested if stored is None else with_stored_settings(requested, stored)
+    return requested if stored is None else with_stored_settings(requested, stored, directory.file_keys())
 
 
 def _is_different_recipe(text: str, recipe: str) -> bool:

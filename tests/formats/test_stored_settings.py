@@ -76,9 +76,7 @@ def test_a_file_sets_only_the_keys_that_it_contains(capsys):
     run = resumed("own.yaml", "exchange.slots=3", workers=3)
     expected = {"optimizer.lr": 0.05, "exchange.slots": 3, "train.steps": None, "train.epochs": 2, "run.workers": 3}
     assert changes("8fae1bd/gosgd", run) == expected
-    *said, warning = capsys.readouterr().err.splitlines()
-    assert 'keeps its stored model.normalization="batch", model.filters=[2], model.hidden=[4]' in warning
-    assert said == [
+    assert capsys.readouterr().err.splitlines() == [
         "run: optimizer.lr changes from 0.1 to 0.05",
         "run: exchange.slots changes from 4 to 3",
         "run: train.steps changes from 12 to null",

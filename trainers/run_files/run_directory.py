@@ -44,16 +44,17 @@ from typing import Any, NamedTuple
 import yaml
 
 from gosgd.configs import stored_objects
+from gosgd.configs.loader import RECIPES, LoadedConfig, conceal_text, dump, flatten, recipes
 from gosgd.configs.loader import RESOLVED_CONFIG_FILE as RESOLVED_CONFIG_FILE
-from gosgd.configs.loader import LoadedConfig, conceal_text, dump, flatten
-from gosgd.configs.removed_keys import upgrade_stored
+from gosgd.configs.removed_keys import is_dump, upgrade_stored
 from gosgd.configs.secret_store import check_revealed, reveal, write_config
+from gosgd.configs.yaml_document import Document, parse
 from gosgd.gossip.communication.membership.liveness_locks import is_held
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in_use
 from gosgd.utils import format_versions
 from gosgd.utils.atomic_files import make_private_dir, write_atomically
 from gosgd.utils.byte_sizes import size
-from gosgd.utils.errors import DISK_FULL, UserError
+from gosgd.utils.errors import DISK_FULL, UserError, dotted
 from gosgd.utils.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.utils.installed_packages import installed_version
 from gosgd.utils.secret_options import mask_secrets
@@ -61,6 +62,7 @@ from gosgd.utils.secret_options import mask_secrets
 _log = logging.getLogger("gosgd")
 _MAX_NOTICES = 100
 _FIRST_VERSION_KEY = "first_format_version"
+_FILE_KEYS_KEY = "file_keys"
 
 _UNWRITABLE_ERRNOS = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
 """errno values for a full disk, or for a path where no directory can be created."""
@@ -182,6 +184,16 @@ class RunDirectory:
         first_version = self.read_environment().get(_FIRST_VERSION_KEY)
         return first_version if isinstance(first_version, int) else self.check_version()
 
+    def file_keys(self) -> list[str]:
+        """Return the dotted keys that the user's own YAML files, as opposed to recipes and overrides, have last set."""
+        if isinstance(keys := self.read_environment().get(_FILE_KEYS_KEY), list):
+            return keys
+        with contextlib.suppress(UserError):  # earlier releases stored only the file's text
+            document = parse(self.read_original_config(), str)
+            if isinstance(document.data, dict) and document.data.get("name") not in recipes():
+                return _own_keys(document) or []
+        return []
+
     def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
 
@@ -243,6 +255,8 @@ class RunDirectory:
         job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
         versions = {format_versions.KEY: RUN_DIRECTORY.version, _FIRST_VERSION_KEY: self.first_version()}
         environment_info = versions | describe_environment() | job_info
+        file_keys = _own_keys(loaded_config.document)
+        environment_info[_FILE_KEYS_KEY] = self.file_keys() if file_keys is None else file_keys
         write_config(self.resolved, dump(loaded_config.config, concealed=True))  # first: it marks the folder as a run
         write_config(self._original_config_file, conceal_text(loaded_config.text))
         self._write_environment(environment_info)
@@ -442,6 +456,14 @@ class RunDirectory:
     def worker_folder(self, rank: int) -> Path:
         """Folder of a worker's metrics, created if missing."""
         return make_private_dir(self.path / "workers" / str(rank))
+
+
+def _own_keys(document: Document) -> list[str] | None:
+    """Return the keys that the user has written into a file, or None if gosgd has written the document."""
+    if not isinstance(document.data, dict) or is_dump(document.data):
+        return None
+    other_origins = "override ", f"{RECIPES}{os.sep}"
+    return [dotted(path) for path, place in document.places.items() if path and not place.startswith(other_origins)]
 
 
 def read_json_object(path: Path) -> dict[str, Any]:

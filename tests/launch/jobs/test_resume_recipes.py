@@ -14,7 +14,6 @@ from support.tiny_pretrained import TEXTS, make_model, write_lines
 
 from benchmarks.common import synthetic_images
 from gosgd.configs.loader import recipe_path, recipes
-from gosgd.launch.jobs.config_on_resume import with_stored_settings
 from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
@@ -132,13 +131,32 @@ def test_lora_alpha_can_be_overridden_when_lora_is_configured_as_a_scalar(short,
     assert (lora.rank, lora.alpha) == (rank, 32.0)
 
 
-def test_resume_warns_about_stored_settings_removed_from_config_file():
-    text = (
-        "{name: a, data: {name: digits}, model: {name: mlp}, optimizer: {name: sgd}, train: {steps: 1}, exchange: %s}"
+BASE = "{name: a, data: {name: digits}, model: {name: mlp}, optimizer: {name: sgd%s}, exchange: {method: none}}"
+REGULARIZERS = "regularizers: [{name: shade, weight: 0.5}, {name: mean_square}]"
+
+
+def start_job(*arguments):
+    loaded = read_run_config(*arguments, resume="auto")
+    directory = RunDirectory("runs/a")
+    directory.prepare(loaded, workers=1)
+    directory.release()
+    return loaded.config
+
+
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+def test_a_key_that_is_deleted_from_the_file_gets_its_default_but_overrides_stay(is_earlier_release):
+    Path("base.yaml").write_text(BASE % ", momentum: 0.75")
+    Path("job.yaml").write_text(f"extends: base.yaml\nname: a\ntrain: {{steps: 1, clip: 2}}\n{REGULARIZERS}")
+    start_job("job.yaml", ["optimizer.lr=0.25", "regularizers.1.weight=0.125"])
+    if is_earlier_release:  # it has stored only the text of job.yaml
+        RunDirectory("runs/a").update_env_file(file_keys=None)
+    else:
+        start_job("runs/a/config.resolved.yaml", [])
+        Path("base.yaml").write_text(BASE % "")
+    Path("job.yaml").write_text(
+        "extends: base.yaml\nname: a\ntrain: {steps: 1}\nregularizers: [{name: mean_square}, {name: shade}]"
     )
-    Path("with.yaml").write_text(text % "{method: matrix, schedule: ring, rule: 'gosgd:FedProx'}")
-    Path("without.yaml").write_text(text % "{method: matrix, schedule: ring}")
-    stored = read_run_config("with.yaml", ["run.log_every=3"], 2)
-    assert not with_stored_settings(read_run_config("with.yaml", [], None), stored.config).warnings
-    (warning,) = with_stored_settings(read_run_config("without.yaml", [], None), stored.config).warnings
-    assert 'keeps its stored exchange.rule="gosgd:FedProx";' in warning
+    run, new = start_job("job.yaml", []), read_run_config("job.yaml", []).config
+    assert (run.train.clip, run.optimizer.momentum) == (None, new.optimizer.momentum)
+    assert [one.weight for one in run.regularizers] == [0.125, new.regularizers[1].weight]
+    assert run.optimizer.lr == 0.25
