@@ -3,7 +3,8 @@
 examples:
   gosgd launch slurm job.yaml --nodes 4 --gpus-per-node 8 --time 12:00:00
   gosgd launch slurm train.py --nodes 4 --gpus-per-node 8 -- --epochs 3
-  gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1
+  gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1 \\
+      --storage-claim training
 
 `gosgd launch slurm --help` and `gosgd launch kubernetes --help` show every option; see docs/guide/clusters.md.
 """
@@ -116,7 +117,7 @@ def _add_kubernetes_arguments(parser: ArgumentParser) -> None:
         "  gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1 \\\n"
         "      --storage-claim training --memory 256Gi\n"
         "  gosgd launch kubernetes digits exchange='{method: persyn, tau: 10}' --nodes 2 --workers-per-node 4 \\\n"
-        "      --image registry.example/team/train:1 --kind pytorchjob\n"
+        "      --image registry.example/team/train:1 --storage-claim training --kind pytorchjob\n"
         "\n"
         "The manifest goes to the run directory (run.dir, or runs/NAME). Nothing is submitted."
     )
@@ -140,8 +141,8 @@ def _add_kubernetes_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--storage-claim",
         metavar="NAME",
-        help="ReadWriteMany persistent volume claim to mount at /storage, the working directory (default: none, so"
-        " files are lost with their pod)",
+        help="ReadWriteMany persistent volume claim to mount at /storage, the working directory; required unless"
+        " --pod-patch mounts a volume for the run directory",
     )
     parser.add_argument(
         "--secret",

@@ -6,14 +6,17 @@ import argparse
 import contextlib
 import json
 import math
+import posixpath
 import re
 import shlex
 import signal
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from typing import Any
 
 import yaml
 
+from gosgd.configs.secret_store import SECRETS_FILE, write_config
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
@@ -25,8 +28,9 @@ from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_BYTES_PER_RANK, format_shm_usage, library_shm_bytes
 from gosgd.launch.jobs.resources import auto_loader_workers
 from gosgd.launch.output import fill_template
-from gosgd.utils.atomic_files import write_atomically
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
+from gosgd.utils.secret_options import find_secrets
 
 MANIFEST_FILE = "kubernetes.yaml"
 _TEMPLATE_DIR = Path(__file__).parent
@@ -68,7 +72,7 @@ def run(given: argparse.Namespace) -> int:
     reject_control_characters(job.setting("dir"), path.parent)
     manifest_yaml = render_manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
     job.prepare_directory()  # after rendering, so that an invalid --pod-patch creates no directory
-    write_atomically(path, lambda temp_path: temp_path.write_text(manifest_yaml, "utf-8"))
+    write_config(path, manifest_yaml)
     if getattr(given, "elastic", False):
         print_elastic_notice(job)
     if kind == "statefulset" and job.gpus:
@@ -76,13 +80,6 @@ def run(given: argparse.Namespace) -> int:
             "warning: a StatefulSet keeps its GPUs until it is deleted, even after an error; use --kind job to release"
             " them"
         )
-    if kind == "job" and not given.storage_claim:
-        print_message(
-            "warning: without --storage-claim, the pods keep running after training so that you can copy the results;"
-            " delete the job afterwards"
-        )
-    elif kind != "statefulset" and not given.storage_claim:
-        print_message("warning: without --storage-claim, the results in /storage are lost when the job ends")
     print(path)
     print("\n".join(_setup_commands(job, given, path)))
     return DONE
@@ -98,15 +95,35 @@ def _setup_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list
     """Return the shell commands that build the image, create the secret and start the job."""
     image = shlex.quote(given.image)
     namespace = f" --namespace {given.namespace}" if given.namespace else ""
+    options_secret = [
+        "# Create the secret with the values that the manifest masks; if it exists, delete it first:",
+        f"kubectl create secret generic {kubernetes_name(job.name)}-options{namespace}"
+        f" --from-file={shlex.quote(str(path.with_name(SECRETS_FILE)))}",
+    ]
     return [
         "# Unless the image exists, build it with the Dockerfile in a clone of gosgd:",
         f"docker build -t {image} . && docker push {image}",
         "# Once, create the secret with which the nodes sign their messages:",
         f"openssl rand -hex 32 | tr -d '\\n' | kubectl create secret generic {_secret_name(job, given)}{namespace}"
         " --from-file=secret=/dev/stdin",
+        *(options_secret if _has_secrets(job) else []),
         "# Start the job:",
         f"kubectl apply -f {shlex.quote(str(path))}",
     ]
+
+
+def _has_secrets(job: NodeJob) -> bool:
+    return bool(find_secrets(job.run.model_dump(mode="json")))
+
+
+def _keeps_results(pod: dict[str, Any], folder: str) -> bool:
+    """Return whether the run directory `folder` is on a volume that outlives the pod."""
+    container = pod["spec"]["containers"][0]
+    path = PurePosixPath(posixpath.normpath(posixpath.join(container.get("workingDir", "/"), folder)))
+    volumes = {volume.get("name"): volume for volume in pod["spec"].get("volumes", [])}
+    mounts = {PurePosixPath(mount.get("mountPath", "")): mount for mount in container.get("volumeMounts", [])}
+    mount = next((mounts[parent] for parent in (path, *path.parents) if parent in mounts), None)
+    return mount is not None and not volumes.get(mount.get("name"), {}).keys() & {"emptyDir", "ephemeral"}
 
 
 def _requested_memory(job: NodeJob, given: argparse.Namespace, shared_mib: int) -> str:
@@ -137,24 +154,38 @@ def render_manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_m
         removed_code=128 + signal.SIGTERM,
     )
     torchrun_cmd = f"{' '.join(torchrun_args)} {shlex.join(command)}"
-    script = render(
-        _TEMPLATE_DIR / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun_cmd, file=_CONFIG_PATH
-    )
     pod_text = render(
         _TEMPLATE_DIR / "kubernetes_pod.yaml",
         shared_mib=shared_mib,
         secret=_secret_name(job, given),
+        has_secrets=_has_secrets(job),
         memory=given.memory or _requested_memory(job, given, shared_mib),
         grace_s=math.ceil(job.limits.grace_s),
     )
     pod = yaml.safe_load(pod_text)
     for patch in getattr(given, "pod_patch", []):
         pod = apply_patch(pod, read_patch(patch))
+    if not (keeps_results := _keeps_results(pod, job.folder)):
+        fix = "choose a directory under /storage" if given.storage_claim else "name a volume with --storage-claim"
+        Checks(job.run.run.allow).fail(
+            "no_volume",
+            f"{job.setting('dir')}: got {job.folder}, which is deleted with its pod, including the checkpoints and the"
+            f" model; expected a directory on a persistent volume: {fix}",
+        )
+    script = render(
+        _TEMPLATE_DIR / "kubernetes_node.sh",
+        interpreter="python",
+        rank=rank,
+        torchrun=torchrun_cmd,
+        file=_CONFIG_PATH,
+        keeps_results=keeps_results,
+    )
     manifest_yaml = render(
         _TEMPLATE_DIR / MANIFEST_FILE,
         pod=json.dumps(pod, ensure_ascii=False, default=str),
         admission={key: pod["spec"][key] for key in _RENDEZVOUS_POD_KEYS if key in pod["spec"]},
         script=script,
+        keeps_results=keeps_results,
         path=str(path),
         first_commands=_setup_commands(job, given, path),
         failures_per_pod=_FAILURES_PER_POD,

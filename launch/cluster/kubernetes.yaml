@@ -17,6 +17,8 @@ kubeflow.org/v1 (Kubeflow Training Operator). #}
 # Relative paths start at /storage:
 {% if given.storage_claim %}
 # the claim {{ given.storage_claim }}, to which all pods must be able to write (ReadWriteMany).
+{% elif keeps_results %}
+# see the volumes of the pods.
 {% else %}
 # a folder that is deleted with its pod, checkpoints included; --storage-claim names a volume instead.
 {% endif %}

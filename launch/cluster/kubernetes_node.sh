@@ -60,7 +60,7 @@ done
 # With exit code 0, an evicted pod would count as complete and would not be replaced.
 [ "$removed" = no ] || exit {{ removed_code }}
 {% endif %}
-{% if kind == "statefulset" or (kind == "job" and not given.storage_claim) %}
+{% if kind == "statefulset" or (kind == "job" and not keeps_results) %}
 
 # A StatefulSet would restart a container that ends, and without a volume the results would end with it.
 trap 'kill "$!"; exit 0' TERM

@@ -27,6 +27,10 @@ spec:
         secretKeyRef:
           name: "{{ secret }}"
           key: secret
+{% if has_secrets %}
+    - name: GOSGD_CONFIG_SECRETS
+      value: /etc/gosgd-options/config.secrets.json
+{% endif %}
 {% if kind == "pytorchjob" %}
     ports:
     - name: pytorchjob-port
@@ -51,6 +55,10 @@ spec:
       mountPath: /etc/gosgd
     - name: storage
       mountPath: /storage
+{% if has_secrets %}
+    - name: options
+      mountPath: /etc/gosgd-options
+{% endif %}
   volumes:
   - name: shared-memory
     emptyDir:
@@ -65,4 +73,9 @@ spec:
       claimName: "{{ given.storage_claim }}"
 {% else %}
     emptyDir: {}
+{% endif %}
+{% if has_secrets %}
+  - name: options
+    secret:
+      secretName: "{{ name }}-options"
 {% endif %}

@@ -67,7 +67,8 @@ def command_of(job, node):
 
 
 def write_manifests(job, *overrides):
-    assert main(["launch", "kubernetes", "own.yaml", *overrides, *NODES, "--image", "lab/train:1"]) == 0
+    pod = ["--image", "lab/train:1", "--storage-claim", "training"]
+    assert main(["launch", "kubernetes", "own.yaml", *overrides, *NODES, *pod]) == 0
     documents = [*yaml.safe_load_all((job / "runs/own/kubernetes.yaml").read_text())]
     return {(document["kind"], document["metadata"]["name"]): document for document in documents}
 

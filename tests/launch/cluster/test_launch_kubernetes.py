@@ -82,6 +82,7 @@ def write(job, *arguments):
     """Generate the manifests of a job, check their fields, and return them by kind."""
     options = [] if any("-per-node" in word for word in arguments) else ["--workers-per-node", "2"]
     nodes = [] if "--nodes" in arguments else ["--nodes", "3"]
+    options += [] if "--storage-claim" in arguments else ["run.allow=no_volume"]
     assert main(["launch", "kubernetes", *arguments, *nodes, *options, "--image", "lab/train:1"]) == 0
     documents = [*yaml.safe_load_all((job / "runs" / "small" / "kubernetes.yaml").read_text())]
     for document in documents:
@@ -261,6 +262,35 @@ def test_invalid_options_are_rejected_with_one_line_message_and_nothing_is_writt
     assert re.search(said, err), err
     assert err.count("\n") == 1
     assert sorted(path for path in job.rglob("*") if "__pycache__" not in path.parts) == before
+
+
+SMALL = ["launch", "kubernetes", "small.yaml", "--nodes", "2", "--workers-per-node", "2", "--image", "lab/train:1"]
+NFS = "spec: {volumes: [{name: storage, emptyDir: null, nfs: {server: files, path: /runs}}]}"
+
+
+@pytest.mark.parametrize(
+    ("options", "fix"),
+    [
+        *((["--kind", kind], "name a volume with --storage-claim") for kind in KINDS),
+        (["run.dir={job}/runs/small", "--storage-claim", "training"], "choose a directory under /storage"),
+        (["run.dir=../{job.name}/runs/small", "--storage-claim", "training"], "choose a directory under /storage"),
+    ],
+)
+def test_a_run_directory_that_ends_with_its_pod_is_rejected(job, capsys, options, fix):
+    assert main([*SMALL, *(option.format(job=job) for option in options)]) == 2
+    assert f"on a persistent volume: {fix}\nIf you mean it, add no_volume to run.allow" in capsys.readouterr().err
+    assert not (job / "runs").exists()
+
+
+def test_a_pod_patch_can_provide_the_volume(job):
+    assert main([*SMALL, "--kind", "job", "--pod-patch", NFS]) == 0
+    assert "sleep infinity" not in (job / "runs/small/kubernetes.yaml").read_text()
+
+
+def test_a_script_can_do_without_a_volume(job):
+    script = [*SMALL[:2], "parts.py", *SMALL[3:], "--shared-memory", "1Gi"]
+    assert (main(script), main([*script, "--allow", "no_volume"])) == (2, 0)
+    assert " --allow no_volume " in (job / "runs/parts/kubernetes.yaml").read_text()
 
 
 def test_docker_build_context_includes_all_package_directories():

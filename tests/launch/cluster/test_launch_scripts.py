@@ -13,7 +13,7 @@ from gosgd.launch.cli.parser import parse
 
 ARGUMENTS = ["--log", "a b", "it's", '"$HOME"', "$(HOME)", "$$", "`id`;", "", "--", "--nodes", "k=v", "é: #{{ x }}"]
 NODES = ["--nodes", "2", "--workers-per-node", "3"]
-POD = ["--image", "lab/train:1", "--shared-memory", "1Gi"]
+POD = ["--image", "lab/train:1", "--shared-memory", "1Gi", "--storage-claim", "training"]
 
 
 @pytest.fixture
