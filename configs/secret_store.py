@@ -44,8 +44,9 @@ def reveal(options: Any, folder: Path | None = None) -> Any:
     A placeholder without a value stays, so that a run that was shared without its secrets can still be read.
     """
     if PLACEHOLDER.search(repr(options)):
-        paths = filter(None, [folder and folder / SECRETS_FILE, os.environ.get(SECRETS_FILE_ENV)])
-        values = {placeholder: secret for path in paths for placeholder, secret in _read(Path(path)).items()}
+        paths = [folder / SECRETS_FILE] if folder else []
+        paths += [Path(named)] if (named := os.environ.get(SECRETS_FILE_ENV)) else []
+        values = {placeholder: secret for path in paths for placeholder, secret in _read(path).items()}
         _placeholders.update({secret: placeholder for placeholder, secret in values.items()})
         options = _substitute(options, values)
     remember_secrets(options)

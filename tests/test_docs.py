@@ -49,6 +49,7 @@ NOT_HERE = {
     r"kill \$\(cat ": "tests/launch/jobs/test_join.py takes a worker out of a running job",
     r"sbatch |kubectl |openssl .*kubectl": "needs a cluster",
     r"nohup ": "outlives its command: tests/launch/supervisor/test_signals.py",
+    r"srun ": "needs SLURM: tests/system/test_real_slurm.py",
     r"gosgd (serve|(train|run) .*--listen|run --join \S+:)": "needs hosts: test_hosts_that_join.py",
     r"gosgd train .*--join": "needs a job that is running: tests/launch/jobs/test_join.py",
     r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/models/test_pretrained.py",
