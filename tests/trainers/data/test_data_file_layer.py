@@ -128,6 +128,10 @@ def test_an_encoding_is_never_guessed(read, content, given, says):
         read("t.csv", content, encoding=given)
 
 
+def test_a_zero_byte_in_a_cell_is_not_taken_for_another_encoding(read):
+    assert read("t.csv", csv_of(["padded\0", "full"]).encode()).summary
+
+
 @pytest.mark.parametrize("last", [12, 17], ids=["two rows", "seven rows"])
 @pytest.mark.parametrize("delimiter", [",", "\t"])
 @pytest.mark.parametrize("column", [0, 1, 2])

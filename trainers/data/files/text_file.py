@@ -16,8 +16,6 @@ from gosgd.trainers.data.files.data_file import READ_BLOCK_SIZE, DataFile
 from gosgd.trainers.data.files.record_limits import MAX_RECORD_SIZE, record_too_large_error
 from gosgd.utils.errors import UserError
 
-_BINARY_SNIFF_BYTES = 8000
-"""As in git, a file counts as binary if it has a zero within this many leading bytes."""
 _ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 """The characters with which `surrogateescape` replaces invalid bytes."""
 
@@ -52,15 +50,16 @@ class TextFile:
         self.head = file.head.decode(self.encoding, errors="replace")
 
     @property
-    def is_binary(self) -> bool:
-        """Whether there are zeros near the start, apart from padding at the end of the file."""
-        return "\0" in self.head.rstrip("\0")[:_BINARY_SNIFF_BYTES]
+    def begins_with_zeros(self) -> bool:
+        """Whether there is a zero in or right after the first line, as in any UTF-16 that is read byte by byte."""
+        first_line, _, rest = self.head.rstrip("\0").partition("\n")
+        return "\0" in first_line + rest[:1]
 
     @contextmanager
     def open(self, newline: str | None = None) -> Iterator[IO[str]]:
         """Open the file as text with `surrogateescape`. By default, all line endings are converted to LF."""
         # UTF-16 can pass for valid UTF-8, and any bytes are valid in most other encodings.
-        if self.is_binary and self._given_encoding != "utf-8":
+        if self.begins_with_zeros and self._given_encoding != "utf-8":
             raise UserError(
                 f"{self.path}: got zero bytes, expected {self.encoding} text; set data.encoding to the file's encoding,"
                 " such as utf-16 or utf-16-le"

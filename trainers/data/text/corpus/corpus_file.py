@@ -15,6 +15,8 @@ from gosgd.trainers.data.text.corpus.columns import matching_columns
 from gosgd.trainers.data.text.corpus.document_types import ReadOptions
 from gosgd.utils.errors import UserError
 
+_BINARY_SNIFF_LENGTH = 8000
+"""As in git, a file counts as binary if it has a zero within this many leading characters."""
 _BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _BLOCKS_TO_CHECK = 1024
 """A memory-mapped file is checked only this far, because every worker maps it and it may be very large."""
@@ -32,8 +34,9 @@ class CorpusFile(DataFile):
     def is_binary(self) -> bool:
         """Whether the file is no text in any encoding. Text in the wrong one must be reported, and not be skipped."""
         has_text_name = data_suffix(self.path) in PROSE_SUFFIXES or format_by_name(self.path) != "text"
-        is_text = has_text_name or self.head.startswith(_BYTE_ORDER_MARKS)
-        return (self.text.is_binary and not is_text) or self.head.startswith(b"%PDF-")
+        if self.head.startswith(_BYTE_ORDER_MARKS) or (has_text_name and self.text.begins_with_zeros):
+            return False
+        return "\0" in self.text.head[:_BINARY_SNIFF_LENGTH] or self.head.startswith(b"%PDF-")
 
     @property
     def is_plain(self) -> bool:
