@@ -65,8 +65,10 @@ def is_missing(cell: str) -> bool:
 
 def is_number(cell: str) -> bool:
     """Return whether a cell is a number with either decimal separator, or an amount of money."""
-    return any(parse_number(cell, decimal) is not None for decimal in (None, "point", "comma")) or is_currency_amount(
-        cell
+    if parse_number(cell, None) is not None:
+        return True
+    return (
+        parse_number(cell, "point") is not None or parse_number(cell, "comma") is not None or is_currency_amount(cell)
     )
 
 

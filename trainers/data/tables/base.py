@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from pathlib import Path
 
 import pyarrow as pa
 
+from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.files.csv_rows import Cells
+from gosgd.utils.errors import UserError
 
 PREVIEW_ROWS = 1000
 PREVIEW_CELLS = 50_000
+MAX_COLUMNS = 1_000_000
 
 
 def preview_rows(width: int) -> int:
     """Return how many leading rows to inspect when inferring the layout of a table with `width` columns."""
     return max(20, min(PREVIEW_ROWS, PREVIEW_CELLS // max(width, 1)))
+
+
+def check_num_columns(path: Path, count: int) -> None:
+    if count > MAX_COLUMNS:
+        raise UserError(
+            f"{path}: got {count:,} columns, expected at most {MAX_COLUMNS:,}; select the features that you need, and"
+            " check that each sample is a row"
+        )
 
 
 class TableFile(ABC):
@@ -45,6 +58,19 @@ class TableFile(ABC):
     def title(self, column: int) -> str:
         """Return the name of a column without quotes, or `column N` if it has no name."""
         return self.names[column] if self.names and self.names[column] else f"column {column}"
+
+    def columns_named(self, name: str) -> list[int]:
+        """Return the columns with exactly this name, falling back to a case-insensitive match."""
+        names = self.names or []
+        similar = self._columns_by_normalized_name.get(normalize_name(name), [])
+        return [column for column in similar if names[column] == name] or similar
+
+    @cached_property
+    def _columns_by_normalized_name(self) -> dict[str, list[int]]:
+        columns = defaultdict(list)
+        for column, name in enumerate(self.names or []):
+            columns[normalize_name(name)].append(column)
+        return columns
 
     def cells(self, column: int) -> list[str]:
         """Return a column's cells from `preview`, which holds only the first rows of the file."""

@@ -13,7 +13,7 @@ import pyarrow as pa
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.csv_rows import Cells
 from gosgd.trainers.data.files.read_errors import damaged_file_error
-from gosgd.trainers.data.tables.base import TableFile, preview_rows
+from gosgd.trainers.data.tables.base import TableFile, check_num_columns, preview_rows
 from gosgd.utils.errors import UserError
 
 _CELLS_IN_BLOCK = 2**15
@@ -42,6 +42,7 @@ class ColumnarTable(TableFile):
             raise UserError(f"{path}: has no rows of data")
         self.names = [name.strip() for name in schema.names]
         self._num_columns = len(schema.names)
+        check_num_columns(path, self._num_columns)
         index_names = (schema.pandas_metadata or {}).get("index_columns", [])
         self.index_columns = [
             column
@@ -99,6 +100,7 @@ class NpzTable(TableFile):
         self._x, self._y = _read_arrays(path, encoding or "utf-8", needs_target)
         self.max_rows = len(self._y)
         width = self._x.shape[1] + needs_target
+        check_num_columns(path, width)
         self.preview = _as_text([column[: preview_rows(width)] for column in next(self.blocks(range(width)))])
 
     def name(self, column: int) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
@@ -32,27 +33,26 @@ class Columns:
     target: int  # index of the target column
     features: list[int]  # indices of the feature columns, in model input order
     empty: list[int]  # indices of unnamed empty columns, caused by trailing delimiters
-    categorical: list[int] = field(default_factory=list)  # indices of the columns listed in `data.categorical`
+    categorical: set[int] = field(default_factory=set)  # indices of the columns listed in `data.categorical`
     has_numeric_target: bool = False
 
 
 def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     """Select the target and feature columns, and record skipped columns and warnings on `file`."""
     empty_cols = _empty_columns(file)
-    nonempty_cols = [column for column in range(file.width) if column not in empty_cols]
+    nonempty_cols = _without(range(file.width), empty_cols)
     if len(nonempty_cols) < 2:
         raise UserError(
             f"{file.path}: has one column, expected features and a target; set data.delimiter if the cells of"
             f" {clip(file.preview[0][0], 40)!r} are separated by another character"
         )
     # pandas saves its row index as the last Parquet column. Exclude it, so that column -1 is the last data column.
-    visible_cols = [column for column in nonempty_cols if column not in file.index_columns]
+    visible_cols = _without(nonempty_cols, file.index_columns)
     target = _resolve_column(file, "data.target", config.target, visible_cols)
     ignored_cols = [_resolve_column(file, "data.ignore", name, visible_cols) for name in config.ignore]
     categorical = [_resolve_column(file, "data.categorical", name, visible_cols) for name in config.categorical]
-    index_cols = [column for column in _index_columns(file, config.index) if column in nonempty_cols]
-    index_cols = [column for column in index_cols if column not in {target, *ignored_cols, *categorical}]
-    features = [column for column in nonempty_cols if column not in {target, *ignored_cols, *index_cols}]
+    index_cols = _without(_index_columns(file, config.index), [target, *empty_cols, *ignored_cols, *categorical])
+    features = _without(nonempty_cols, [target, *ignored_cols, *index_cols])
     if not features:
         raise UserError(
             f"{file.path}: has no feature columns, only the target {file.name(target)}; remove a column from"
@@ -61,9 +61,13 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index_cols]
     _note_skipped(file, ignored_cols, "data.ignore")
     _note_skipped(file, empty_cols, "empty")
-    columns = Columns(target, features, empty_cols, categorical, config.target_type == "numbers")
+    columns = Columns(target, features, empty_cols, set(categorical), config.target_type == "numbers")
     _add_column_warnings(file, columns, config)
     return columns
+
+
+def _without(columns: Iterable[int], others: Iterable[int]) -> list[int]:
+    return sorted(set(columns) - set(others))
 
 
 def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
@@ -88,17 +92,18 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
             f"{file.path}: got the target {file.name(columns.target)}, expected {train.title(train.target)!r}, with"
             " which the model was trained"
         )
-    unmatched_cols, features = list(columns.features), []
+    columns_by_name: dict[str | int, deque[int]] = defaultdict(deque)
+    for column in columns.features:
+        columns_by_name[new_names[column]].append(column)
+    features = []
     for column in train.features:
-        match = next((candidate for candidate in unmatched_cols if new_names[candidate] == old_names[column]), None)
-        if match is None:
+        if not (candidates := columns_by_name[old_names[column]]):
             raise UserError(
                 f"{file.path}: the model was trained with the column {train.title(column)!r}, which is missing from"
                 f" the features {name_list([file.name(candidate) for candidate in columns.features])}"
             )
-        unmatched_cols.remove(match)
-        features.append(match)
-    if unmatched_cols:
+        features.append(candidates.popleft())
+    if unmatched_cols := _without(columns.features, features):
         raise UserError(
             f"{file.path}: got the new column {file.name(unmatched_cols[0])}, expected only the features with which the"
             " model was trained; add it to data.ignore"
@@ -129,7 +134,7 @@ def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) 
 
 def unused_columns(file: TableFile, columns: Columns) -> list[int]:
     """Return the columns that are neither features nor empty, such as identifiers."""
-    return sorted(set(range(file.width)) - {*columns.features, *_empty_columns(file)})
+    return _without(range(file.width), [*columns.features, *_empty_columns(file)])
 
 
 def _match_by_name(
@@ -138,10 +143,10 @@ def _match_by_name(
     assert file.names is not None and train.names is not None
     if file.names == train.names:  # identical headers match by position, even with empty or duplicate names
         return required
-    matches = [_columns_with_name(file, train.names[column]) for column in required]
+    matches = [file.columns_named(train.names[column]) for column in required]
     indices = [match[0] for match in matches if len(match) == 1]
     if len(set(indices)) == len(required):
-        _note_skipped(file, sorted(set(range(file.width)) - {*indices, *_empty_columns(file)}), "not used in training")
+        _note_skipped(file, _without(range(file.width), [*indices, *_empty_columns(file)]), "not used in training")
         return indices
     missing = next((column for column, match in zip(required, matches, strict=True) if len(match) != 1), required[0])
     name = repr(train.names[missing] or missing)
@@ -178,14 +183,6 @@ def _is_unnamed(name: str) -> bool:
     return not name or name.startswith("Unnamed: ")  # pandas' placeholder for a missing column name
 
 
-def _columns_with_name(file: TableFile, name: str) -> list[int]:
-    """Return the columns with exactly this name, falling back to a case-insensitive match."""
-    names = file.names or []
-    if name in names:
-        return [column for column, column_name in enumerate(names) if column_name == name]
-    return [column for column, column_name in enumerate(names) if normalize_name(column_name) == normalize_name(name)]
-
-
 def _resolve_column(file: TableFile, config_key: str, name_or_index: str | int, visible_cols: list[int]) -> int:
     """Convert a configured column name or number to an index. Negative numbers index into `visible_cols`."""
     if isinstance(name_or_index, int):
@@ -200,7 +197,7 @@ def _resolve_column(file: TableFile, config_key: str, name_or_index: str | int, 
             f"{file.path}: got {config_key} {name_or_index!r}, but the file has no header; give the column number"
             " instead, or set data.header=true"
         )
-    if not (matches := _columns_with_name(file, name_or_index)):
+    if not (matches := file.columns_named(name_or_index)):
         known_names = clip(", ".join(file.names), 300)
         raise UserError(
             f"{file.path}: got {config_key} {name_or_index!r}, but the file has columns"

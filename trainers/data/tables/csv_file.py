@@ -1,11 +1,14 @@
-"""Reads CSV tables with pyarrow. Python's `csv` is used only to detect the layout and to locate malformed rows."""
+"""Reads CSV tables with pyarrow. Python's `csv` detects the layout, locates malformed rows and reads wide tables."""
 
 from __future__ import annotations
 
+import csv
+import io
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 
@@ -16,7 +19,7 @@ from gosgd.trainers.data.files.numbers import is_number, is_row_counter
 from gosgd.trainers.data.files.read_errors import unreadable_file_error
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.trainers.data.summary_line import name_list, pluralize
-from gosgd.trainers.data.tables.base import TableFile, preview_rows
+from gosgd.trainers.data.tables.base import TableFile, check_num_columns, preview_rows
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError
@@ -26,6 +29,8 @@ pa.enable_signal_handlers(False)
 
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
+_MAX_PYARROW_COLUMNS = 1000
+"""pyarrow reserves a whole block's size for each column of strings, so its memory grows with the width squared."""
 # Lines with only these characters and delimiters are skipped, such as a pasted ``` or the DOS end-of-file byte.
 _BLANK_CHARACTERS = ' \t\n\xa0"`\x1a\0'
 
@@ -38,7 +43,6 @@ class CsvTable(TableFile):
     def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
         super().__init__(file.path)
         self._text_file = TextFile(file, config.encoding)
-        self.max_rows = 1 + sum(1 for _ in self._text_file.lines())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
@@ -65,6 +69,7 @@ class CsvTable(TableFile):
         for record in layout.body:
             self._check_width(record, width)
         self._report_layout(config, records, layout)
+        self.max_rows = 1 + sum(1 for _ in self._text_file.lines())
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Yield the requested columns as string arrays, one block of rows at a time.
@@ -72,29 +77,44 @@ class CsvTable(TableFile):
         This avoids pyarrow's streaming reader, which reads far ahead. Its background threads would also call into
         Python to decode the file, which can crash the interpreter during exit.
         """
+        parse = self._parse_with_pyarrow if self.width <= _MAX_PYARROW_COLUMNS else self._parse_with_python
+        has_line_breaks = False
+        for text in self._text_blocks():
+            try:
+                arrays = parse(text, columns)
+            except (ValueError, csv.Error) as error:
+                for record in self._iter_records(self.delimiter, self._lines_before_data):
+                    self._check_width(record, self.width)
+                raise unreadable_file_error(self.path, error) from error
+            has_line_breaks = has_line_breaks or len(arrays[0]) < text.count("\n")
+            yield arrays
+        if has_line_breaks:
+            self._check_quotes()
+
+    def _parse_with_pyarrow(self, text: str, columns: Sequence[int]) -> list[pa.Array]:
         names = [str(column) for column in range(self.width)]
         selected_names = [names[column] for column in columns]
         # pyarrow accepts only ASCII delimiters, so replace any other delimiter with the control character 0x1F.
         delimiter = self.delimiter if self.delimiter.isascii() else "\x1f"
-        parse_options = arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True)
-        convert_options = arrow_csv.ConvertOptions(
-            column_types=dict.fromkeys(selected_names, pa.string()), include_columns=selected_names
+        csv_bytes = text.replace(self.delimiter, delimiter).encode()
+        block = arrow_csv.read_csv(
+            pa.py_buffer(csv_bytes),
+            arrow_csv.ReadOptions(use_threads=False, block_size=len(csv_bytes) + 1, column_names=names),
+            arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True),
+            arrow_csv.ConvertOptions(
+                column_types=dict.fromkeys(selected_names, pa.string()), include_columns=selected_names
+            ),
         )
-        has_line_breaks = False
-        for text in self._text_blocks():
-            csv_bytes = text.replace(self.delimiter, delimiter).encode()
-            read_options = arrow_csv.ReadOptions(use_threads=False, block_size=len(csv_bytes) + 1, column_names=names)
-            try:
-                block = arrow_csv.read_csv(pa.py_buffer(csv_bytes), read_options, parse_options, convert_options)
-            except pa.ArrowInvalid as error:
-                for record in self._iter_records(self.delimiter, self._lines_before_data):
-                    self._check_width(record, self.width)
-                raise unreadable_file_error(self.path, error) from error
-            has_line_breaks = has_line_breaks or block.num_rows < text.count("\n")
-            for batch in block.to_batches():
-                yield batch.columns
-        if has_line_breaks:
-            self._check_quotes()
+        (batch,) = block.combine_chunks().to_batches()
+        return list(batch.columns)
+
+    def _parse_with_python(self, text: str, columns: Sequence[int]) -> list[pa.Array]:
+        rows = [pa.array(cells, pa.string()) for cells in csv.reader(io.StringIO(text), delimiter=self.delimiter)]
+        if any(len(row) != self.width for row in rows):
+            raise ValueError("the rows differ in length")
+        row_starts = self.width * np.arange(len(rows))
+        by_column = pa.concat_arrays(rows).take(np.add.outer(columns, row_starts).ravel())
+        return [by_column.slice(start, len(rows)) for start in range(0, len(by_column), len(rows))]
 
     def _check_quotes(self) -> None:
         quote_detector = StrayQuoteDetector(self.path, self.delimiter)
@@ -136,6 +156,7 @@ class CsvTable(TableFile):
     def _iter_records(self, delimiter: str, skip_lines: int) -> Iterator[CsvRow]:
         """Return the rows that are not empty, after the first `skip_lines` lines."""
         for line, cells in csv_rows(self._text_file, delimiter, skip_lines, strict=False):
+            check_num_columns(self.path, len(cells))
             if "".join(cells).strip(_BLANK_CHARACTERS):
                 yield CsvRow(line, [cell.strip() for cell in cells])
 
