@@ -30,6 +30,7 @@ Schema = TypeVar("Schema", bound=Config)
 RECIPES = Path(__file__).parent
 RESOLVED_CONFIG_FILE = "config.resolved.yaml"
 """File name of a run's fully resolved configuration. `${...}` in this file is always treated as plain text."""
+_MAX_EXTENDS_CHAIN = 50
 _RESOLVED_HEADER = "# References are resolved: while this is the first line, ${...} is plain text.\n"
 
 
@@ -129,11 +130,15 @@ def _merge_with_base(path: Path, document: Document, schema: type[Config], exten
     if path.resolve() in [file.resolve() for file in extended_by]:
         cycle = " -> ".join(map(str, [*extended_by, path]))
         raise ConfigError(f"{location}: got a cycle ({cycle}), expected a file that does not extend this one")
+    if len(extended_by) + 1 >= _MAX_EXTENDS_CHAIN:
+        raise ConfigError(f"{location}: got a chain of over {_MAX_EXTENDS_CHAIN} files, which is the limit; merge some")
     sibling_path = path.parent / name
     source = sibling_path if os.path.isfile(sibling_path) else name  # noqa: PTH113 (Path.is_file raises on overlong names)
     try:
         base_document = read_document(source, schema, [*extended_by, path])[2]
     except ConfigError as error:
+        if len(extended_by) > 2:
+            raise  # more locations would push the cause out of the message
         raise ConfigError(f"{location}: {error}") from None
     return merge_documents(base_document, document)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import json
 import re
+from collections import ChainMap
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,6 +24,12 @@ from gosgd.utils.errors import KeyPath, describe, dotted, suggestion
 _REFERENCE_PATTERN = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
 _NON_TEMPLATE_KEYS = (("name",), ("run", "dir"))
 """Keys in which a literal `${...}` is never intended, so an unresolvable reference is an error instead of a warning."""
+_MAX_CHAIN_LENGTH = 50
+_TOO_DEEP = (
+    f"got over {_MAX_CHAIN_LENGTH} chained or nested references, which is the limit; refer to the value directly"
+)
+_MAX_PROBLEMS = 10
+"""Resolving stops after this many errors, because each key that leads to an invalid reference repeats the work."""
 
 
 def escape_references(value: Any) -> Any:
@@ -65,12 +72,14 @@ class References:
             return {key: self._resolve(child, (*path, key)) for key, child in value.items()}
         if isinstance(value, list):
             return [self._resolve(child, (*path, index)) for index, child in enumerate(value)]
-        if not isinstance(value, str) or "${" not in value:
+        if not isinstance(value, str) or "${" not in value or len(self.problems) >= _MAX_PROBLEMS:
             return value
         if path in self._path_stack:
             cycle = " -> ".join(map(dotted, [*self._path_stack[self._path_stack.index(path) :], path]))
             raise _InvalidReferenceError(f"got circular references ({cycle}), expected a value for one of these keys")
         if path not in self._resolved_values:
+            if len(self._path_stack) >= _MAX_CHAIN_LENGTH:
+                raise _InvalidReferenceError(_TOO_DEEP)
             self._resolved_values[path] = self._resolve_text(value, path)
         return self._resolved_values[path]
 
@@ -86,7 +95,7 @@ class References:
         except (_InvalidReferenceError, RecursionError) as error:
             if len(self._path_stack) > 1:
                 raise
-            self.problems.append(Problem(path, str(error)))
+            self.problems.append(Problem(path, _TOO_DEEP if isinstance(error, RecursionError) else str(error)))
             return text
         finally:
             self._path_stack.pop()
@@ -164,7 +173,7 @@ def _key_parts(match: re.Match[str]) -> list[str]:
     return re.sub(r"\[(\d+)\]", r".\1", match["key"].strip()).split(".")
 
 
-def _children_with_defaults(value: Any, annotation: Any) -> dict[str, Any]:
+def _children_with_defaults(value: Any, annotation: Any) -> Mapping[str, Any]:
     """Return the children of a list or section by key, including schema defaults."""
     if isinstance(value, list):
         return {str(index): entry for index, entry in enumerate(value)}
@@ -173,4 +182,4 @@ def _children_with_defaults(value: Any, annotation: Any) -> dict[str, Any]:
     fields = annotation.model_fields if is_section(annotation) else {}
     unset = {name: field for name, field in fields.items() if name not in value and not field.is_required()}
     defaults = {name: to_jsonable_python(field.get_default(call_default_factory=True)) for name, field in unset.items()}
-    return defaults | value
+    return ChainMap(value, defaults)  # a copy for each reference would take quadratic time

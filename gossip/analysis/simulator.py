@@ -309,13 +309,17 @@ def simulate(method: Method, settings: ConsensusSimConfig, measure: Iterable[int
 
 
 def compare(
-    methods: Sequence[Method], settings: ConsensusSimConfig, measure: Iterable[int] | None = None
+    methods: Sequence[Method],
+    settings: ConsensusSimConfig,
+    measure: Iterable[int] | None = None,
+    on_step: Callable[[], object] = lambda: None,
 ) -> list[Result]:
     """Simulate methods with the same random updates, which reduces the noise of their differences.
 
     Args:
         methods: method configurations, such as `GoSGDConfig(rho=0.1)`.
         measure: one-based steps after which to measure the consensus error. Defaults to every step.
+        on_step: called after each step, for example to advance a progress bar.
 
     Raises:
         UserError: the options do not fit the number of workers, or a step is out of range.
@@ -335,6 +339,7 @@ def compare(
             if step + 1 in measured_step_set:
                 method_errors.append(simulation.error())
                 method_counts.append(simulation.effective_workers())
+        on_step()
     return [
         Result(
             steps=np.array(measured_steps, np.int64),

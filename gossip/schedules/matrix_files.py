@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 import re
 from collections.abc import Iterator
 from itertools import islice
@@ -12,10 +13,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.utils.byte_sizes import size as format_size
 from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError, describe
 
 MATRIX_SUFFIXES = (".npy", ".csv")
+_MAX_BYTES = {".npy": 10**9, ".csv": 10**8}
+_MAX_ROWS = 1_000_000
 _COMMENT_PATTERN = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
 """Matches `#` comments, but not spreadsheet error values such as #DIV/0!."""
 _NUMBER_PATTERN = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
@@ -26,29 +30,58 @@ class _CsvLine(NamedTuple):
     cells: list[str]
 
 
-def read_matrices(path: Path) -> NDArray[Any]:
+def read_matrices(path: Path, workers: int) -> NDArray[Any]:
     """Read one matrix [n, n] or a stack [T, n, n]. In a CSV file, multiple matrices are stacked vertically.
 
-    Raises `UserError` if the file is unreadable or does not contain square numeric matrices.
+    Raises `UserError` if the file is unreadable, is too large, or does not contain square numeric matrices.
     """
+    suffix = ".npy" if path.suffix.lower() == ".npy" else ".csv"
     try:
-        return _read_npy(path) if path.suffix.lower() == ".npy" else _read_csv(path)
+        if (nbytes := path.stat().st_size) > _MAX_BYTES[suffix]:
+            raise UserError(
+                f"{path}: got {format_size(nbytes)}, expected a {suffix} file of at most"
+                f" {format_size(_MAX_BYTES[suffix])}; return the matrices from a function package.module:name instead"
+            )
+        return _read_npy(path, workers) if suffix == ".npy" else _read_csv(path, workers)
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror}), expected a file with a matrix") from None
 
 
-def _read_npy(path: Path) -> NDArray[Any]:
+def _check_size(path: Path, rows: int, width: int, workers: int) -> None:
+    """Reject a file that is too large before it is converted. The exact shape is checked afterwards."""
+    if width > workers + 2:  # a row may also have an index, and an entry for the central variable
+        raise UserError(
+            f"{path}: got rows of {width:,} entries, expected {workers} for {workers} workers, or one more for the"
+            " central variable; change the matrix or the number of workers"
+        )
+    if rows > _MAX_ROWS:
+        raise UserError(
+            f"{path}: got {rows:,} rows, expected at most {_MAX_ROWS:,}; return the matrices from a function"
+            " package.module:name instead"
+        )
+
+
+def _read_npy(path: Path, workers: int) -> NDArray[Any]:
     try:
-        return np.array(np.lib.format.open_memmap(path, "r"))
+        mapped = np.lib.format.open_memmap(path, "r")
     except (ValueError, EOFError) as error:
         raise UserError(
             f"{path}: cannot be read as an array of numbers ({error}), expected a file from numpy.save"
         ) from None
+    *leading_sizes, width = mapped.shape or (1,)
+    _check_size(path, math.prod(leading_sizes), width, workers)
+    return np.array(mapped)
 
 
-def _read_csv(path: Path) -> NDArray[np.float64]:
+def _read_csv(path: Path, workers: int) -> NDArray[np.float64]:
+    text = _read_text(path)
+    _check_size(path, text.count("\n"), 0, workers)
+    lines = []
     try:
-        lines = _split_into_cells(_read_text(path))
+        for line in _split_into_cells(text):
+            if len(line.cells) > workers + 2 and _parse_number(line.cells[-1]) is not None:
+                _check_size(path, 0, sum(_parse_number(cell) is not None for cell in line.cells), workers)
+            lines.append(line)
     except csv.Error as error:
         raise UserError(
             f"{path}: cannot be read as CSV ({error}), expected one line for each row of the matrix"
@@ -90,7 +123,7 @@ def _read_text(path: Path) -> str:
     raise UserError(f"{path}: got {actual}, expected UTF-8 text; save the file as UTF-8")
 
 
-def _split_into_cells(text: str) -> list[_CsvLine]:
+def _split_into_cells(text: str) -> Iterator[_CsvLine]:
     """Split the non-empty lines into cells."""
     stripped_lines = [_COMMENT_PATTERN.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
@@ -110,7 +143,7 @@ def _split_into_cells(text: str) -> list[_CsvLine]:
     delimiter = find_delimiter(
         lambda candidate: (line.cells for line in islice(split(candidate), ROWS_FOR_DELIMITER)), count_entries
     )
-    return list(split(delimiter))
+    return split(delimiter)
 
 
 def _reject_edge_list(path: Path, lines: list[_CsvLine]) -> None:

@@ -21,6 +21,8 @@ from gosgd.gossip.schedules.stochastic_matrices import as_array, is_networkx_gra
 from gosgd.utils.errors import UserError, suggestion
 
 _MAX_CACHED_MATRICES = 16
+_MAX_WORKERS = 4096
+"""Mixing matrices are dense, so one for this many workers takes 134 MB."""
 
 
 class FixedMatrices:
@@ -125,12 +127,14 @@ def load_topology(schedule: Any, options: Mapping[str, Any], workers: int, seed:
 
 def resolve_topology(name: str, workers: int) -> Any:
     """Resolve a graph name, file path or import path to matrices or a matrix function."""
+    if workers > _MAX_WORKERS:
+        raise UserError(f"{name}: got {workers:,} workers, expected at most {_MAX_WORKERS:,} for a topology; use fewer")
     if name in PERIODIC_GRAPHS:
         return PERIODIC_GRAPHS[name](workers)
     if name in RANDOM_GRAPHS:
         return RANDOM_GRAPHS[name]
     if name.lower().endswith(MATRIX_SUFFIXES):
-        return read_matrices(Path(os.path.expanduser(name)))  # noqa: PTH111 (pathlib raises for an unknown user)
+        return read_matrices(Path(os.path.expanduser(name)), workers)  # noqa: PTH111 (pathlib raises for unknown users)
     if ":" in name:
         return import_object(name)
     raise UserError(

@@ -21,6 +21,7 @@ from gosgd.launch.experiments.consensus.cases import Case
 from gosgd.launch.experiments.consensus.curve import Curve
 from gosgd.launch.worker_pool import WorkerPool, exit_on_sigterm
 from gosgd.utils.errors import UserError
+from gosgd.utils.progress_bars import progress_bar
 
 _MAX_WORKERS = 64
 
@@ -127,7 +128,11 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
     try:
         case.method_traits().serve_in_this_process(shm_dir)
         pool.call("build", case, shm_dir)
-        measurements = [_error_and_effective_workers(pool.call("step", step)) for step in range(settings.steps)]
+        measurements = []
+        with progress_bar(f"running {case.method}", settings.steps, " steps") as bar:
+            for step in range(settings.steps):
+                measurements.append(_error_and_effective_workers(pool.call("step", step)))
+                bar.update()
         messages_sent = pool.call("close")
     finally:
         shm_dir.remove()

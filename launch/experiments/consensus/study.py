@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import resource
 import sys
 from pathlib import Path
 
@@ -19,10 +20,12 @@ from gosgd.launch.output import check_plot_file, check_writable, remove_on_write
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
+from gosgd.utils.progress_bars import progress_bar
 from gosgd.utils.usable_memory import available_memory
 
 _MAX_MEASUREMENTS = 2000
 """Maximum number of steps at which the consensus error is computed, because that costs as much as the step itself."""
+_MAX_COUNTS = {"workers": 10**6, "dim": 10**12, "steps": 10**8, "repeats": 10**6, "slow": 10**6}
 _PRIMES = [2, 3, 5, 7, 11, 13]
 _VARIANCE_RANGE = (1e-20, 1e20)
 
@@ -36,6 +39,7 @@ def run(args: argparse.Namespace) -> int:
     """
     add_working_directory_to_path()
     settings = _config_from_args(args)
+    _check_memory(settings, 1)  # building the methods takes long for many workers
     selected_cases = build_cases(args)
     if args.slow > 1:
         for case in selected_cases:
@@ -81,9 +85,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _config_from_args(args: argparse.Namespace) -> ConsensusSimConfig:
-    for name in ("workers", "dim", "steps", "repeats", "slow"):
-        if getattr(args, name) < 1:
-            raise UserError(f"--{name}: got {getattr(args, name)}, expected at least 1")
+    for name, limit in _MAX_COUNTS.items():
+        if not 1 <= (count := getattr(args, name)) <= limit:
+            raise UserError(f"--{name}: got {count}, expected {'at least 1' if count < 1 else f'at most {limit:,}'}")
     if args.seed < 0:
         raise UserError(f"--seed: got {args.seed}, expected 0 or more")
     low, high = _VARIANCE_RANGE
@@ -105,12 +109,16 @@ def _config_from_args(args: argparse.Namespace) -> ConsensusSimConfig:
 def _check_memory(settings: ConsensusSimConfig, num_methods: int) -> None:
     # Count the float32 buffers for the random updates, the error measurement, and each method's weights and messages.
     required_bytes = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * num_methods)
+    # The measured errors and the theoretical curve, which needs a few temporary copies, are float64.
+    required_bytes += 16 * num_methods * settings.repeats * min(settings.steps, _MAX_MEASUREMENTS) + 32 * settings.steps
     ram_bytes = available_memory()
+    if (ulimit := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
+        ram_bytes = min(ram_bytes, ulimit)
     if required_bytes > 0.8 * ram_bytes:
         raise UserError(
             f"the simulation needs {size(required_bytes)} for {settings.repeats} repeats of {settings.workers} workers"
             f" with {settings.dimension} weights each, which is more than 80% of the available RAM ({size(ram_bytes)});"
-            " lower --repeats or --dim"
+            " lower --repeats or --dim, or else --workers or --steps"
         )
 
 
@@ -130,7 +138,8 @@ def _simulate(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[
     if not selected_cases:
         return []
     measurement_steps = _measurement_steps(selected_cases, settings)
-    results = compare([case.config for case in selected_cases], settings, measurement_steps)
+    with progress_bar("simulating", settings.steps, " steps") as bar:
+        results = compare([case.config for case in selected_cases], settings, measurement_steps, bar.update)
     curves = []
     for case, result in zip(selected_cases, results, strict=True):
         theory = None

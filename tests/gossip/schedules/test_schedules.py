@@ -182,7 +182,7 @@ def test_invalid_schedule_is_rejected(options, complaint):
 )
 def test_matrix_csv_accepts_common_format_variants(tmp_path, content):
     (tmp_path / "k.csv").write_bytes(content)
-    assert read_matrices(tmp_path / "k.csv").tolist() == [[[0, 1], [0.25, 0.75]]]
+    assert read_matrices(tmp_path / "k.csv", 2).tolist() == [[[0, 1], [0.25, 0.75]]]
 
 
 @pytest.mark.parametrize(
@@ -204,7 +204,7 @@ def test_matrix_csv_accepts_common_format_variants(tmp_path, content):
 def test_invalid_matrix_file_is_rejected_with_line_number(tmp_path, name, content, complaint):
     (tmp_path / name).write_text(content, "cp1252")
     with pytest.raises(UserError, match=complaint):
-        read_matrices(tmp_path / name)
+        read_matrices(tmp_path / name, 2)
 
 
 def test_schedule_cycles_through_matrices_in_file(tmp_path):

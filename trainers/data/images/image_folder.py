@@ -77,6 +77,7 @@ class ImageFolderConfig(ImageConfig):
     size: int = Field(
         default=32,
         ge=1,
+        le=16_384,
         description="image size: the shorter side is resized to this, followed by a square centre crop",
     )
     grayscale: bool = Field(default=False, description="convert images to grayscale")
@@ -101,6 +102,7 @@ class ImageFolderConfig(ImageConfig):
     loader_workers: int | None = Field(  # type: ignore[assignment]
         default=None,
         ge=0,
+        le=1024,
         description="DataLoader workers of each training process; null: none for images in memory, else its share of"
         " the CPUs minus one, from 1 to 16",
     )

@@ -12,14 +12,12 @@ import fcntl
 import hashlib
 import json
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
 import numpy.typing as npt
-from tqdm import tqdm
 
 from gosgd.trainers.data.text.corpus.document_types import ReadStats
 from gosgd.trainers.data.text.token_sequences import map_file
@@ -159,17 +157,3 @@ def _write_chunks(entry_dir: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[
             file.flush()
             os.fsync(file.fileno())
     return array_specs
-
-
-def progress_bar(name: str, total: int, unit: str) -> tqdm[Any]:
-    """Return a progress bar that appears after a short delay, and updates rarely if stderr is not a terminal."""
-    delay_s, interval_s = (0.5, 0.2) if sys.stderr.isatty() else (2.0, 10.0)
-    return tqdm(
-        desc=f"tokenizing {name}",
-        total=total,
-        unit=unit,
-        unit_scale=True,
-        leave=False,
-        delay=delay_s,
-        mininterval=interval_s,
-    )

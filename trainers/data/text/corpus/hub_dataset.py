@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from gosgd.trainers.data.text.corpus.cache import progress_bar
 from gosgd.trainers.data.text.corpus.columns import needed_columns
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Row
 from gosgd.trainers.data.text.corpus.documents import rows_to_documents
 from gosgd.trainers.data.text.corpus.records import arrow_row, column_placeholders
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.utils.errors import UserError
+from gosgd.utils.progress_bars import progress_bar
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class HubSplit:
         table = splits[self.split]
         placeholders = column_placeholders(table.features.arrow_schema)
         table = table.select_columns(needed_columns(self.name, table.column_names, options))
-        with progress_bar(self.name, len(table), " rows") as bar:
+        with progress_bar(f"tokenizing {self.name}", len(table), " rows") as bar:
 
             def iter_rows() -> Iterator[Row]:
                 for row_number, values in enumerate(table, start=1):

@@ -15,13 +15,14 @@ from gosgd.trainers.data.files.data_file import ArchiveError
 from gosgd.trainers.data.files.folder_listing import expand_glob, is_hidden, walk
 from gosgd.trainers.data.files.formats import PROSE_SUFFIXES, data_suffix, format_by_name
 from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, split_into_words
-from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
+from gosgd.trainers.data.text.corpus.cache import CACHE_TAG
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Text
 from gosgd.trainers.data.text.corpus.documents import rows_to_documents
 from gosgd.trainers.data.text.corpus.records import read_rows
 from gosgd.utils.errors import UserError
+from gosgd.utils.progress_bars import progress_bar
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out splits, in order of preference."""
@@ -66,7 +67,7 @@ class LocalFiles:
         for path, reason in self.skipped.items():
             stats.skip(reason, str(path))
         file_sizes = [path.stat().st_size for path in self.paths]
-        with progress_bar(self.name, sum(file_sizes), "B") as bar:
+        with progress_bar(f"tokenizing {self.name}", sum(file_sizes), "B") as bar:
             bytes_done = 0
             for path, size in zip(self.paths, file_sizes, strict=True):
                 try:
