@@ -53,6 +53,15 @@ def bind_gloo(address: str) -> None:
     os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_of(address))
 
 
+def gloo_address(address: str) -> str:
+    """Return where a gloo group that is given an address listens: GLOO_SOCKET_IFNAME takes priority over loopback.
+
+    That variable connects the workers of containers that share a host's memory, but not its loopback interface.
+    """
+    selected = _interfaces().get(os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0])
+    return selected[0] if selected and address == LOOPBACK else address
+
+
 def bind_nccl(address: str) -> None:
     """Like `bind_gloo`. NCCL reads its variable only once, so all groups of a process use the same interface."""
     os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface_of(address)}")  # without "=", eth1 also selects eth10

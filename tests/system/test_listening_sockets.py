@@ -174,3 +174,14 @@ def test_attach_shares_the_store_of_a_process_group_that_the_script_has_created(
         machine.start(python, "attached.py gosgd", **by_hand(rank, LOOPBACK), GLOO_SOCKET_IFNAME="lo")
     watch(machine)
     assert machine.addresses(except_port=PORT) == {LOOPBACK}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", ["fully_sync", "balanced_sync"])
+def test_containers_that_share_memory_but_not_loopback_use_their_interface(machines, method):
+    first, second = machines(2)
+    second.memory = first.memory
+    for rank, machine in enumerate((first, second)):
+        machine.start(python, f"attached.py {method}", **by_hand(rank, FIRST_HOST))
+    watch(first, second)
+    assert (first.addresses(), second.addresses()) == ({first.address}, {second.address})

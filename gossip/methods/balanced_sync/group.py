@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import HashStore, PrefixStore
 
-from gosgd.gossip.communication.network import bind_nccl
+from gosgd.gossip.communication.network import bind_nccl, gloo_address
 from gosgd.gossip.methods.balanced_sync.communicator import Communicator, launch_failures_as_dist_errors
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
@@ -120,14 +120,14 @@ class QuorumGroup:
         """
         if self.size == 1:
             return
-        self._host = host
+        self._host = gloo_address(host)
         bind_nccl(host)
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
         options._timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)
         options._threads = 2
         existing_listeners = _listening_addresses()
-        options._devices = [gloo.create_device(hostname=host)]
+        options._devices = [gloo.create_device(hostname=self._host)]
         self._listeners = sorted(_listening_addresses() - existing_listeners)
         self._store.set(f"listeners/{self.rank}", json.dumps(self._listeners))
         self.gloo = self._run_rendezvous(lambda: gloo(self._store, self.rank, self.size, options))
