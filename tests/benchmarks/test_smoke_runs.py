@@ -8,7 +8,7 @@ from support.tiny_pretrained import TEXTS, make_model
 
 from benchmarks.accuracy import pretrained
 from benchmarks.common import network_namespaces, wireguard
-from benchmarks.faults import bad_gradient, disturbed_job, tunnel
+from benchmarks.faults import bad_gradient, disturbed_job, lost_training, tunnel
 from benchmarks.headline import __main__ as headline
 from benchmarks.progress import __main__ as progress
 from benchmarks.scripts import diagnosis_cost, hangs, overhead
@@ -43,6 +43,17 @@ def test_fine_tuning_lowers_the_loss_of_a_pretrained_model(quick, results, tmp_p
 def test_saving_is_compared_with_hashing_and_writing(quick, results):
     checkpoint.main(quick)
     assert min(results()["ratio to the slower baseline"]) > 0
+
+
+def test_a_short_job_has_only_its_final_checkpoint(quick, results):
+    checkpoint.main([*quick, "--job-seconds=1"])
+    assert results()["checkpoints complete at, s"] == []
+    assert results()["disk per worker, MB"] == pytest.approx(12, rel=0.05)
+
+
+def test_a_job_that_is_killed_before_its_first_checkpoint_loses_all_training(quick, results):
+    lost_training.main(quick)
+    assert min(results()["persyn"].values()) >= 1
 
 
 def test_peer_rules_are_compared_with_gosgd(quick, results):

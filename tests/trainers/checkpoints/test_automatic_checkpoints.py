@@ -10,6 +10,8 @@ from support.frequent_checkpoints import OPTIMIZER
 from support.simulated_jobs import IRREGULAR, command, outcome, train
 
 from gosgd.gossip.methods import METHODS
+from gosgd.launch.cli.main import main
+from gosgd.launch.jobs.load_config import read_run_config
 from gosgd.utils.save_interval import save_interval_s
 
 EXCHANGES = {
@@ -114,3 +116,18 @@ def test_workers_on_two_hosts_save(method, tmp_path):
     first, second = saved_steps("run")
     assert len(first) == len(second) == 2
     assert first == second or method == "downpour"
+
+
+@pytest.mark.slow
+@pytest.mark.nightly
+@pytest.mark.parametrize(("interval", "code"), [("auto", 0), (0, 1)])
+def test_a_job_with_a_slow_start_begins_again_if_it_has_trained_only_briefly(interval, code, monkeypatch):
+    monkeypatch.setattr("gosgd.launch.supervisor.supervisor._RESTART_FROM_SCRATCH_LIMIT_S", 0.0)
+    monkeypatch.setenv("FAULT", "SIGKILL")
+    assert main(command("run", "exchange={method: fully_sync}", f"run.checkpoint_every={interval}")) == code
+
+
+@pytest.mark.slow
+def test_a_resumed_run_remembers_that_checkpoints_are_off():
+    train("run", "run.workers=1", "train.steps=2", "run.checkpoint_every=0")
+    assert read_run_config("job.yaml", [], resume="run").config.run.checkpoint_every == 0
