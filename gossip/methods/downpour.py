@@ -25,16 +25,17 @@ class DownpourConfig(ServerBasedConfig):
 
     Attributes:
         n_fetch: a worker copies the central weights before every n_fetch-th step, beginning with the first.
-        n_push: a worker adds its accumulated updates to the central weights after every n_push-th step.
+        n_push: a worker adds its accumulated updates to the central weights after every n_push-th step. Pushing more
+            often than fetching makes the fetched weights less stale.
         server_lr: the factor on each pushed update. `auto` is 1 / workers, which averages the workers' updates. 1 sums
             them, as in the thesis, and needs a lower learning rate.
     """
 
     method: Literal["downpour"] = "downpour"
     n_fetch: int = Field(default=10, ge=1)
-    n_push: int = Field(default=10, ge=1)
+    n_push: int = Field(default=5, ge=1)
     server_lr: Annotated[float, Field(gt=0)] | Literal["auto"] = "auto"
-    earlier_values: ClassVar[dict[str, Any]] = {"server_lr": 1.0}
+    earlier_values: ClassVar[dict[str, Any]] = {"server_lr": 1.0, "n_push": 10}
     live_difference: ClassVar[str] = (
         "a live worker fetches at the end of a step, after its own push; a simulated one at the start of the next step,"
         " after all pushes"
@@ -192,9 +193,9 @@ class Downpour(ServerBased):
         return state | {"updates": self.flat.vector - self._update_baseline, "updates_version": self.client.version}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`, including its `server_lr` unless this exchange was given one."""
+        """Restore the result of `state_dict`, and continue as it began unless this exchange was given other options."""
         state = dict(state)
-        server_lr = state.pop("server_lr", self.options.earlier_values["server_lr"])
+        stored = {"server_lr": state.pop("server_lr")} if "server_lr" in state else self.options.earlier_values
         super().load_state_dict(state)
-        if "server_lr" not in self.options.model_fields_set:
-            self.options = self.options.model_copy(update={"server_lr": server_lr})
+        kept = {name: value for name, value in stored.items() if name not in self.options.model_fields_set}
+        self.options = self.options.model_copy(update=kept)
