@@ -126,8 +126,7 @@ JOBS = {
     "fully_sync": ["exchange={method: fully_sync}", "model.lora=2", "model.dtype=bfloat16"],
     "persyn": ["exchange={method: persyn, tau: 2}", "model.lora=2"],
     "easgd": ["exchange={method: easgd, tau: 2}"],
-    # Downpour sums both workers' updates, so it needs half the learning rate.
-    "downpour": ["exchange={method: downpour}", "model.lora=2", "optimizer.lr=5e-4"],
+    "downpour": ["exchange={method: downpour}", "model.lora=2"],
 }
 
 
