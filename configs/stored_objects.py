@@ -49,7 +49,7 @@ search_path: list[Path] = []
 """Directories whose objects/ subfolder is searched for pickled user objects. Later entries take precedence."""
 
 
-class _Unpickler(pickle.Unpickler):
+class _MovedNamesUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if module.startswith("gosgd.") and (moved := _MOVED.get(f"{module.removeprefix('gosgd.')}:{name}")):
             module, name = f"gosgd.{moved}".split(":")
@@ -85,7 +85,7 @@ def load(name: str) -> Any:
 
     try:
         with file.open("rb") as stream:
-            return np.load(stream, allow_pickle=False) if file.suffix == ".npy" else _Unpickler(stream).load()
+            return np.load(stream, allow_pickle=False) if file.suffix == ".npy" else _MovedNamesUnpickler(stream).load()
     except Exception as error:  # unpickling imports user modules, which may raise anything
         raise UserError(f"{file}: cannot be loaded: {type(error).__name__}: {error}") from error
 
