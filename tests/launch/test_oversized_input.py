@@ -69,6 +69,11 @@ def test_a_chain_of_extended_files_has_a_limit(tmp_path, capsys):
     assert_rejected(capsys, ["validate", str(tmp_path / "0.yaml")], "got a chain of over 50 files")
 
 
+@pytest.mark.parametrize("model", ["{name: gpt, layers: 1000000}", "{name: wide_resnet, depth: 1000000}"])
+def test_a_model_of_a_million_layers_is_not_built(capsys, model):
+    assert_rejected(capsys, ["validate", "digits", f"model={model}"], "2000")
+
+
 def test_a_table_with_too_many_columns_is_rejected(tmp_path):
     (tmp_path / "t.csv").write_text("1," * MAX_COLUMNS + "0\n")
     np.savez(tmp_path / "t.npz", x=np.zeros((1, MAX_COLUMNS), bool), y=[0])

@@ -29,7 +29,7 @@ class GptConfig(Config):
     reads_tokens: ClassVar[bool] = True
 
     name: Literal["gpt"] = "gpt"
-    layers: int = Field(4, ge=1)
+    layers: int = Field(4, ge=1, le=2000)
     heads: int = Field(4, ge=1)
     width: int = Field(128, ge=1)
     context: int | None = Field(None, ge=1)

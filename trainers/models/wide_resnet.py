@@ -7,6 +7,7 @@ from typing import ClassVar, Literal
 from pydantic import field_validator
 from torch import Tensor, nn
 
+from gosgd.configs.schema_base import Field
 from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, PositiveCount, Shape, image_shape
 from gosgd.trainers.models.layers import activation, assemble_model, convolution, dropout, head, normalization
 from gosgd.utils.errors import UserError
@@ -26,7 +27,7 @@ class WideResNetConfig(ModelConfig):
 
     name: Literal["wide_resnet"] = "wide_resnet"
     normalization: Normalization = "batch"
-    depth: PositiveCount = 16
+    depth: int = Field(16, ge=1, le=2000)
     k: PositiveCount = 4
 
     @field_validator("depth")
