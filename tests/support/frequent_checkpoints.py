@@ -1,6 +1,7 @@
 """An optimizer and a loop whose workers save automatic checkpoints as often as they can, instead of once a minute."""
 
 import os
+import threading
 import time
 
 from support import loops
@@ -19,10 +20,18 @@ def hurry():
         stop_barrier._POLL_S = 0.002
 
 
+def pause():
+    """Keep the job from ending before the workers have agreed on a step and written it, however busy the machine is."""
+    time.sleep(0.01)
+    for thread in threading.enumerate():
+        if thread.name == "gosgd-checkpoint":
+            thread.join()
+
+
 class HurriedSGD(DisturbedSGD):
     def step(self):
         hurry()
-        time.sleep(0.01)  # or else the job could end before the workers have agreed on a step
+        pause()
         super().step()
 
 
@@ -32,7 +41,7 @@ def loop(worker):
 
     def slow_steps():
         for step in steps():
-            time.sleep(0.01)
+            pause()
             yield step
 
     worker.steps = slow_steps
