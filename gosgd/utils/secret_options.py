@@ -22,7 +22,8 @@ Secret = str | int
 
 # These match the end of a name, written in lower case with a space in front of each word.
 _SECRET_NAME = re.compile(
-    r"(passw(or)?d|passphrase|secret|credential|(api|access|secret|private|license|account|encryption) ?key"
+    r"(passw(or)?d|passphrase|secret|credential"
+    r"|(api|access|auth|secret|private|license|account|encryption|subscription|aws|hf|open ?ai|wandb) ?key"
     r"|(hf|hub|api|auth|access|bearer|refresh|session) ?token| auth| authorization| cookie| creds| webhook( url)?)"
     r"s?( \d+| value)?$"
 )

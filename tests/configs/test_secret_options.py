@@ -21,7 +21,7 @@ def no_remembered_secrets(monkeypatch):
     "name",
     [
         *("hf_token", "token", "use_auth_token", "hubToken", "HF_TOKEN", "comet_token", "loop.hf_token", "api_key"),
-        *("apikey", "X-Api-Key", "wandb_key", "password", "db_pass", "client_secret", "aws_secret_access_key"),
+        *("apikey", "X-Api-Key", "comet_key", "password", "db_pass", "client_secret", "aws_secret_access_key"),
         *("credentials", "Authorization", "api_key_2", "slack_webhook_url"),
     ],
 )
@@ -52,7 +52,7 @@ def test_a_secret_is_recognized_by_its_place_in_a_text(text):
 
 
 def test_short_numeric_and_nested_secrets_and_their_copies_are_masked():
-    options = {"password": 1234, "hf_token": "abc", "auth": ["me", "p w"], "api_key": VALUE, "copy": f"a {VALUE}"}
+    options = {"password": 1234, "wandb_key": "abc", "auth": ["me", "p w"], "api_key": VALUE, "copy": f"a {VALUE}"}
     masked = dict.fromkeys(options, "<secret>") | {"auth": ["<secret>"] * 2, "copy": "a <secret>"}
     assert mask_secrets(options) == masked
     assert mask_secrets(["ftp://me:p@ss@host/a", "s3://id:a/b+c@d"]) == [
