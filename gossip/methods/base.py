@@ -279,7 +279,8 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             self._load_watch.warn(event)
 
     def _reject_load(self, event: str) -> None:
-        cause = "with exchange.trace, the exchange" if self.tracer.on else f"the method {self.options.method}"
+        method = self.Options.model_fields["method"].default
+        cause = "with exchange.trace, the exchange" if self.tracer.on else f"the method {method}"
         self.job.checks.fail(
             "loaded_weights",
             f"{event}, but {cause} takes that for a local update, and would undo or amplify it; load weights before the"

@@ -80,6 +80,7 @@ class ExchangeRuntime:
 
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
         self.status.set_steps(steps, process_steps)
+        self.weight_checks.stop_counting()
         if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
             self.weight_checks.check_all_exchanged()
         self.tracer.update(steps)
@@ -99,6 +100,7 @@ class ExchangeRuntime:
         """Release the shared memory. Without a launcher, the last worker also removes it."""
         job = self._job
         self.tracer.end()
+        self.weight_checks.stop_counting()
         if last:
             self.status.set_job_phase(JobPhase.OVER)
         self.status.become_gone()

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import logging
 
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
+
 from gosgd.gossip.weights.flat_parameters import FlatParameters
+from gosgd.gossip.weights.optimizer_hooks import run_eagerly
 from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError
 
@@ -21,7 +26,8 @@ class WeightChecks:
         self._flat = flat
         self._rank = rank
         self._checks = checks
-        self._first_versions: list[int] | None = None
+        self._updates = 0
+        self._update_hook: RemovableHandle | None = None
         self._has_failed = False
 
     def check_all_exchanged(self) -> None:
@@ -34,11 +40,18 @@ class WeightChecks:
                 self._checks.fail("unexchanged_tensors", str(error))
 
     def expect_steps(self) -> None:
-        """Call this once the initial weights are in place, if only the steps of the exchange keep them together."""
-        self._first_versions = self._versions()
+        """Count the model's updates until the first step. Call this if only such steps keep the workers together."""
+        if self._update_hook is None:
+            self._update_hook = register_optimizer_step_pre_hook(run_eagerly(self._count_update))
 
-    def _versions(self) -> list[int]:
-        return [parameter._version for parameter in self._flat.parameters]
+    def _count_update(self, optimizer: Optimizer, *_: object) -> None:
+        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+        self._updates += any(map(self._flat.exchanges, parameters))
+
+    def stop_counting(self) -> None:
+        if self._update_hook is not None:
+            self._update_hook.remove()
+            self._update_hook = None
 
     def report_no_steps(self) -> None:
         """Report at shutdown that `Exchange.step()` was never called, so no weights were exchanged."""
@@ -46,10 +59,10 @@ class WeightChecks:
             "the exchange has taken no step, so it has exchanged nothing; pass gosgd.attach() the optimizer whose"
             " step() your training loop calls, or call exchange.step() after each update"
         )
-        if self._first_versions in (None, self._versions()):
-            _log.warning("worker %d: %s", self._rank, problem)
-        else:
+        if self._updates > 1:  # a loop may end between an update and its exchange
             self._checks.fail("unexchanged_tensors", f"the model has been updated, but {problem}")
+        else:
+            _log.warning("worker %d: %s", self._rank, problem)
 
     def warn_if_incomplete(self) -> None:
         """Only warn at shutdown, because the script may have unfrozen or added the parameter after its last step."""

@@ -238,7 +238,8 @@ class Team:
         self.handles: list[Handle] = []
         self.server: Handle | None = None
         exchange = gosgd.METHODS.get(method)
-        if exchange.variant(exchange.Options.of(**options)).traits.servers:
+        method_options = {key: value for key, value in options.items() if key != "allow"}
+        if exchange.variant(exchange.Options.of(**method_options)).traits.servers:
             self.serve()
         self.workers = [self.run(rank) for rank in range(workers) if rank not in absent]
         answers(self.workers)

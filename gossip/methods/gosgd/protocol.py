@@ -20,7 +20,13 @@ from functools import partial
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader, MailboxWriter, MessageDetails
+from gosgd.gossip.communication.membership.mailboxes import (
+    Announcement,
+    LoadTag,
+    MailboxReader,
+    MailboxWriter,
+    MessageDetails,
+)
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.open_file_limit import limit_reached
@@ -126,6 +132,14 @@ class MessageQueue(Peers[Peer]):
 
     def _mailbox_reader(self, worker_id: WorkerId) -> MailboxReader:
         return MailboxReader(self.transport.open(worker_id), self._mailboxes)
+
+    def set_load_tag(self, message_id: MessageId, tag: LoadTag) -> None:
+        """Call this from `write`. The tag is stored beside the message, and has no effect on its delivery."""
+        self._writer.set_load_tag(message_id.receiver.rank, message_id.block, tag)
+
+    def load_tag(self, message_id: MessageId) -> LoadTag:
+        """Call this from `merge`."""
+        return self._mailbox_reader(message_id.sender).load_tag(message_id.receiver.rank, message_id.block)
 
     # ---- peers
 

@@ -95,7 +95,7 @@ class VectorGossip(PeerExchange):
         )
         self.queue.decoding_needs_weights = self._codec is not None and self._codec.needs_own_weights
         self._compression_monitor = create_monitor(self._codec, self.queue)
-        self.load_filter = LoadFilter(self.transport, self._warn_about_load)
+        self.load_filter = LoadFilter(self.queue, self._warn_about_load)
         self._has_compressor_state = False
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))

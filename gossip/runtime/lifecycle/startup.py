@@ -26,6 +26,8 @@ _log = logging.getLogger("gosgd")
 _POLL_S_PER_WORKER = 3e-4
 _MIN_POLL_S, _MAX_POLL_S = 0.001, 4.0
 _REPORT_POLL_S = 0.2
+_RELAY_S = 3.0
+"""Time for a host's launcher to forward a record to the other hosts, which it no longer does after a failed check."""
 
 
 def polling_period(job: Job) -> float:
@@ -162,6 +164,7 @@ def check_reachable(job: Job, view: JobView, timeout_s: float, interrupted: Call
             for rank in [rank for rank in pending if hosts.has(f"heard_from/{rank}")]:
                 pending.remove(rank)
                 if heard_from.isdisjoint(hosts.get(f"heard_from/{rank}", timeout_s)):
+                    time.sleep(_RELAY_S)
                     job.checks.fail(
                         "unreachable_workers",
                         f"worker {rank} runs on another host, but has not reached worker {job.rank} in {timeout_s:g} s,"

@@ -288,8 +288,9 @@ logging.basicConfig()
 model = nn.Linear(4, 2)
 with gosgd.attach(model, torch.optim.SGD(model.parameters(), 0.1)):
     other = torch.optim.SGD(model.parameters(), 0.1)
-    model(torch.randn(8, 4)).square().sum().backward()
-    other.step()
+    for _ in range(3):
+        model(torch.randn(8, 4)).square().sum().backward()
+        other.step()
 """
 
 

@@ -109,7 +109,7 @@ class Addressed(gosgd.UpdateRule):
 @pytest.mark.slow
 def test_gather_sends_each_peer_its_own_tensor_even_if_a_worker_sends_none(team):
     only_to_lower_ranks = np.array([[0.5, 0.25, 0.25], [0, 0.5, 0.5], [0, 0, 1]])
-    workers = team("matrix", 3, {"schedule": only_to_lower_ranks, "rule": Addressed})
+    workers = team("matrix", 3, {"schedule": only_to_lower_ranks, "rule": Addressed, "allow": ["separate_models"]})
     workers.ask("start")
     workers.ask("steps", 1, 0.0)
     assert workers.vectors()[:, :3].tolist() == [[0, 10, 20], [0, 0, 21], [0, 0, 0]]

@@ -108,7 +108,7 @@ def test_load_balancing_follows_the_simulated_speeds():
 @pytest.mark.slow
 def test_a_worker_waits_only_for_its_neighbours():
     pair = "exchange={method: matrix, schedule: [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]}"
-    train("run", pair, "simulate.step_time=[1, 2, 4]")
+    train("run", pair, "run.allow=separate_models", "simulate.step_time=[1, 2, 4]")
     ends = [lines(Path(f"run/workers/{rank}/metrics.jsonl"))[-1]["simulated_seconds"] for rank in range(3)]
     assert ends == [40, 40, 80]
 
