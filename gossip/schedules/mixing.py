@@ -134,8 +134,8 @@ def describe_groups(ops: Sequence[Mix], scope: str = "") -> str | None:
     )
 
 
-def find_separation(exchanges: ExchangeSequence[Mix]) -> str | None:
-    """Return why these exchanges never bring all workers together, or None if they do."""
+def find_missing_path(exchanges: ExchangeSequence[Mix]) -> str | None:
+    """Describe workers whose weights never reach some others, if there are any."""
     ops = exchanges.moves
     scope = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
     if not ops:
@@ -149,6 +149,13 @@ def find_separation(exchanges: ExchangeSequence[Mix]) -> str | None:
             f"the graph is not strongly connected{scope}: the weights of w{source} never reach w{target}; add a path"
             " in this direction"
         )
+    return None
+
+
+def find_separation(exchanges: ExchangeSequence[Mix]) -> str | None:
+    """Return why these exchanges never bring all workers together, or None if they do."""
+    if problem := find_missing_path(exchanges):
+        return problem
     if exchanges.is_periodic and mixing_rate(exchanges).factor == 1:
         return (
             "the graph is connected, but the workers pass their weights around and never agree; give the matrices"
@@ -174,7 +181,7 @@ class UsedEdges:
     def find_separation(self, steps: int) -> str | None:
         if self._count < _MIN_EXCHANGES_PER_WORKER * (len(self._edges) - 1):
             return None
-        return find_separation(ExchangeSequence(self._ops, (), steps, is_periodic=False, searched=steps))
+        return find_missing_path(ExchangeSequence(self._ops, (), steps, is_periodic=False, searched=steps))
 
 
 def convergence_warnings(exchanges: ExchangeSequence[Mix]) -> list[str]:

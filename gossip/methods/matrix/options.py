@@ -330,14 +330,15 @@ class MatrixConfig(OverlappingConfig):
         if self.is_built_in or workers == 1:
             return None
         rule = self._build_sync_mixing(self.with_seed(seed)._load_matrix_source(workers))
+        find = mixing.find_separation if self.rule is None else mixing.find_missing_path  # a rule may average by itself
         problem = None
         if rule.period is not None:
-            problem = mixing.find_separation(rule.search(NUM_CHECKED_OPS))
+            problem = find(rule.search(NUM_CHECKED_OPS))
         elif steps:
             with contextlib.suppress(UserError):  # the job may end before an invalid matrix
-                if mixing.find_separation(rule.search(NUM_CHECKED_OPS)):
+                if find(rule.search(NUM_CHECKED_OPS)):
                     exchanges = rule.search(max(MAX_MIXING_OPS, min(steps, _MAX_SEARCHED_OPS)))
-                    problem = mixing.find_separation(exchanges) if (exchanges.searched or 0) >= steps else None
+                    problem = find(exchanges) if (exchanges.searched or 0) >= steps else None
         return problem and f"{sources.schedule_name(self.schedule)}: {problem}"
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:

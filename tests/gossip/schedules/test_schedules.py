@@ -132,6 +132,12 @@ def test_problematic_schedule_warns_with_cause(schedule, cause):
     assert cause in warning
 
 
+def test_a_permutation_separates_the_workers_unless_a_rule_may_average_what_it_brings():
+    cycle = np.roll(np.eye(4), 1, 0)
+    assert "never agree" in MatrixConfig(schedule=cycle).find_separation(4, seed=0)
+    assert MatrixConfig(schedule=cycle, rule="gosgd:UpdateRule").find_separation(4, seed=0) is None
+
+
 @pytest.mark.slow
 def test_infrequent_global_average_avoids_disconnected_graph_warning():
     def hierarchical(step, workers):
