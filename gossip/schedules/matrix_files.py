@@ -1,4 +1,4 @@
-"""Reads communication matrices from .npy and .csv files."""
+"""Reads communication matrices from .npy and .csv files, and graphs from edge lists."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from gosgd.gossip.schedules.edge_lists import EDGE_LIST_SUFFIXES, is_edge_list_header, parse_edge_list, split_edge_list
 from gosgd.utils.byte_sizes import size as format_size
 from gosgd.utils.delimiters import ROWS_FOR_DELIMITER, find_delimiter
 from gosgd.utils.errors import UserError, describe
 
-MATRIX_SUFFIXES = (".npy", ".csv")
+MATRIX_SUFFIXES = (".npy", ".csv", *EDGE_LIST_SUFFIXES)
 _MAX_BYTES = {".npy": 10**9, ".csv": 10**8}
 _MAX_ROWS = 1_000_000
 _COMMENT_PATTERN = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
@@ -30,8 +31,8 @@ class _CsvLine(NamedTuple):
     cells: list[str]
 
 
-def read_matrices(path: Path, workers: int) -> NDArray[Any]:
-    """Read one matrix [n, n] or a stack [T, n, n]. In a CSV file, multiple matrices are stacked vertically.
+def read_matrices(path: Path, workers: int) -> Any:
+    """Read a matrix [n, n], a stack [T, n, n] or a networkx graph. In a CSV file, matrices are stacked vertically.
 
     Raises `UserError` if the file is unreadable, is too large, or does not contain square numeric matrices.
     """
@@ -39,9 +40,11 @@ def read_matrices(path: Path, workers: int) -> NDArray[Any]:
     try:
         if (nbytes := path.stat().st_size) > _MAX_BYTES[suffix]:
             raise UserError(
-                f"{path}: got {format_size(nbytes)}, expected a {suffix} file of at most"
+                f"{path}: got {format_size(nbytes)}, expected a {path.suffix} file of at most"
                 f" {format_size(_MAX_BYTES[suffix])}; return the matrices from a function package.module:name instead"
             )
+        if path.suffix.lower() in EDGE_LIST_SUFFIXES:
+            return parse_edge_list(path, split_edge_list(_read_text(path)), workers)
         return _read_npy(path, workers) if suffix == ".npy" else _read_csv(path, workers)
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror}), expected a file with a matrix") from None
@@ -73,7 +76,7 @@ def _read_npy(path: Path, workers: int) -> NDArray[Any]:
     return np.array(mapped)
 
 
-def _read_csv(path: Path, workers: int) -> NDArray[np.float64]:
+def _read_csv(path: Path, workers: int) -> Any:
     text = _read_text(path)
     _check_size(path, text.count("\n"), 0, workers)
     lines = []
@@ -86,7 +89,8 @@ def _read_csv(path: Path, workers: int) -> NDArray[np.float64]:
         raise UserError(
             f"{path}: cannot be read as CSV ({error}), expected one line for each row of the matrix"
         ) from None
-    _reject_edge_list(path, lines)
+    if _is_edge_list(lines):
+        return parse_edge_list(path, lines, workers)
     _check_label_order(path, lines)
     lines = _without_labels(lines)
     if not lines:
@@ -146,16 +150,14 @@ def _split_into_cells(text: str) -> Iterator[_CsvLine]:
     return split(delimiter)
 
 
-def _reject_edge_list(path: Path, lines: list[_CsvLine]) -> None:
-    """Reject lines of two node numbers and an optional weight. Outside its labels, a matrix has no entry above 1."""
+def _is_edge_list(lines: list[_CsvLine]) -> bool:
+    """Recognize lines of two nodes and an optional weight. Outside its labels, a matrix has no entry above 1."""
+    if lines and len(lines[0].cells) == 2 and is_edge_list_header(lines[0].cells):
+        return True
     rows = [cells for _, cells in lines if cells[0].isdecimal()]
     if not rows or not all(len(cells) in (2, 3) and cells[1].isdecimal() for cells in rows):
-        return
-    if any((_parse_number(cell) or 0) > 1 for _, cells in _without_labels(lines) for cell in cells[:2]):
-        raise UserError(
-            f"{path}: got what looks like an edge list, which is not supported, expected a mixing matrix with one row"
-            " per worker and entries from 0 to 1; gosgd.gossip.schedules.graphs.metropolis(edges, workers) computes one"
-        )
+        return False
+    return any((_parse_number(cell) or 0) > 1 for _, cells in _without_labels(lines) for cell in cells[:2])
 
 
 def _check_label_order(path: Path, lines: list[_CsvLine]) -> None:

@@ -138,6 +138,6 @@ def resolve_topology(name: str, workers: int) -> Any:
     if ":" in name:
         return import_object(name)
     raise UserError(
-        f"got unknown schedule {name!r}, expected one of {', '.join(GRAPH_NAMES)}, a .npy or .csv file, or"
-        f" 'package.module:function'{suggestion(name, GRAPH_NAMES)}"
+        f"got unknown schedule {name!r}, expected one of {', '.join(GRAPH_NAMES)}, a .npy or .csv file, an edge"
+        f" list, or 'package.module:function'{suggestion(name, GRAPH_NAMES)}"
     )

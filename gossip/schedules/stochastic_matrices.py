@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from typing import Any
 
@@ -12,6 +13,8 @@ from gosgd.gossip.communication_matrices import Matrix, Mix, PushSumMix, all_clo
 from gosgd.gossip.schedules.graphs import metropolis
 from gosgd.utils.errors import UserError
 
+_WHOLE_NUMBER = re.compile(r"-?\d+(\.0*)?")
+
 
 def is_networkx_graph(given: Any) -> bool:
     """Return whether the value is a networkx graph, without importing networkx."""
@@ -21,7 +24,8 @@ def is_networkx_graph(given: Any) -> bool:
 def _graph_to_matrix(graph: Any, where: str) -> Matrix:
     """Return Metropolis weights for an undirected graph, or uniform push-sum weights for a directed graph.
 
-    Nodes labelled 0 to M - 1 map to the same ranks. Otherwise ranks follow the order of `graph.nodes`.
+    Nodes that are labelled with numbers, also as text, get their ranks in ascending order. Otherwise ranks follow the
+    order of `graph.nodes`.
     """
     if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
         raise UserError(
@@ -29,7 +33,8 @@ def _graph_to_matrix(graph: Any, where: str) -> Matrix:
             " mixing matrix as an array"
         )
     num_nodes = len(graph)
-    nodes = range(num_nodes) if set(graph.nodes) == set(range(num_nodes)) else graph.nodes
+    is_numbered = all(_WHOLE_NUMBER.fullmatch(str(node)) for node in graph.nodes)
+    nodes = sorted(graph.nodes, key=float) if is_numbered else graph.nodes
     rank_by_node = {node: rank for rank, node in enumerate(nodes)}
     edges = [(rank_by_node[sender], rank_by_node[receiver]) for sender, receiver in graph.edges()]
     if not graph.is_directed():

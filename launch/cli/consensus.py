@@ -18,7 +18,7 @@ from gosgd.launch.argument_parser import add_option_with_default
 
 def add_arguments(parser: ArgumentParser) -> None:
     method_examples = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, p2p, pairwise or package.module:Class"
-    topology_examples = "a graph such as ring, a .npy or .csv file, or package.module:function"
+    topology_examples = "a graph such as ring, a .npy or .csv file, an edge list, or package.module:function"
     add_option_with_default(
         parser,
         "--methods",

@@ -219,10 +219,3 @@ def test_schedule_cycles_through_matrices_in_file(tmp_path):
     np.savetxt(tmp_path / "k.csv", np.vstack(matrices), delimiter=",")
     for file in tmp_path.iterdir():
         np.testing.assert_allclose(MatrixConfig(schedule=file, tau=2).matrix(9, 3)[1:, 1:], matrices[1])
-
-
-@pytest.mark.parametrize("text", ["source,target\n0,1\n1,2\n2,3\n3,0", "0 1\n1 2\n2 3", "0,1,0.5\n1,2,0.5\n2,3,0.5"])
-def test_an_edge_list_is_rejected_as_one(tmp_path, text):
-    (tmp_path / "edges.csv").write_text(text)
-    with pytest.raises(ValueError, match="edge list, which is not supported"):
-        MatrixConfig.of(schedule=tmp_path / "edges.csv").check(4)
