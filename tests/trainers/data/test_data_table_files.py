@@ -106,6 +106,42 @@ def test_float_column_named_index_is_kept_as_feature():
     assert same(batches(read("index" + CLEAN[1:])), batches(read(CLEAN)))
 
 
+@pytest.mark.parametrize(
+    "content",
+    [
+        FRAME[["label", "a", "b"]].to_csv(index=False),
+        FRAME[["a", "label", "b"]].rename(columns={"label": "Target"}).to_csv(index=False),
+        FRAME.set_axis(FRAME.index + 1.0).to_csv(index_label="Sample No."),
+        FRAME.assign(userId=FRAME.index**2)[["a", "userId", "b", "label"]].to_csv(index=False),
+        FRAME.assign(row=FRAME.index).to_csv(index=False),
+    ],
+    ids=["label first", "target between", "numbered", "identifier", "row number last"],
+)
+def test_the_label_is_the_target_and_a_row_number_is_no_feature(content):
+    data = read(content)
+    assert same(batches(data), batches(read(CLEAN))) and not data.warnings
+
+
+@pytest.mark.parametrize(
+    ("content", "says", "answer"),
+    [
+        (CLEAN.replace("a,b,label", "a,class,kind"), "could be any of 'class', 'kind'", {"target": -1}),
+        (FRAME.to_csv(index_label="day"), "'day', which counts the rows", {"index": None}),
+        (FRAME.to_csv(header=False), "feature 0, which counts the rows", {"ignore": [0]}),
+    ],
+    ids=["class", "counter", "no header"],
+)
+def test_a_column_with_an_unclear_role_needs_an_answer(content, says, answer):
+    with pytest.raises(UserError, match=says):
+        read(content)
+    assert read(content, **answer).classes == 3
+
+
+def test_a_feature_that_happens_to_count_the_rows_is_kept():
+    data = read(FRAME.assign(year=1990 + FRAME.index, label=FRAME.index % 3).to_csv(index=False))
+    assert data.shape == (3,) and not data.warnings
+
+
 def test_a_clean_table_gets_no_warning():
     data = read(CLEAN)
     assert data.summary == "t.csv: 30 rows, 2 features, 3 classes in column 'label' (0, 1, 2)"
@@ -128,10 +164,6 @@ def test_the_columns_of_the_test_file_are_matched_by_name():
         (TEXT_BODY + "1,2,ANT\n", "the classes 'ANT' and 'ant' differ only in case"),
         (TEXT_BODY + "1,2,?\n", "'?' is treated as a class"),
         (TEXT_BODY + "90,31000,Total\n", "the class 'Total' has only one row"),
-        ("label,pixel0,pixel1\n" + BODY, "last column, 'pixel1', but another one is called 'label'"),
-        (FRAME.to_csv(header=False), "column 0 counts the rows"),
-        (FRAME.set_axis(FRAME.index + 1.0).to_csv(index_label="no"), "column 'no' counts the rows"),
-        (FRAME.set_axis(FRAME.index**2).to_csv(index_label="userId"), "column 'userId' seems to identify the rows"),
         ("kind,a,b\nx,1,2\ny,3,4\n", "only the first, 'kind', holds text; set data.target"),
         ("a,b\n" + "".join(f"0.5,{row * row}\n" for row in range(15)), "got 15 classes in 15 rows"),
         ("a;b\n1.234;x\n2.345;y\n3;x\n4;y\n", "read with a decimal point; set data.decimal"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.numbers import (
@@ -13,6 +14,7 @@ from gosgd.trainers.data.files.numbers import (
     is_number,
     is_row_counter,
     parse_integer,
+    parse_number,
 )
 from gosgd.trainers.data.files.split_names import split_into_words
 from gosgd.trainers.data.preprocessing import TableLayout
@@ -21,6 +23,7 @@ from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError, clip, suggestion
 
+_ID_WORDS = ("#", "id", "idx", "index", "row", "rowid", "rownames", "no", "nr", "num", "number", "sno", "serial")
 _INDEX_NAMES = ("id", "idx", "index", "level_0", "row", "row_id", "rowid")
 # Minimum row count for detecting an ID column. With fewer rows, a real feature could look like an ID by chance.
 _MIN_ROWS_FOR_ID_CHECK = 10
@@ -48,10 +51,16 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
         )
     # pandas saves its row index as the last Parquet column. Exclude it, so that column -1 is the last data column.
     visible_cols = _without(nonempty_cols, file.index_columns)
-    target = _resolve_column(file, "data.target", config.target, visible_cols)
     ignored_cols = [_resolve_column(file, "data.ignore", name, visible_cols) for name in config.ignore]
     categorical = [_resolve_column(file, "data.categorical", name, visible_cols) for name in config.categorical]
-    index_cols = _without(_index_columns(file, config.index), [target, *empty_cols, *ignored_cols, *categorical])
+    if config.target is None:
+        target = _default_target(file, visible_cols, [*ignored_cols, *categorical])
+    else:
+        target = _resolve_column(file, "data.target", config.target, visible_cols)
+    declared_cols = [target, *empty_cols, *ignored_cols, *categorical]
+    index_cols = _without(_index_columns(file, None if config.index == "auto" else config.index), declared_cols)
+    if config.index == "auto" and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK:
+        index_cols += _row_id_columns(file, _without(nonempty_cols, declared_cols + index_cols), target)
     features = _without(nonempty_cols, [target, *ignored_cols, *index_cols])
     if not features:
         raise UserError(
@@ -64,6 +73,50 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     columns = Columns(target, features, empty_cols, set(categorical), config.target_type == "numbers")
     _add_column_warnings(file, columns, config)
     return columns
+
+
+def _default_target(file: TableFile, visible_cols: list[int], declared_cols: list[int]) -> int:
+    """Return the column with a name such as `label`, or else the last. The user has given `declared_cols` a role."""
+    names = {column: normalize_name(file.title(column)) for column in _without(visible_cols, declared_cols)}
+    candidates = [column for column, name in names.items() if name in TARGET_NAMES]
+    if not candidates or visible_cols[-1] in candidates:
+        return visible_cols[-1]
+    if len(candidates) == 1 and names[candidates[0]] != "class":  # that may also be a feature, such as a ticket's class
+        return candidates[0]
+    raise UserError(
+        f"{file.path}: got no data.target, expected one, because it could be any of"
+        f" {name_list([file.name(column) for column in (*candidates, visible_cols[-1])])}; set data.target"
+    )
+
+
+def _row_id_columns(file: TableFile, features: list[int], target: int) -> list[int]:
+    """Return the columns whose names and cells show that they number or identify the rows.
+
+    Raises:
+        UserError: a column with another name counts the rows, and leaks the target because the file is sorted by it.
+    """
+    row_ids = []
+    for column in [column for column in features if _describe_id_column(file, column)]:
+        title = file.title(column)
+        is_unnamed = file.names is not None and _is_unnamed(file.names[column])
+        if is_unnamed or (split_into_words(title) or [title])[-1] in _ID_WORDS:
+            row_ids.append(column)
+        elif len(features) > 1 and _is_sorted(file.cells(target)):
+            raise UserError(
+                f"{file.path}: got the feature {file.name(column)}, which counts the rows of a file that is sorted by"
+                f" the target {file.name(target)}, expected no feature that gives the target away; add it to"
+                " data.ignore, or keep it with data.index=null"
+            )
+    return row_ids if len(row_ids) < len(features) else []
+
+
+def _is_sorted(cells: list[str]) -> bool:
+    """Return whether classes come in long runs, or numbers in ascending or descending order."""
+    runs = len([*groupby(cells)])
+    if runs <= min(len(cells) / 4, 2 * len(set(cells))):
+        return True
+    numbers = [number for cell in cells if (number := parse_number(cell, None)) is not None]
+    return len(numbers) == len(cells) and sorted(numbers) in (numbers, numbers[::-1])
 
 
 def _without(columns: Iterable[int], others: Iterable[int]) -> list[int]:
@@ -84,8 +137,10 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
     new_names: Sequence[str | int] = range(file.width)
     if file.names is not None and train.names is not None and file.names != train.names:
         old_names, new_names = train.names, file.names
-        if isinstance(config.target, int) and old_names[train.target] in new_names:  # the column may have moved
+        if not isinstance(config.target, str) and old_names[train.target] in new_names:  # the column may have moved
             config = config.model_copy(update={"target": old_names[train.target]})
+    elif config.target is None and train.target < file.width:
+        config = config.model_copy(update={"target": train.target})
     columns = choose_columns(file, config)
     if new_names[columns.target] != old_names[train.target]:
         raise UserError(
@@ -166,6 +221,8 @@ def _match_by_name(
 def _match_by_position(file: TableFile, layout: TableLayout, config: TableConfig) -> Columns:
     if file.width == layout.width and _empty_columns(file) == layout.empty and file.format == layout.format:
         return Columns(layout.target, layout.features, layout.empty, has_numeric_target=config.target_type == "numbers")
+    if config.target is None:  # the training file's target may have been found by its name
+        config = config.model_copy(update={"target": -1 - sum(column > layout.target for column in layout.features)})
     columns = choose_columns(file, config)
     if len(columns.features) != len(layout.features):
         raise UserError(
@@ -258,37 +315,19 @@ def _labels_appear_first(file: TableFile, columns: Columns) -> bool:
 
 
 def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig) -> None:
-    if "target" not in config.model_fields_set and (likely_name := likely_target(file, columns)):
-        file.warnings.append(
-            f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, but another one is"
-            f" called {likely_name!r}; to use that, set data.target={likely_name}"
-        )
-    elif (
-        "target" not in config.model_fields_set
-        and not columns.has_numeric_target
-        and _labels_appear_first(file, columns)
-    ):
+    if config.target is not None:
+        return
+    if not columns.has_numeric_target and _labels_appear_first(file, columns):
         file.warnings.append(
             f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but only the"
             f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
         )
-    is_target_guessed = "target" not in config.model_fields_set and columns.has_numeric_target
-    if (
-        is_target_guessed
-        and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
-        and (verb := _describe_id_column(file, columns.target))
-    ):
+    is_long = len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
+    if columns.has_numeric_target and is_long and (verb := _describe_id_column(file, columns.target)):
         file.warnings.append(
-            f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, which {verb} the"
-            " rows; set data.target"
+            f"{file.path}: the target is taken from the column {file.name(columns.target)}, which {verb} the rows; set"
+            " data.target"
         )
-    if config.index is None and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK:
-        for column in columns.features:
-            if verb := _describe_id_column(file, column):
-                file.warnings.append(
-                    f"{file.path}: column {file.name(column)} {verb} the rows and is used as a feature, which can leak"
-                    " the label; add it to data.ignore, or keep it with data.index=false"
-                )
 
 
 def _describe_id_column(file: TableFile, column: int) -> str | None:

@@ -57,9 +57,8 @@ class CsvTable(TableFile):
             raise UserError(f"{self.path}: has no rows of data")
         num_preview_rows = max(preview_rows(len(records[-1].cells)), ROWS_FOR_DELIMITER)
         records = self._first_records(self.delimiter, skip, num_preview_rows)
-        layout = layout_by_cells(
-            records, self.delimiter, config.header, config.skip_rows is None, config.target, expected
-        )
+        target = -1 if config.target is None else config.target
+        layout = layout_by_cells(records, self.delimiter, config.header, config.skip_rows is None, target, expected)
         if not layout.body:
             raise UserError(f"{self.path}: has no rows of data")
         self._lines_before_data = layout.body[0].line - 1

@@ -19,7 +19,11 @@ class TableConfig(DataConfig):
         min_length=1,
         description="file with the test rows, whose columns are matched by name; null: test_fraction of path",
     )
-    target: str | int = Field(default=-1, description="column to predict, by name or by number; -1 is the last")
+    target: str | int | None = Field(
+        default=None,
+        description="column to predict, by name or by number; -1 is the last; null: the one called `label`, `labels` or"
+        " `target`, or else the last",
+    )
     target_type: Literal["classes", "numbers"] | None = Field(
         default=None,
         description="whether the task gets class indices or the values of the target; null: numbers for `regression`"
@@ -30,10 +34,10 @@ class TableConfig(DataConfig):
         default=[],
         description="additional categorical columns; text columns with few distinct values are detected automatically",
     )
-    index: bool | None = Field(
-        default=None,
+    index: bool | Literal["auto"] | None = Field(
+        default="auto",
         description="whether the first column is a row index to skip; null: true if it is unnamed or has a name such"
-        " as `id`",
+        " as `id`; `auto`: likewise, and row numbers and identifiers in other columns are skipped too",
     )
     header: bool | None = Field(
         default=None,
