@@ -67,7 +67,7 @@ class Train(Config):
         init_from: warm start from a run directory, its folder best/, or a weights file. Tensors that differ in name or
             shape are listed and keep their initialization.
         keep_encoding: reuse the classes, categories and normalization statistics of the run in `init_from`, instead of
-            fitting them on the new training data.
+            fitting them on the new training data; `auto`: for a table, as far as they fit it.
         freeze: glob patterns for the names of parameters or modules that are not trained.
         freeze_batch_norm: the batch normalization layers in `freeze`, or all if `freeze` is empty, stay in evaluation
             mode and keep their running statistics.
@@ -93,7 +93,7 @@ class Train(Config):
     clip_layers: float | None = Field(default=None, gt=0)
     exchange_regularizer_state: bool = False
     init_from: str | None = Field(default=None, min_length=1)
-    keep_encoding: bool = False
+    keep_encoding: bool | Literal["auto"] = "auto"
     freeze: list[str] = Field(default_factory=list)
     freeze_batch_norm: bool = False
     monitor: MonitorOptions | None = None
@@ -217,9 +217,8 @@ class RunConfig(Config):
         for key, advice in _DONE_BY_LOOP.items():
             section_name, name = key.split(".")
             section = getattr(self, section_name)
-            if (value := getattr(section, name)) != type(section).model_fields[name].get_default(
-                call_default_factory=True
-            ):
+            default = type(section).model_fields[name].get_default(call_default_factory=True)
+            if (value := getattr(section, name)) != default and value is not False:
                 raise InvalidKeyError(
                     (section_name, name), f"got {describe(value)}, expected no such key with `loop`: {advice}"
                 )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 
 from gosgd.configs.component_registry import Custom
@@ -25,6 +27,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import TASKS, Regression
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.atomic_files import write_atomically
+from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
 _SUSPICIOUS_CLASS_COUNT = 20
@@ -41,8 +44,8 @@ def load_run_data(
     """Load a run's dataset. The task decides whether numeric targets are class labels or continuous values.
 
     Args:
-        encoding: stored classes and preprocessing to reuse. By default they are fitted on the training samples, unless
-            `train.keep_encoding` is set.
+        encoding: stored classes and preprocessing to reuse. By default they are fitted on the training samples, or
+            taken from `train.init_from`; see `train.keep_encoding`.
         processes: number of training processes that share this host's CPUs; by default, all processes in the job.
 
     Raises:
@@ -50,8 +53,10 @@ def load_run_data(
     """
     run.require_built_in_trainer()
     config = run.data
-    if encoding is None and run.train.keep_encoding:
+    if encoding is None and run.train.keep_encoding is True:
         encoding = load_source_encoding(run)
+    elif encoding is None and run.train.keep_encoding and run.train.init_from and isinstance(config, TableConfig):
+        return _load_table_for_warm_start(run, device)
     task_class = _import_task(run)
     target_type = config.target_type if isinstance(config, TableConfig) else None
     is_regression = (
@@ -85,6 +90,23 @@ def load_run_data(
         processes = processes or run.run.workers * run.train.processes
         data.loader_workers = default_loader_workers(usable_processors() // processes)
     return data
+
+
+def _load_table_for_warm_start(run: RunConfig, device: torch.device | str) -> Data:
+    """Encode a table as the weights in `train.init_from` expect it: its features and classes, or else its features."""
+    run = run.model_copy(update={"train": run.train.model_copy(update={"keep_encoding": False})})
+    try:
+        source = load_source_encoding(run).model_copy(update={"samples": None})  # other samples are to be expected
+    except UserError:
+        return load_run_data(run, device=device)
+    with contextlib.suppress(UserError):
+        return load_run_data(run, source, device=device)
+    refitted = load_run_data(run, device=device)
+    preprocessing = source.preprocessing.model_copy(update={"target_scale": refitted.preprocessing.target_scale})
+    with contextlib.suppress(UserError):
+        encoding = refitted.encoding().model_copy(update={"preprocessing": preprocessing})
+        return load_run_data(run, encoding, device=device)
+    return refitted
 
 
 def _import_task(run: RunConfig) -> object:

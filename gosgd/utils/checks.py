@@ -23,12 +23,15 @@ CHECKS = {
     "different_held_out_data": "The workers hold different held-out sets, and the metrics would cover only one.",
     "incomplete_final_model": "A worker has finished training, but neither its last message nor a checkpoint has"
     " brought its weights into the final model. The model is saved all the same.",
+    "inexact_recovery": "After a restart or a resume, `gosgd run` has not restored some of the script's state. The job"
+    " finishes and saves its results all the same.",
     "loaded_weights": "The script loads weights during training, as in a roll-back, but `p2p`, `async_diloco` or"
     " `exchange.trace` cannot keep them.",
     "low_precision_weights": "The built-in trainer would update 16-bit weights with an optimizer of gosgd or PyTorch,"
     " which loses small updates to rounding.",
     "no_volume": "`gosgd launch kubernetes` would put the run directory on storage that is deleted with its pod.",
     "public_address": "Weights would travel unencrypted to or from a public IP address.",
+    "renumbered_encoding": "`train.init_from` would load weights for classes or features that now have other indices.",
     "separate_models": "The topology never brings some workers together, so they would train separate models.",
     "unexchanged_tensors": "Training changes a parameter that is not exchanged, or never steps the exchange.",
     "unreachable_workers": "Workers of an asynchronous job have started on different hosts, but cannot reach each other"

@@ -30,7 +30,7 @@ def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | No
                     f"--resume: got data.{option} {new}, expected {old}, with which the model was trained; to change"
                     " it, start a new run with train.init_from"
                 )
-    if run.train.keep_encoding and not stored.train.keep_encoding:
+    if run.train.keep_encoding is True and stored.train.keep_encoding is False:
         raise UserError(
             "--resume: got train.keep_encoding true, expected false, because the run has fitted its own encoding; to"
             " change it, start a new run"

@@ -24,6 +24,7 @@ from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.hub.weight_conversion import convert_state_dict
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
+from gosgd.utils.checks import Checks
 from gosgd.utils.errors import UserError, clip, one_line
 from gosgd.utils.module_names import rename_for
 
@@ -52,7 +53,7 @@ class WarmStart:
     ) -> None:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
-        self._model = model
+        self._model, self._run = model, run
         # With LoRA, load only the adapter. The run never saves the base weights, so changes to them would be lost.
         is_adapter = self.file.name == ADAPTER_FILE or isinstance(run.model, PretrainedConfig)
         self._only_adapter = has_adapter(model) and is_adapter
@@ -104,12 +105,30 @@ class WarmStart:
                 f"the workers' logs list {len(differences) - _MAX_LISTED_TENSORS:,} more tensors"
             ]
         if encoding is not None and (source_encoding := _stored_encoding(self.file)) is not None:
+            if self._run.train.keep_encoding == "auto":
+                self._check_numbering(source_encoding, encoding)
             differences += _encoding_changes(source_encoding, encoding)
         num_loaded = len(self._model_state) - len(self._unloaded_keys())
         return [
             f"train.init_from: loading {num_loaded:,} of {len(self._model_state):,} tensors from {self.file}",
             *(f"warning: train.init_from: {difference}" for difference in (*self._notes, *differences)),
         ]
+
+    def _check_numbering(self, source: Encoding, new: Encoding) -> None:
+        """Stop if a layer keeps its shape, and so is loaded, while a class or feature in it has moved."""
+        for noun, before, now in (
+            ("class", source.class_names, new.class_names),
+            ("feature", source.preprocessing.feature_names, new.preprocessing.feature_names),
+        ):
+            new_indices = {name: index for index, name in enumerate(now)}
+            pairs = zip(before, now, strict=True) if len(before) == len(now) else ()
+            if moved := next((old for old, other in pairs if old != other and old in new_indices), None):
+                Checks(self._run.run.allow).fail(
+                    "renumbered_encoding",
+                    f"train.init_from: got the {noun} {moved!r} at index {new_indices[moved]}, expected"
+                    f" {before.index(moved)} as in {self.file}, so it would get the weights of another {noun}; give"
+                    " the data the earlier names and order, or remove that layer from the weights",
+                )
 
     def _unloaded_keys(self) -> list[str]:
         # Compare tensors by identity, because files often store tied weights under only one of their names.

@@ -62,7 +62,7 @@ def test_changed_target_scale_is_not_reported_as_changed_input_normalization(cap
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x % 7},{x}\n" for x in range(50)))
     train("digits", *regression)
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x % 7},{10 * x}\n" for x in range(50)))
-    make_plan(load("digits", [*regression, "train.init_from=run"], RunConfig), "never")
+    make_plan(load("digits", [*regression, "train.init_from=run", "train.keep_encoding=false"], RunConfig), "never")
     said = capsys.readouterr().err
     assert "the target normalization was recomputed" in said and "input normalization" not in said
 
@@ -76,11 +76,11 @@ def test_warm_start_can_keep_tabular_feature_encoding_despite_new_category(capsy
     Path("run").rename("first")
     Path("rows.csv").write_text(rows + "70,a,90\n")
     warm = [*table, "train.init_from=first"]
-    make_plan(load("digits", warm, RunConfig), "never")
+    make_plan(load("digits", [*warm, "train.keep_encoding=false"], RunConfig), "never")
     assert "set train.keep_encoding=true" in capsys.readouterr().err
     with pytest.raises(UserError, match="normalize=false, expected true"):
         make_plan(load("digits", [*warm, "train.keep_encoding=true", "data.normalize=false"], RunConfig), "never")
-    assert train("digits", *warm, "train.keep_encoding=true").metrics[0]["test_rmse"] == rmse
+    assert train("digits", *warm).metrics[0]["test_rmse"] == rmse
     shutil.rmtree("first")
     make_plan(load("run/config.resolved.yaml", ["train.init_from=null"], RunConfig), "auto")
     assert "has categories such as 'a'" in capsys.readouterr().err

@@ -19,6 +19,7 @@ from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData
+from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.trainer import BuiltinRunner
 
 JOB = """
@@ -83,10 +84,23 @@ def test_resume_with_incompatible_data_reports_mismatch(rows, overrides, says, c
     assert says in capsys.readouterr().err
 
 
-def test_warm_start_reports_class_mismatch(capsys):
+@pytest.mark.parametrize("classes", ["abc", "abx"])
+def test_warm_start_keeps_the_indices_of_categories(classes):
+    before = train("train.steps=1").preprocessing
+    ROWS.replace("Lyon", "Toulouse").replace("c", classes[2]).to_csv("rows.csv", index=False)
+    plan = make_plan(read_run_config("job.yaml", ["train.init_from=run", "run.dir=new"]), "never")
+    encoding = Encoding.from_json(plan.encoding)
+    assert encoding.class_names == tuple(classes)
+    assert (encoding.preprocessing.feature_names, encoding.preprocessing.mean) == (before.feature_names, before.mean)
+
+
+def test_warm_start_stops_if_classes_would_get_the_weights_of_others(capsys):
     train("train.steps=1")
     ROWS.replace("a", "z").to_csv("rows.csv", index=False)
-    assert main(["train", "job.yaml", "train.init_from=run", "run.dir=new", "--dry-run"]) == 0
+    command = ["train", "job.yaml", "train.init_from=run", "run.dir=new"]
+    assert main([*command, "--dry-run"]) == 2
+    assert "got the class 'b' at index 0, expected 1" in capsys.readouterr().err
+    assert main([*command, "run.allow=[renumbered_encoding]", "--dry-run"]) == 0
     assert "got the classes b, c, z, expected a, b, c" in capsys.readouterr().err
 
 
